@@ -282,7 +282,7 @@ class AgentRuntime:
         """Check that RQ can use the mesh's server, if this agent needs it."""
         mesh, declared = self._mesh, self._declared
         uses_rq_workers = any(handler.isolation == "rq" for handler in declared.handlers.values())
-        if mesh.store.genuine and (uses_rq_workers or declared.bridged):
+        if mesh.store.is_real_server and (uses_rq_workers or declared.bridged):
             # Imported late, because few agents need the synchronous client.
             from streammesh.store.sync_redis_client import check_for_rq
 
@@ -370,7 +370,7 @@ class AgentRuntime:
 
     async def _stop_when_mesh_closes(self) -> None:
         """Stop the agent if its mesh is closed."""
-        await self._mesh.store.over.wait()
+        await self._mesh.store.closed_event.wait()
         self.stop()
 
     def stop(self) -> None:
@@ -390,7 +390,7 @@ class AgentRuntime:
     @property
     def forked(self) -> bool:
         """Whether the current process is a fork of the one in which the agent runs."""
-        return self._mesh.store.home is not None and self._mesh.store.home.gone
+        return self._mesh.store.process_guard is not None and self._mesh.store.process_guard.gone
 
     async def _until_idle(self, parts: Parts) -> None:
         """Wait until no work is queued, held or unsettled, or until the agent is stopped."""

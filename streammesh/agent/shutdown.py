@@ -35,7 +35,7 @@ _log = logging.getLogger("streammesh.agent")
 
 async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: float) -> None:
     """Finish running work within ``grace`` seconds and hand back the rest. Give up if Redis stays unavailable."""
-    ending, closed = unlisted(_finish_all(parts, loops, grace, lease)), unlisted(mesh.store.over.wait())
+    ending, closed = unlisted(_finish_all(parts, loops, grace, lease)), unlisted(mesh.store.closed_event.wait())
     limit = grace + max(MIN_OUTAGE_WAIT_S, 3 * lease)
     await asyncio.wait({ending, closed}, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
     closed.cancel()

@@ -212,13 +212,13 @@ class Services:
                 "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and "
                 "the other verbs of run, or do it in run.step(…)"
             )
-        home = self.store.home
-        if self._opened and (home is None or not home.gone):
-            if home is not None:
-                home.check()
+        guard = self.store.process_guard
+        if self._opened and (guard is None or not guard.gone):
+            if guard is not None:
+                guard.check()
             self._reject_in_handler("opened")
             raise ConfigError("the mesh is already open; use one `async with` per Mesh")
-        if home is not None or self.store.closed:
+        if guard is not None or self.store.closed:
             self._create_store()
         self._opened = True
         try:
@@ -239,10 +239,10 @@ class Services:
             # The embedded server's password is known only after it has started.
             self.url = self._embedded.url
             self.store.servers.use(self.url)
-        await self.store.judge(unsafe=self._unsafe, looking=self._looking)
+        await self.store.check_servers(unsafe=self._unsafe, looking=self._looking)
         self.keys, self.store.movable = await self._find_mesh()
         if not self._looking:
-            await self.store.confirmations.able(self.store.confirmations.own)
+            await self.store.confirmations.effective_level(self.store.confirmations.default)
         self.replies = Replies(self.store, self.keys)
         self.boundaries = FlowLimits()
         spans, task_args = self.spans, (self.store, self.keys, self.replies, self.boundaries)
@@ -427,16 +427,16 @@ class Services:
         An embedded server stops when its last client closes. Raises `ConfigError` if called from a handler of one of
         those agents.
         """
-        home = self.store.home
-        if home is None or not home.gone:
+        guard = self.store.process_guard
+        if guard is None or not guard.gone:
             self._reject_in_handler("closed")
-        if home is not None and home.gone:
+        if guard is not None and guard.gone:
             # The connections belong to the parent process or to a finished event loop, so they are only discarded.
             self._opened = False
             await self.store.close()
             return
-        if home is not None:
-            home.check()
+        if guard is not None:
+            guard.check()
         try:
             while agents := [*self.at_work]:
                 for agent in agents:

@@ -23,7 +23,7 @@ from streammesh.runs.inbox import Question
 from streammesh.runs.open_questions import open_questions
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.serialization import codec
-from streammesh.store.confirmations import Unsure
+from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import Answer
 from streammesh.tasks.queue import unconfirmed
@@ -97,7 +97,7 @@ class CallRecords:
                 raise PayloadConflict(f"task {id} already exists with a different capability or payload")
         elif not verdict.startswith(("ok", "duplicate")):
             raise MeshError(f"task {id} was not enqueued: {verdict}")
-        if isinstance(verdict, Unsure):
+        if isinstance(verdict, UnconfirmedReply):
             raise unconfirmed(self._mesh.task(id), f"task {id}")
         return verdict == "ok"
 
@@ -173,7 +173,7 @@ class CallRecords:
 
     async def _set_after_failovers(self, changed: asyncio.Event) -> None:
         while True:
-            await self._mesh.store.switched.wait()
+            await self._mesh.store.failover_event.wait()
             changed.set()
 
     async def page(

@@ -210,15 +210,15 @@ class TaskContext:
 
         Raises `ConfigError` in a forked process, and in an ``async def`` handler, which should use ``await work``.
         """
-        home = self.mesh.store.home
+        guard = self.mesh.store.process_guard
         try:
             if running_loop() is self.loop:
                 raise ConfigError(
                     "ctx.run(…) would deadlock the agent's event loop. It is for handlers in threads; use `await …` "
                     "here"
                 )
-            if home is not None:
-                home.check_process()
+            if guard is not None:
+                guard.check_process()
         except ConfigError:
             work.close()
             raise

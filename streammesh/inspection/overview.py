@@ -161,7 +161,7 @@ class MeshOverview:
     async def now_ms(self) -> int:
         """Return the server's time in ms, plus the offset of a test clock."""
         seconds, micros = await self._store.command("TIME")
-        return int(seconds) * 1000 + int(micros) // 1000 + await self._store.ahead(self._keys.clock())
+        return int(seconds) * 1000 + int(micros) // 1000 + await self._store.clock_offset_ms(self._keys.clock())
 
     async def capabilities(self) -> list[CapabilityStatus]:
         """Return statistics for the first page of capabilities."""

@@ -10,7 +10,7 @@ from importlib import metadata
 from typing import Literal
 
 from streammesh.errors import ConfigError, Forbidden
-from streammesh.store.server_fitness import doubts
+from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
 
@@ -70,19 +70,21 @@ async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
 
     `brief` skips the clock and latency, and reads settings only if `INFO` suggests a problem.
     """
-    if not store.genuine:
+    if not store.is_real_server:
         return [Finding("server", "note", f"{store.where} exists only in this process", "use it only for tests")]
     found: list[Finding] = []
-    servers = await store.about()
+    servers = await store.server_info()
     # The verdict on a server without an append-only file depends on whether CONFIG is available.
     unsure = any(info.get("aof_enabled") != "1" or _evicts(info) for info in servers.values())
     settings = {} if brief and not unsure else await store.settings(*SETTINGS)
     for server, info in servers.items():
-        config = settings.get(store.named(server), {})
-        found += _version(info, store.named(server), alone=server is None)
-        found += [Finding("version", "fault", text, cure) for text, cure in doubts(info, store.confirmations.own)]
+        config = settings.get(store.server_name(server), {})
+        found += _version(info, store.server_name(server), alone=server is None)
+        found += [
+            Finding("version", "fault", text, cure) for text, cure in known_bugs(info, store.confirmations.default)
+        ]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
-        found += _replicas(info, store.confirmations.own)
+        found += _replicas(info, store.confirmations.default)
     return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
 
 
@@ -100,7 +102,7 @@ def _how_to_set(config: dict[str, str], name: str, value: str) -> str:
 async def _confirmations(store: Store) -> list[Finding]:
     """Check that the servers can confirm the URL's durability level."""
     try:
-        await store.confirmations.able(store.confirmations.own)
+        await store.confirmations.effective_level(store.confirmations.default)
     except Forbidden as error:
         # Read-only users need no WAIT.
         return [Finding("durability", "note", str(error), "check again with the URL of an agent")]

@@ -54,7 +54,7 @@ async def connect(url: str, namespace: str) -> AsyncIterator[Migration]:
         # No retries: after a restart or failover, a SCAN cursor is void and recent batches may be lost.
         store = Store(embedded.url if embedded else url, name="streammesh:migrate", patience=0, prefix=keys.prefix())
         try:
-            await store.judge(unsafe=True)
+            await store.check_servers(unsafe=True)
             yield Migration(store, keys)
         finally:
             await store.close()

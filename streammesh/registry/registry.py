@@ -159,7 +159,7 @@ class Registry:
     async def _alive(self, scored: Sequence[str], cards: Sequence[Any], time: Sequence[Any]) -> list[AgentInfo]:
         """Build snapshots from (ID, heartbeat time) pairs, their cards and the reply to `TIME`."""
         seconds, micros = time
-        now = int(seconds) * 1000 + int(micros) // 1000 + await self._store.ahead(self._keys.clock())
+        now = int(seconds) * 1000 + int(micros) // 1000 + await self._store.clock_offset_ms(self._keys.clock())
         found = []
         for id, beat, flat in zip(scored[::2], scored[1::2], cards, strict=True):
             if flat:

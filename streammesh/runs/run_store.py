@@ -30,7 +30,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
-from streammesh.store.confirmations import Unsure
+from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
@@ -107,7 +107,7 @@ class Journal:
             keys = [self._keys.prefix(shard)]
             replies: list[str] = await self._store.run("run_start", keys, args, self._store.writes, durability)
         except Unconfirmed as error:
-            return [Unsure(reply) for reply in error.written]
+            return [UnconfirmedReply(reply) for reply in error.written]
         return replies
 
     async def start(
@@ -166,7 +166,7 @@ class Journal:
         if reply != "ok":
             await self.values.release(body, *records)
             _check_started(reply, id, workflow, origin)
-        return reply == "ok", not isinstance(reply, Unsure)
+        return reply == "ok", not isinstance(reply, UnconfirmedReply)
 
     async def deliver(
         self,
@@ -487,7 +487,7 @@ class Journal:
             return replies
 
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.
-        halves = self._store.confirmations.own.name == "primary"
+        halves = self._store.confirmations.default.name == "primary"
         return Batch(send, limit=200, weight=lambda commit: commit.weight, halves=halves)
 
 

@@ -204,7 +204,7 @@ class Schedules:
                 f"schedule {name} cannot be read: the key {key} has the wrong type; inspect it, then delete it"
             )
         now, fields = (
-            int(time[0]) * 1000 + int(time[1]) // 1000 + await self._store.ahead(self._keys.clock()),
+            int(time[0]) * 1000 + int(time[1]) // 1000 + await self._store.clock_offset_ms(self._keys.clock()),
             fields_of(flat),
         )
         if not fields:

@@ -20,33 +20,33 @@ CONFIRM_TIMEOUT_S = 1.0
 DEGRADED_TIMEOUT_S = 0.02
 
 
-class Unsure(str):
+class UnconfirmedReply(str):
     """A script reply whose writes could not be confirmed."""
 
     __slots__ = ()
 
 
 class Confirmations:
-    """Confirms writes. ``own`` names the default durability level.
+    """Confirms writes. ``default`` names the default durability level.
 
     ``settings`` returns each server's configuration. ``ask_each`` sends a command to each server.
     """
 
     def __init__(
         self,
-        own: str,
+        default: str,
         settings: Callable[[], Awaitable[Mapping[str, Mapping[str, str]]]],
         ask_each: Callable[..., Awaitable[Mapping[str, Reply]]],
     ) -> None:
         self._ask_each = ask_each
-        self.own = Durability.named(own)
+        self.default = Durability.named(default)
         self._settings = settings
         #: Level name -> the cheapest equivalent level on these servers.
         self._effective: dict[str, Durability] = {}
         #: Shard prefix -> the monotonic time until which the short timeout applies.
         self._degraded_until: dict[str, float] = {}
 
-    async def able(self, level: Durability) -> Durability:
+    async def effective_level(self, level: Durability) -> Durability:
         """Return the cheapest equivalent of ``level`` on these servers. Raises ConfigError if they cannot offer it."""
         effective = self._effective.get(level.name)
         if effective is None:
@@ -74,7 +74,7 @@ class Confirmations:
         self, prefix: str, link: Link | ServerLinks, level: Durability, command: Sequence[Any] = ()
     ) -> tuple[Reply, bool]:
         """Send ``command`` and wait for the link's writes to reach ``level``. Return the reply and whether they did."""
-        level = await self.able(level)
+        level = await self.effective_level(level)
         degraded = time.monotonic() < self._degraded_until.get(prefix, -math.inf)
         wait = level.wait(int(1000 * (DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)))
         # WAIT covers only this connection's last write. There may have been none, or it went to another server.

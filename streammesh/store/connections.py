@@ -56,7 +56,7 @@ class Connections(Protocol):
     """A factory for socket or fakeredis connections. ``to`` selects one of the servers that ``topology`` describes."""
 
     where: str
-    genuine: bool
+    is_real_server: bool
     topology: TopologyURL | None
     #: The durability level given in the URL, if any.
     durability: str
@@ -146,7 +146,7 @@ class _TLSConnection(_Handshake, _ThreadResolver, aconn.SSLConnection):
 class _Sockets:
     """Creates socket connections. With ``asking``, they go to the sentinels or nodes that report the primaries."""
 
-    genuine = True
+    is_real_server = True
 
     def __init__(self, url: str, *, asking: bool = False) -> None:
         self.where = redacted(url)
@@ -282,7 +282,7 @@ def _address_options(to: Address | None) -> dict[str, Any]:
 class _Memory:
     """Creates connections to an in-process fakeredis server. Clients that use the same name share it."""
 
-    genuine = False
+    is_real_server = False
     topology: TopologyURL | None = None
     durability = ""
     credentials: Credentials | None = None

@@ -105,13 +105,13 @@ class Link:
             await self._route(key_in(commands[0]), servers.primaries)
         if (
             self.used - last_used > IDLE_CHECK_AFTER_S
-            and servers.connections.genuine
+            and servers.connections.is_real_server
             and await _closed_by_peer(self._connection)
         ):
             await self.close()
         if self._connection is None:
             self._connection = servers.connections.asynchronous(self._name, self.server)
-        connection, genuine = self._connection, servers.connections.genuine
+        connection, is_real_server = self._connection, servers.connections.is_real_server
         replies: list[Reply] = []
         try:
             async with asyncio.timeout(timeout):
@@ -120,14 +120,14 @@ class Link:
                     await connection.connect()
                 elif servers.connections.credentials is not None:
                     await reauthenticate(connection, servers.connections.credentials)
-                if genuine:
+                if is_real_server:
                     await connection.send_packed_command(packed(commands), check_health=False)
                 for command in commands:
-                    if not genuine:
+                    if not is_real_server:
                         await connection.send_command(*command, check_health=False)
                     try:
                         # A real connection is already covered by the outer timeout.
-                        replies.append(await connection.read_response(timeout=None if genuine else timeout))
+                        replies.append(await connection.read_response(timeout=None if is_real_server else timeout))
                     except ResponseError as error:
                         replies.append(error)
             for reply in replies:
@@ -160,11 +160,11 @@ class Link:
         self.server, self.key = server, key
 
     @property
-    def astray(self) -> bool:
+    def is_stale(self) -> bool:
         """True if the connection leads to a server that no longer holds its key."""
         if self._connection is None:
             return False
-        old = self.since <= self._servers.left.get(self.server, -math.inf)
+        old = self.since <= self._servers.demoted_at.get(self.server, -math.inf)
         return old or (self.server is not None and self._servers.owner(self.key) != self.server)
 
     async def _handle_redirect(self, error: ResponseError) -> None:
@@ -174,7 +174,7 @@ class Link:
                 host = error.host or (self.server[0] if self.server else "")
                 self._servers.primaries.moved(error.slot_id, (host, error.port))
         else:
-            self._servers.left[self.server] = self.since
+            self._servers.demoted_at[self.server] = self.since
         await self.close()
         await self._servers.on_switch()
 

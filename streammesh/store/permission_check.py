@@ -52,7 +52,7 @@ def calls(prefix: str, rights: Mapping[str, tuple[str, ...]] = RIGHTS) -> list[l
     return [[*name.split(), *(keys.get(arg, arg) for arg in args)] for name, args in rights.items()]
 
 
-def lack(where: str, prefix: str, refused: Mapping[str, str]) -> Forbidden:
+def permission_error(where: str, prefix: str, refused: Mapping[str, str]) -> Forbidden:
     """Build the error for denied commands. ``refused`` maps each command to the server's message."""
     if any("access" in message for message in refused.values()):
         what, rules = f"may not access the keys {prefix}*", f"'~{prefix}*'"

@@ -155,7 +155,7 @@ class Replies:
                     newest = await self._store.command("XREVRANGE", stream, "+", "-", "COUNT", 1, link=tail.link)
                     if newest and place(newest[0][0]) < place(tail.cursors[stream]):
                         tail.cursors[stream] = "0-0"
-                if entries and self._store.confirmations.own.name != "primary":
+                if entries and self._store.confirmations.default.name != "primary":
                     # These outcomes were written earlier on this server. Confirm them first, so that callers never see
                     # an outcome that a failover could undo, unless a replica is missing.
                     await self._store.confirm(self._keys.prefix(shard), tail.link)
@@ -174,7 +174,7 @@ class Replies:
         while True:
             try:
                 async with asyncio.timeout(pause):
-                    await self._store.switched.wait()
+                    await self._store.failover_event.wait()
                 seen = set(self._futures)
                 await asyncio.sleep(FAILOVER_POLL_DELAY_S)
             except TimeoutError:

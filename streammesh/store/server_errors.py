@@ -19,7 +19,7 @@ from streammesh.errors import (
     StoreUnavailable,
 )
 from streammesh.store.credentials import ProviderFailed
-from streammesh.store.server_fitness import inability
+from streammesh.store.server_fitness import script_incompatibility
 
 
 class LoopBlocked(TimeoutError):
@@ -107,7 +107,7 @@ def translate_error(error: BaseException, where: str) -> MeshError:
             f"no connection to the server at {where}: this process has too many open files; look for a leak in "
             "/proc/PID/fd, or raise the limit (ulimit -n)"
         )
-    if isinstance(error, ResponseError) and (reason := inability(message)):
+    if isinstance(error, ResponseError) and (reason := script_incompatibility(message)):
         return ServerUnfit(
             f"the server at {where} cannot run streammesh's scripts: {reason}; Redis 7.0 or Valkey 8 is needed "
             f"({message})"

@@ -19,7 +19,7 @@ _SCRIPT_ERRORS = {
 }
 
 
-def inability(message: str) -> str:
+def script_incompatibility(message: str) -> str:
     """Return why the server cannot run scripts, if its error message shows that. Otherwise return ''."""
     return next(
         (reason for pattern, reason in _SCRIPT_ERRORS.items() if re.search(pattern, message, re.IGNORECASE)), ""
@@ -68,7 +68,7 @@ def check_fit(
         )
 
 
-def doubts(info: Mapping[str, str], level: Durability) -> list[tuple[str, str]]:
+def known_bugs(info: Mapping[str, str], level: Durability) -> list[tuple[str, str]]:
     """Return (problem, fix) for each known bug of this server version that affects a mesh."""
     version = info.get("valkey_version") or info.get("redis_version", "0")
     found = []

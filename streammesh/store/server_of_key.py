@@ -22,10 +22,10 @@ class Servers:
         self.prefix = prefix
         self.on_switch = on_switch
         #: Server -> creation time of the newest connection on which it turned out not to be a primary.
-        self.left: dict[Address | None, float] = {}
+        self.demoted_at: dict[Address | None, float] = {}
         self.closed = False
         #: The process and event loop of the first call. Only they can use the connections.
-        self.home: ProcessGuard | None = None
+        self.process_guard: ProcessGuard | None = None
         #: None for a single server.
         self.primaries: Primaries | None = None
         self.connections: Connections
@@ -45,9 +45,9 @@ class Servers:
         """Raise StoreUnavailable after closing, or ConfigError in another process or event loop."""
         if self.closed:
             raise StoreUnavailable(f"the connection to {self.connections.where} was closed; open the mesh again")
-        if self.home is None:
-            self.home = ProcessGuard()
-        self.home.check()
+        if self.process_guard is None:
+            self.process_guard = ProcessGuard()
+        self.process_guard.check()
 
     def owner(self, key: str | None) -> Address | None:
         """Return the server that holds ``key``, or None for a single or still unknown server. Thread-safe."""

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from operator import attrgetter
 from typing import Any
 
 from redis.exceptions import MovedError, NoScriptError, RedisError, ResponseError
@@ -27,10 +28,10 @@ from streammesh.store.fork_and_loop_guard import ProcessGuard, uncopied
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.link import Link, Reply, ServerLinks
 from streammesh.store.long_calls import MAX_ARGUMENTS, within_limit
-from streammesh.store.permission_check import RIGHTS, calls, lack
+from streammesh.store.permission_check import RIGHTS, calls, permission_error
 from streammesh.store.scripts import Script, load_script
 from streammesh.store.server_errors import forbidden, is_transient, translate_error, unknown_command
-from streammesh.store.server_fitness import check_fit, doubts
+from streammesh.store.server_fitness import check_fit, known_bugs
 from streammesh.store.server_of_key import Servers, key_in
 from streammesh.store.shared_reads import READS, SHARED, Read, as_read
 from streammesh.store.topology.topology_url import Address
@@ -109,9 +110,9 @@ class Store:
         #: The storage for large values and archived runs, if one is configured.
         self.external = external
         #: Set when the store is closed, so that background tasks can stop.
-        self.over = asyncio.Event()
+        self.closed_event = asyncio.Event()
         #: Set briefly after a failover.
-        self.switched = asyncio.Event()
+        self.failover_event = asyncio.Event()
         level = durability or self.servers.connections.durability or "primary"
         self.confirmations = Confirmations(level, self.settings, self.ask_each)
         #: False once a server has rejected CLIENT ID or CLIENT UNBLOCK: blocking reads cannot be interrupted.
@@ -130,9 +131,9 @@ class Store:
         self.writes = self.links("write")
 
     @property
-    def genuine(self) -> bool:
+    def is_real_server(self) -> bool:
         """True for a real server, False for fakeredis."""
-        return self.servers.connections.genuine
+        return self.servers.connections.is_real_server
 
     @property
     def where(self) -> str:
@@ -144,16 +145,16 @@ class Store:
         return self.servers.closed
 
     @property
-    def home(self) -> ProcessGuard | None:
+    def process_guard(self) -> ProcessGuard | None:
         """The process and loop of the first call."""
-        return self.servers.home
+        return self.servers.process_guard
 
     __reduce__ = uncopied
 
     def script(self, name: str) -> Script:
-        return load_script(name, shebang=self.genuine, movable=self.movable)
+        return load_script(name, shebang=self.is_real_server, movable=self.movable)
 
-    async def ahead(self, key: str) -> int:
+    async def clock_offset_ms(self, key: str) -> int:
         """Return the offset in ms of a test mesh's clock, which is stored in ``key``. Other meshes return 0."""
         return int(await self.command("GET", key) or 0) if self.movable else 0
 
@@ -209,7 +210,7 @@ class Store:
             async with self._borrowed(str(keys[0])) as borrowed:
                 return await self.run(name, keys, args, borrowed, durability)
         script, args = self.script(name), within_limit(keys, args)
-        level = durability or self.confirmations.own
+        level = durability or self.confirmations.default
         if level.name != "primary" and (name in _MUST_CONFIRM or name in _TRY_TO_CONFIRM):
             return await self._run_confirmed(name, script, keys, args, link, level)
 
@@ -229,9 +230,9 @@ class Store:
             # Some servers do not report which command of the script was denied.
             try:
                 await self.check_rights(prefix)
-            except Forbidden as named:
-                self.lacking(named)
-                raise named from error
+            except Forbidden as detailed:
+                self.record_forbidden(detailed)
+                raise detailed from error
             raise
 
     async def _run_confirmed(
@@ -350,11 +351,11 @@ class Store:
                     return str(stream)
         return key_in(args) or ""
 
-    def meaning(self, error: BaseException) -> MeshError:
+    def translate(self, error: BaseException) -> MeshError:
         """Translate a redis-py error to a MeshError, and record it if it is a permission error."""
         found = translate_error(error, self.where)
         if isinstance(found, Forbidden):
-            self.lacking(found, quiet=_UNNAMED_ACL_ERROR in str(found))
+            self.record_forbidden(found, quiet=_UNNAMED_ACL_ERROR in str(found))
         return found
 
     async def check_rights(self, prefix: str) -> None:
@@ -362,7 +363,7 @@ class Store:
 
         Raises Forbidden, which lists the missing permissions, or ServerUnfit if the server lacks a command.
         """
-        if not self.genuine:
+        if not self.is_real_server:
             return
         replies = await self.commands(calls(prefix), strict=False)
         refused = {
@@ -371,7 +372,7 @@ class Store:
             if isinstance(reply, ResponseError) and forbidden(reply)
         }
         if refused:
-            raise lack(self.where, prefix, refused)
+            raise permission_error(self.where, prefix, refused)
         errors = {name: reply for name, reply in zip(RIGHTS, replies, strict=True) if isinstance(reply, ResponseError)}
         if missing := [name for name, error in errors.items() if unknown_command(error)]:
             raise ServerUnfit(
@@ -382,16 +383,16 @@ class Store:
     async def watch_rights(self, prefix: str) -> None:
         """Repeat `check_rights` forever, so that a revoked permission is logged before it is needed."""
         pause = PERMISSION_CHECK_INTERVAL_S
-        while self.genuine:
+        while self.is_real_server:
             await asyncio.sleep(pause * random.uniform(0.8, 1.0))
             try:
                 await self.check_rights(prefix)
                 pause = PERMISSION_CHECK_INTERVAL_S
             except Forbidden as error:
-                self.lacking(error)
+                self.record_forbidden(error)
                 pause = 5.0
 
-    def lacking(self, error: Forbidden, *, quiet: bool = False) -> None:
+    def record_forbidden(self, error: Forbidden, *, quiet: bool = False) -> None:
         """Record a permission error and log it at most once a minute. Pass ``quiet`` if a better error will follow."""
         now = self.forbidden_at = time.monotonic()
         if now - self._forbidden_logged_at > 60 and not quiet:
@@ -412,7 +413,7 @@ class Store:
         replies: list[Reply] = await self._with_retries(lambda: self._pipelines(listed))
         for reply in replies if strict else ():
             if isinstance(reply, ResponseError) and forbidden(reply):
-                raise self.meaning(reply) from reply
+                raise self.translate(reply) from reply
         return replies
 
     async def _pipelines(self, commands: Sequence[Sequence[Any]]) -> list[Reply]:
@@ -443,7 +444,7 @@ class Store:
     def _require_transient(self, error: Exception) -> Exception:
         """Return the error if a retry may succeed. Otherwise raise its translation."""
         if not is_transient(error):
-            raise self.meaning(error) from error
+            raise self.translate(error) from error
         return error
 
     async def _with_retries(self, attempt: Callable[[], Any]) -> Reply:
@@ -458,7 +459,7 @@ class Store:
                     self._warned_at = self.failed_at
                     _log.warning("%s; trying again", translate_error(error, self.where))
         if self.servers.primaries is not None:
-            self.servers.primaries.doubt()
+            self.servers.primaries.request_refresh()
 
         async def retry() -> Reply:
             nonlocal last_error
@@ -468,11 +469,11 @@ class Store:
                 last_error = self._require_transient(error)
                 self.failed_at = time.monotonic()
                 if self.servers.primaries is not None:
-                    self.servers.primaries.doubt()
+                    self.servers.primaries.request_refresh()
                 raise _TransientFailure from error
 
         if self.patience == 0:
-            raise self.meaning(last_error) from last_error
+            raise self.translate(last_error) from last_error
         options: dict[str, Any] = {} if self.patience is None else {"stop": stop_after_delay(self.patience)}
         try:
             return await AsyncRetrying(
@@ -483,47 +484,47 @@ class Store:
                 **options,
             )(retry)
         except _TransientFailure:
-            raise self.meaning(last_error) from last_error
+            raise self.translate(last_error) from last_error
 
     async def _backoff_sleep(self, seconds: float) -> None:
         """Sleep between retries, waking early after a failover."""
         try:
             async with asyncio.timeout(seconds):
-                await self.switched.wait()
+                await self.failover_event.wait()
         except TimeoutError:
             pass
 
     async def _follow_switch(self) -> None:
         """After a failover, close the connections to former primaries, even in a blocking read, and wake retries."""
         for link in list(self._links):
-            if link.astray:
+            if link.is_stale:
                 await link.close()
                 link.server = None
-        self.switched.set()
-        self.switched.clear()
+        self.failover_event.set()
+        self.failover_event.clear()
 
-    async def judge(self, *, unsafe: bool = False, looking: bool = False) -> None:
+    async def check_servers(self, *, unsafe: bool = False, looking: bool = False) -> None:
         """Check that the servers can run a mesh safely. Raises ServerUnfit, ConfigError or StoreUnavailable.
 
         ``unsafe`` accepts a server that may evict keys. ``looking`` is for read-only clients, and accepts a replica and
         a user who may not run INFO.
         """
         try:
-            servers = await self.about()
+            servers = await self.server_info()
         except ConfigError as error:
             if looking and "NOPERM" in str(error):
                 return
             raise
-        level, alone = self.confirmations.own, self.servers.primaries is None
+        level, alone = self.confirmations.default, self.servers.primaries is None
         for server, info in servers.items():
-            where = self.named(server)
+            where = self.server_name(server)
             check_fit(where, info, level, unsafe=unsafe, looking=looking, alone=alone)
-            for text, fix in doubts(info, level):
+            for text, fix in known_bugs(info, level):
                 _log.warning("the server at %s: %s; %s", where, text, fix)
 
-    async def about(self) -> dict[Address | None, dict[str, str]]:
+    async def server_info(self) -> dict[Address | None, dict[str, str]]:
         """Return the INFO fields of each primary. The result is empty for fakeredis."""
-        if not self.genuine:
+        if not self.is_real_server:
             return {}
         # The first command also discovers the other servers.
         texts: dict[Address | None, str] = {}
@@ -547,10 +548,10 @@ class Store:
         found = {}
         for server in self.servers.all():
             async with self._borrowed(None, server) as link:
-                (found[self.named(server)],) = await self._with_retries(partial(link.pipeline, [command]))
+                (found[self.server_name(server)],) = await self._with_retries(partial(link.pipeline, [command]))
         return found
 
-    def named(self, server: Address | None) -> str:
+    def server_name(self, server: Address | None) -> str:
         """Return a server's display name: ``host:port``, or the redacted URL if there is only one server."""
         return f"{server[0]}:{server[1]}" if server else self.where
 
@@ -566,9 +567,9 @@ class Store:
         Raises MeshError if the connection breaks, because the next primary may lack those writes.
         """
         try:
-            await self.confirmations.confirm(prefix, link, self.confirmations.own)
+            await self.confirmations.confirm(prefix, link, self.confirmations.default)
         except (RedisError, OSError, TimeoutError) as error:
-            raise self.meaning(error) from error
+            raise self.translate(error) from error
 
     async def identify(self, link: Link, key: str) -> None:
         """Connect ``link`` to the server that holds ``key``, and fetch the client ID that `unblock` needs.
@@ -577,7 +578,7 @@ class Store:
         """
         if not self.can_unblock:
             return
-        probes = [("CLIENT", "ID"), ("CLIENT", "UNBLOCK", 0)] if self.genuine else [("CLIENT", "ID")]
+        probes = [("CLIENT", "ID"), ("CLIENT", "UNBLOCK", 0)] if self.is_real_server else [("CLIENT", "ID")]
         _, *replies = await self._with_retries(lambda: link.pipeline([("EXISTS", key), *probes]))
         if all(isinstance(reply, int) for reply in replies):
             link.client_id = replies[0]
@@ -598,14 +599,31 @@ class Store:
         Connections that belong to another process or to a finished event loop are left untouched.
         """
         self.servers.closed = True
-        self.over.set()
-        if self.home is not None and self.home.gone:
+        self.closed_event.set()
+        if self.process_guard is not None and self.process_guard.gone:
             return
         await self.servers.close()
         for link in self._links:
             await link.close()
         self._links.clear()
         self._idle.clear()
+
+
+#: Earlier name -> current name. `Mesh.store` is internal, but programs written for earlier releases may use it.
+_RENAMED = {
+    "about": "server_info",
+    "ahead": "clock_offset_ms",
+    "genuine": "is_real_server",
+    "home": "process_guard",
+    "judge": "check_servers",
+    "lacking": "record_forbidden",
+    "meaning": "translate",
+    "named": "server_name",
+    "over": "closed_event",
+    "switched": "failover_event",
+}
+for _earlier, _current in _RENAMED.items():
+    setattr(Store, _earlier, property(attrgetter(_current)))
 
 
 def _unconfirmed_message(where: str, level: Durability) -> str:

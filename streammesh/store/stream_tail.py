@@ -40,19 +40,19 @@ class Tail:
         """
         names = list(self.cursors if streams is None else streams)
         while True:
-            if self._checked != self.link.since and self._store.genuine:
+            if self._checked != self.link.since and self._store.is_real_server:
                 await self._rewind(names)
             after = [*names, *(self.cursors[name] for name in names)]
             block = ("BLOCK", max(1, int(seconds * 1000)))
             command = ("XREAD", "COUNT", count, *block, "STREAMS", *after)
             reply = await self._store.command(*command, link=self.link, timeout=seconds + 3)
-            if not reply and not self._store.genuine:
+            if not reply and not self._store.is_real_server:
                 # fakeredis ends a blocking read with COUNT too early, without entries.
                 reply = await self._store.command("XREAD", "COUNT", count, "STREAMS", *after, link=self.link)
             if all(self.cursors[name] == "0-0" for name in names):
                 self._checked = self.link.since
             # If the link reconnected during the read, it may have reached another server, so rewind and read again.
-            if self._checked == self.link.since or not self._store.genuine:
+            if self._checked == self.link.since or not self._store.is_real_server:
                 for stream, entries in reply or ():
                     self._seen.setdefault(stream, deque(maxlen=REMEMBERED_IDS)).extend(entry for entry, _ in entries)
                 return [(stream, entry, flat) for stream, entries in reply or () for entry, flat in entries]

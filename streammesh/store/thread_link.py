@@ -74,7 +74,7 @@ class ThreadLink:
                 )
         for index, reply in replies.items():
             if isinstance(reply, Exception):
-                error = self._store.meaning(reply)
+                error = self._store.translate(reply)
                 error.__cause__ = reply
                 replies[index] = error
         return [replies[at] for at in range(len(calls))]
@@ -112,7 +112,7 @@ class ThreadLink:
 
     def broken(self) -> bool:
         """Return True if a server has closed an idle connection. The next call then reconnects."""
-        if not self._store.genuine:
+        if not self._store.is_real_server:
             return False
         ended = []
         for server, connection in self._open.items():

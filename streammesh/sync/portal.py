@@ -279,8 +279,8 @@ class Portal:
         await self._mesh.open()
         store = self._mesh.store
         # Only the loop thread follows failovers, chooses shards, waits for replicas and opens spans.
-        single = store.genuine and store.servers.primaries is None and self._mesh.keys.shards == 1
-        if single and store.confirmations.own.name == "primary" and self._mesh.spans is None:
+        single = store.is_real_server and store.servers.primaries is None and self._mesh.keys.shards == 1
+        if single and store.confirmations.default.name == "primary" and self._mesh.spans is None:
             loop.idle_link.append(ThreadLink(store, "direct", timeout=DIRECT_TIMEOUT_S))
 
     def can_run_script(self) -> bool:

@@ -28,7 +28,7 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import reference_in
 from streammesh.store.batcher import Batch
-from streammesh.store.confirmations import Unsure
+from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.large_values import LargeValues
 from streammesh.store.link import Reply
 from streammesh.store.reply_listener import Answer, Replies
@@ -112,7 +112,7 @@ class Tasks:
         try:
             verdicts: list[str] = await self._store.run(script, keys, args, self._store.writes, level)
         except Unconfirmed as error:
-            return [Unsure(verdict) for verdict in error.written]
+            return [UnconfirmedReply(verdict) for verdict in error.written]
         return verdicts
 
     def _prepare(
@@ -215,8 +215,8 @@ class Tasks:
             self._replies.under_way.discard(id)
         make_handle = self._handle_or_raise if dedup is None else self._deduplicated_handle
         task = make_handle(id, await self._recheck_conflict(id, body, verdict), explicit_id, pushed)
-        task.confirmed = (level or self._store.confirmations.own).name
-        if isinstance(verdict, Unsure):
+        task.confirmed = (level or self._store.confirmations.default).name
+        if isinstance(verdict, UnconfirmedReply):
             task.confirmed = "primary"
             raise unconfirmed(task, f"task {id}")
         return task
@@ -383,7 +383,7 @@ class Tasks:
             for entry in batch:
                 if isinstance(entry, tuple):
                     verdict, pushed = next(replies)
-                    unsure += isinstance(verdict, Unsure)
+                    unsure += isinstance(verdict, UnconfirmedReply)
                     if verdict == "ok":
                         outcomes.append(Task(self, entry[0], True, pushed))
                     else:
@@ -395,7 +395,7 @@ class Tasks:
         await send_in_order(batches(payloads, ids, await self._id_factory(capability)), send, overlap=in_memory)
         for task in outcomes:
             if isinstance(task, Task):
-                task.confirmed = "primary" if unsure else (level or self._store.confirmations.own).name
+                task.confirmed = "primary" if unsure else (level or self._store.confirmations.default).name
         if unsure:
             raise unconfirmed(outcomes, f"{unsure} of {len(outcomes)} tasks")
         return outcomes

@@ -148,7 +148,7 @@ class Chunks:
                 finished = ended.done() or not is_open(state)
                 page = await self._pages.put((id, reader.entry))
                 if isinstance(page, Exception):
-                    raise self._store.meaning(page) from page
+                    raise self._store.translate(page) from page
                 for part in reader.parts(page):
                     yield part
                     tick_at = now() + idle_s

@@ -120,7 +120,7 @@ async def test_the_blocking_client_takes_functions_too(url: str, namespace: str,
                 len(client.start(order, to="ann").result(20)),
             )
 
-    if mesh.store.genuine:
+    if mesh.store.is_real_server:
         assert await asyncio.to_thread(plainly) == (100, 3, 2)
 
 

@@ -24,7 +24,7 @@ from streammesh.errors import (
     StoreUnavailable,
 )
 from streammesh.store.connections import redacted
-from streammesh.store.server_fitness import doubts
+from streammesh.store.server_fitness import known_bugs
 from streammesh.testing.until_idle import run_until_idle
 from streammesh.wire.durability import Durability
 from tests.support.closed_port import CLOSED
@@ -111,7 +111,7 @@ async def test_server_without_scripting_raises_server_unfit_on_connect(refusal: 
     ],
 )
 def test_server_version_with_known_bugs_causes_a_warning(said: dict[str, str], durability: str, warning: str) -> None:
-    told = ["; ".join(one) for one in doubts(said, Durability.named(durability))]
+    told = ["; ".join(one) for one in known_bugs(said, Durability.named(durability))]
     assert [warning in one for one in told] == ([True] if warning else [])
 
 

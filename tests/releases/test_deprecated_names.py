@@ -134,3 +134,13 @@ async def test_saga_can_be_rolled_back_manually(mesh: Mesh, roll_back: Callable[
     await run_until_idle(mesh, agent)
     assert await handle.result(timeout=10) == ["ValueError: unknown seat"]
     assert released == ["4b", "4a"]
+
+
+async def test_store_of_a_mesh_keeps_its_earlier_attribute_names(mesh: Mesh) -> None:
+    store: Any = mesh.store
+    assert store.genuine is store.is_real_server
+    assert store.home is store.process_guard
+    assert (store.over, store.switched) == (store.closed_event, store.failover_event)
+    assert (store.meaning, store.lacking) == (store.translate, store.record_forbidden)
+    assert (store.judge, store.about) == (store.check_servers, store.server_info)
+    assert (store.ahead, store.named) == (store.clock_offset_ms, store.server_name)

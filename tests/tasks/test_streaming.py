@@ -82,7 +82,7 @@ async def test_many_chunks_of_a_thread_reach_many_readers_in_order(
     for found in await asyncio.gather(*readers):
         assert found == list(range(20))
     assert await other == list(range(3000))
-    if mesh.store.genuine:
+    if mesh.store.is_real_server:
         # Other tests have agents on this server, in databases of their own.
         own = f" db={(await mesh.store.command('CLIENT', 'INFO')).partition(' db=')[2].split()[0]} "
         connections = (await mesh.store.command("CLIENT", "LIST")).splitlines()

@@ -238,7 +238,7 @@ class ShardClaimer:
             await asyncio.sleep(0.05)
             return True
         self.backlog += entries
-        if not entries and not self._claimer.mesh.store.genuine:
+        if not entries and not self._claimer.mesh.store.is_real_server:
             # fakeredis wakes a counted blocking read without an entry.
             self.look = True
         return self.look or bool(self.backlog)

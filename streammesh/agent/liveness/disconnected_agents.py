@@ -61,7 +61,7 @@ class VanishedAgents:
         store, turn = self._mesh.store, self._mesh.keys.look
         # The number of agents is not known yet.
         alone, pause = False, 0.0
-        while store.genuine:
+        while store.is_real_server:
             try:
                 if self._link.client_id is None:
                     await self._connect()

@@ -70,7 +70,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
             # The server responds but is unusable. Its INFO reply may show why.
             store = session.mesh(looking=True).store
             try:
-                findings += await examine_server(store) if store.genuine else []
+                findings += await examine_server(store) if store.is_real_server else []
             finally:
                 await store.close()
             if not any(finding.verdict == "fault" for finding in findings):

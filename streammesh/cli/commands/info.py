@@ -99,14 +99,14 @@ async def _schedules_line(mesh: Mesh, seen: Overview) -> str:
 
 async def server_of(mesh: Mesh) -> dict[str, Any]:
     """Return the flavor, version and uptime of the first shard's server, and the primaries if there are several."""
-    servers = await mesh.store.about()
+    servers = await mesh.store.server_info()
     if not servers:
         return {"flavour": "fakeredis", "version": "", "uptime": None}
     details = next(iter(servers.values()))
     flavour = "valkey" if "valkey_version" in details else "redis"
     version = details.get("valkey_version") or details.get("redis_version", "?")
     return {"flavour": flavour, "version": version, "uptime": int(details.get("uptime_in_seconds", 0))} | (
-        {"primaries": [mesh.store.named(address) for address in servers]} if mesh.store.servers.primaries else {}
+        {"primaries": [mesh.store.server_name(address) for address in servers]} if mesh.store.servers.primaries else {}
     )
 
 

@@ -110,7 +110,7 @@ class Primaries:
         if self._follower is not None:
             unlist(self._follower) if running else listed(self._follower)
 
-    def doubt(self) -> None:
+    def request_refresh(self) -> None:
         """Request an immediate poll after a failed call."""
         self._refresh_requested.set()
 
@@ -118,7 +118,7 @@ class Primaries:
         """Record a MOVED redirect of ``slot`` to the server ``to``."""
         if (address := self._url.reached(*to))[0] != "?":
             self._moved[slot] = address
-        self.doubt()
+        self.request_refresh()
 
     def all(self) -> list[Address]:
         """Return all known primaries in a stable order."""
