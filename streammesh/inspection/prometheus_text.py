@@ -15,8 +15,8 @@ from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
+from streammesh.text.printable import clean
 from streammesh.wire.keys import Keys
-from streammesh.wire.printable import clean
 from streammesh.wire.task_statistics import BOUNDS, ENDS
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -32,12 +32,12 @@ from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
+from streammesh.text.printable import clean, json_text
 from streammesh.web.access import Access
 from streammesh.web.guard import base_of, current_user, is_viewer
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
 from streammesh.wire.gateway_calls import FINAL_CALL
-from streammesh.wire.printable import clean, json_text
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration, iso
 

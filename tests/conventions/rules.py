@@ -32,8 +32,8 @@ LAYERS = tuple(frozenset(layer.split()) for layers in GROUPS.values() for layer 
 #: The layers within the agent package, lowest first. Modules outside these subpackages are above all of them.
 AGENT_LAYERS = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
 
-#: Modules that only forward to their new location. Running agents start the first two by name.
-FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer", "wire.printable"}
+#: Modules that only forward to their new location. Running agents start them by name.
+FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer"}
 
 #: Pure modules need no Redis. They import neither the store nor any module that imports it.
 PURE = re.compile(

@@ -12,7 +12,7 @@ from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.run_waits import waits_of_head
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
-from streammesh.wire.printable import json_text
+from streammesh.text.printable import json_text
 from streammesh.wire.times import duration, iso
 
 if TYPE_CHECKING:

@@ -16,7 +16,7 @@ from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.made_fields import differs_at, leave_unset, made_fields, not_derived, with_fields
 from streammesh.serialization.pydantic_models import makes_defaults
 from streammesh.serialization.value_errors import ValueMismatch
-from streammesh.wire.printable import logger
+from streammesh.text.printable import logger
 from streammesh.wire.text_checks import truncated
 
 T = TypeVar("T")
