@@ -5,6 +5,7 @@ They read only fields that every release writes. `meets_conditions` in lua/lib/i
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -19,6 +20,7 @@ from streammesh.wire.text_checks import plain
 
 #: A failed step or child adds this in front of its own error.
 _STEP_FAILED = "StepFailed: "
+_MEMBERS = re.compile(r" sub-exceptions?\): (.*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +67,7 @@ class RunConditions:
             return False
         if self.ended_until and not (ended and ended < self.ended_until):
             return False
-        if self.error_type and self.error_type not in error_types(record.get("error") or ""):
+        if self.error_type and not _has_error_type(record.get("error") or "", self.error_type):
             return False
         return not (self.top_level and record.get("parent"))
 
@@ -77,6 +79,14 @@ def error_types(error: str) -> list[str]:
         error = error.removeprefix(_STEP_FAILED)
         names.append(error_type_of(error))
     return [name for name in names if name]
+
+
+def _has_error_type(error: str, name: str) -> bool:
+    """Return whether the error, or a member that the message of an exception group lists, has the class ``name``."""
+    members = _MEMBERS.search(error)
+    return any(
+        name in error_types(one) for one in (error, *(re.findall("; ([^;]*)", f"; {members[1]}") if members else ()))
+    )
 
 
 NO_CONDITIONS = RunConditions()

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import InvalidPayload
+from streammesh.errors import InvalidPayload, StepFailed
 from streammesh.inspection.paging import Query
 from streammesh.sync import Mesh as SyncMesh
+from streammesh.wire.error_text import error_text
 from tests.inspection.test_complete_lists import all_pages
 from tests.support.payment_outage import Outage, outage
 
@@ -58,6 +59,16 @@ async def test_error_type_filter_matches_whole_class_names_including_step_causes
     assert await listed(mesh, error_type="ConnectionError") == {"real", "real:pay"}
     assert await listed(mesh, error_type="ConnectionError", top_level=True) == {"real"}
     assert await listed(mesh, error_type="KeyError", state="open") == set()
+
+
+@pytest.mark.usefixtures("source")
+async def test_error_type_filter_matches_the_members_of_an_exception_group(mesh: Mesh, outage: Outage) -> None:
+    group = ExceptionGroup("KeyError", [StepFailed("ConnectionError: down", path="send.0"), OSError()])
+    await outage.start("buggy", "group")
+    await mesh.store.command("HSET", mesh.keys.run("group"), "error", error_text(group))
+    for name in ("ExceptionGroup", "StepFailed", "ConnectionError", "OSError"):
+        assert await listed(mesh, error_type=name) == {"group"}
+    assert await listed(mesh, error_type="KeyError") == set()
 
 
 @pytest.mark.sharded

@@ -81,13 +81,23 @@ local function wants_name(query, name, version)
 end
 
 -- Returns whether the error `message` has the class `name`, or is a StepFailed that an error of that class caused.
-local function has_error_type(message, name)
+local function is_error_type(message, name)
   while true do
     local rest = string.sub(message, 1, #name) == name and string.sub(message, #name + 1, #name + 8)
     if rest and (rest == '' or rest == ' (note: ' or string.sub(rest, 1, 1) == ':') then return true end
     if string.sub(message, 1, 12) ~= 'StepFailed: ' then return false end
     message = string.sub(message, 13)
   end
+end
+
+-- As `is_error_type`, for the error or any member that its message lists. See wire/error_text.py.
+local function has_error_type(message, name)
+  if is_error_type(message, name) then return true end
+  local members = string.match(message, ' sub%-exceptions?%): (.*)$')
+  for member in string.gmatch(members and '; ' .. members or '', '; ([^;]*)') do
+    if is_error_type(member, name) then return true end
+  end
+  return false
 end
 
 local function meets_conditions(query, key)
