@@ -141,7 +141,7 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
     """Build the steps from the journal alone."""
     generation, life = (records[0].get("generation", 0), records[0].get("life", "")) if records else (0, "")
     notifications = [record for record in records[1:] if is_told(record)]
-    times = [_ms(records[0].get("at")) if records else None, *(_ms(note.get("at")) for note in notifications)]
+    times = _notification_times(records)
     answers = {note["of"]: note for note in notifications if note["what"] in ("done", "failed", "fired")}
     ended = {record["path"] for record in records if record["what"] == "step"}
     fork = records[0].get("fork") if records else None
@@ -196,6 +196,18 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
                 )
             steps.append(_command_step(of, record, answers.get(record["path"]), head, _time_at(times, record["after"])))
     return steps
+
+
+def _notification_times(records: Sequence[Mapping[str, Any]]) -> list[float | None]:
+    """Return when the run started and received each notification. A reused outcome arrived after its retry."""
+    times, retried = [_ms(records[0].get("at")) if records else None], 0.0
+    for record in records[1:]:
+        if record["what"] == "retry":
+            retried = _ms(record.get("at")) or retried
+        elif is_told(record):
+            at = _ms(record.get("at"))
+            times.append(max(at, retried, times[-1] or 0) if at and retried else at)
+    return times
 
 
 def _local_step(record: Mapping[str, Any], began: float | None, ended: float | None) -> Step:
