@@ -138,7 +138,7 @@ def replay_every_prefix(
     # A retry has changed the records before it, so the run never had those prefixes.
     retries = [length for length, record in enumerate(journal, 1) if record["what"] == "retry"]
     for length in range(max([journal[0].get("fork", {}).get("records", 1), *retries]), len(journal)):
-        last = max((record["after"] for record in journal[:length] if _recorded_when_issued(record)), default=0)
+        last = max((record["after"] for record in journal[:length] if _is_command(record)), default=0)
         if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.
             continue
@@ -156,6 +156,10 @@ def replay_every_prefix(
                 "with the full journal"
             )
     return result
+
+
+def _is_command(record: Mapping[str, Any]) -> bool:
+    return "after" in record and record["what"] != "superseded"
 
 
 def _recorded_when_issued(record: Mapping[str, Any]) -> bool:
