@@ -89,7 +89,8 @@ async def run_agent(
     if options.get("session") is not None:
         options["session"] = _Session(options["session"])
     next_input: Any = input
-    with run.section(re.sub(r"[^a-z0-9]+", "-", f"openai-{agent.name}".lower())[:64]), _blaming_the_request(run):
+    section = re.sub(r"[^a-z0-9]+", "-", f"openai-{agent.name}".lower())[:64]
+    with run.section(section, depends_on=options.get("context")), _blaming_the_request(run):
         while True:
             result = await _run_traced(run, agent, next_input, config, options)
             if not result.interruptions:

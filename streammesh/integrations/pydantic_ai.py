@@ -132,7 +132,7 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
             return await super().wrap_run(ctx, handler=handler)
         # With an executor, plain `def` callbacks go through the loop, and the section runs them inline.
         with (
-            _section(run, self.name),
+            _section(run, self.name, ctx.deps),
             Agent.using_thread_executor(Executor()),
             durable_exec.replay_scope(),
             _blaming_invalid_answers(run),
@@ -305,10 +305,11 @@ def _blaming_invalid_answers(run: Run) -> Iterator[None]:
             _latest_requests.reset(token)
 
 
-def _section(run: Run, agent_name: str) -> AbstractContextManager[None]:
+def _section(run: Run, agent_name: str, deps: object = None) -> AbstractContextManager[None]:
     name = re.sub(r"[^A-Za-z0-9_.-]+", "-", agent_name)
     # Names that look like the path of an asyncio task are reserved.
-    return run.section((name if re.match(r"(?!c[\d.]*$)[A-Za-z_]", name) else f"_{name}")[:64], inline_threads=True)
+    name = name if re.match(r"(?!c[\d.]*$)[A-Za-z_]", name) else f"_{name}"
+    return run.section(name[:64], inline_threads=True, depends_on=deps)
 
 
 def _now() -> datetime:

@@ -6,17 +6,13 @@ workflow handled keeps its outcome, because a different outcome could repeat the
 
 from __future__ import annotations
 
-import re
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import itemgetter
 
-from streammesh.runs.engine.earlier_calls import Record, parents_of, scope_of
+from streammesh.runs.engine.earlier_calls import Record, is_task, parents_of, scope_of
 from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARKS, is_told
-
-#: The scopes of asyncio tasks. Sections and update handlers have names instead.
-_TASK_SCOPE = re.compile(r"[c\d.]*")
 
 
 class JournalIndex:
@@ -131,8 +127,7 @@ class _Progress:
         if self._last_attempt.get((scope, command["name"], command.get("args", "")), -1) >= number and not raised:
             return True
         # Concurrent tasks share a section, so a later command in it may belong to a sibling.
-        is_task = bool(_TASK_SCOPE.fullmatch(scope))
-        if is_task and _next((self._regular if raised else self._all)[scope], number) is not None:
+        if is_task(scope) and _next((self._regular if raised else self._all)[scope], number) is not None:
             return True
         if index < self._first_cause and not raised:
             later = (_next(self._all[other], number) for other in (scope, *parents_of(scope)))
@@ -141,7 +136,7 @@ class _Progress:
             return False  # Earlier releases did not record whether a later command was cleanup.
         continued = [count for other in parents_of(scope) if (count := _next(self._regular[other], number)) is not None]
         # If a cause struck while the task was running, its parent continued because of that cause.
-        started, causes = self._all[scope][0] if is_task else command["after"], self._cause_numbers
+        started, causes = self._all[scope][0] if is_task(scope) else command["after"], self._cause_numbers
         return bool(continued) and bisect_right(causes, started) == bisect_right(causes, min(continued))
 
 

@@ -60,7 +60,7 @@ def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> Ret
     fork_path = next(iter(steps), "") or next(reversed(journal.work), "STEP")
     _check_compensations(id, journal, ending, later_paths if cuts else None)
     _check_repeatable(id, journal, steps)
-    _check_later_steps(id, journal, later_paths - steps.keys(), fork_path)
+    _check_later_steps(id, journal, later_paths - steps.keys(), steps, fork_path)
     unanswered = _unanswered(journal)
     reissued = {index for index in unanswered if records[index]["what"] in _REISSUED}
     reissued |= {index for index, record in journal.commands.items() if record["path"] in steps}
@@ -135,7 +135,9 @@ def _check_repeatable(id: str, journal: JournalIndex, steps: Mapping[str, int]) 
             raise rejection(id, f"the writes of its step {path} may have been partly applied", path)
 
 
-def _check_later_steps(id: str, journal: JournalIndex, paths: set[str], fork_path: str) -> None:
+def _check_later_steps(
+    id: str, journal: JournalIndex, paths: set[str], retried: Mapping[str, int], fork_path: str
+) -> None:
     """Raise RunConflict unless the retry can recognize the steps at ``paths``, which were issued after the failure."""
     timeout = None
     for path, index in journal.outcomes.items():
@@ -149,7 +151,9 @@ def _check_later_steps(id: str, journal: JournalIndex, paths: set[str], fork_pat
         if timeout and command["after"] >= timeout[1] and scope_of(path).startswith(scope_of(timeout[0])):
             problem = f"after the failure, it handled the timeout {timeout[0]} and ran {path}, and the work that timed "
             raise rejection(id, f"{problem}out could now succeed as well", fork_path)
-        if is_provable(command) or ("handling" in command and "once" not in command):
+        # An error handler of the failure may run again.
+        in_handler = command.get("handling") == "-" or command.get("handling") in retried
+        if is_provable(command) or (in_handler and "once" not in command):
             continue
         reason = (
             "it has an argument that cannot be compared, such as a client, or it is a library step without a retry_key"

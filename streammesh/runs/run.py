@@ -33,7 +33,7 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidV
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
-from streammesh.runs.engine.call_digest import library_digest, payload_digest, value_digest
+from streammesh.runs.engine.call_digest import Digest, library_digest, payload_digest, value_digest
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.failure_causes import blame
@@ -41,7 +41,7 @@ from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
 from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
-from streammesh.runs.engine.sections import open_section
+from streammesh.runs.engine.sections import current_section, open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
 from streammesh.runs.updates import answered_by
@@ -424,8 +424,9 @@ class Run:
         fields = {} if fingerprint is None else digested(fingerprint)
         path = self._commands.path(name[:64])
 
-        def digest() -> str:
-            return library_digest(fingerprint, str((retry_key() if callable(retry_key) else retry_key) or ""))
+        def digest() -> Digest:
+            key, section = retry_key() if callable(retry_key) else retry_key, current_section.get()
+            return library_digest(fingerprint, str(key or ""), section.depends_on if section else None)
 
         self._commands.library_step(path, name, function, fields, digest, options)
         return await self._commands.outcome(path)
@@ -443,17 +444,23 @@ class Run:
         """
         blame(error, paths)
 
-    def section(self, name: str, *, inline_threads: bool = False) -> AbstractContextManager[None]:
+    def section(
+        self, name: str, *, inline_threads: bool = False, depends_on: Any = None
+    ) -> AbstractContextManager[None]:
         """Number the commands of a block independently of asyncio tasks: ``with run.section("support")``.
 
         Commands in the block, and in tasks created in it, get paths such as ``support:lookup.0``. They are counted per
         section name over the whole run, so open runs still replay after a framework adds or removes a task.
 
         With ``inline_threads``, ``run_in_executor`` and ``asyncio.to_thread`` call their function immediately instead
-        of raising. The function is then workflow code and must be deterministic. Raises ConfigError for a bad name.
+        of raising. The function is then workflow code and must be deterministic.
+
+        ``depends_on`` is a value that the block's library steps use besides their ``retry_key``, such as an agent's
+        dependencies. A retry compares it as it does the argument of a local step. Raises ConfigError for a bad name.
         """
         self._commands.check_inside()
-        return open_section(name, option_checks.switch(inline_threads, "inline_threads"))
+        digest = None if depends_on is None else self._commands.digest_of("", id, (depends_on,), {})
+        return open_section(name, option_checks.switch(inline_threads, "inline_threads"), digest)
 
     # -- time, randomness and waiting
 

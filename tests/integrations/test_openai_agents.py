@@ -15,6 +15,7 @@ from streammesh import Agent, Mesh, Question, Run, current_run
 from streammesh.errors import ConfigError, RunCancelled, RunFailed, StepFailed
 from streammesh.testing import assert_replays
 from tests.integrations.kills import results_despite_kills
+from tests.runs.retry_bank import Bank, Payee, each
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -230,6 +231,27 @@ async def test_a_retry_repeats_the_last_request_with_all_its_attempts(
         await handle.result(30)
     await handle.retry()
     assert (await handle.result(30), kit.ran) == (True, ["none"])
+
+
+async def test_a_retry_tells_agent_runs_apart_by_their_context(kit: Any, sdk: Any, mesh: Mesh, serve: Serve) -> None:
+    bank = Bank("b")
+
+    async def refund(context: Any, arguments: str) -> str:
+        return await bank.pay(context.context)
+
+    llm = sdk.Agent("a", tools=[sdk.FunctionTool("refund", "", {}, refund)])
+    config = kit.Provider(lambda request: [*map(kit.say, kit.outputs(request))] or [kit.call("refund", "c")]).config
+
+    async def flow(run: Run) -> list[str]:
+        async def process(name: str) -> str:
+            await run.call("verify", name=name)
+            return (await kit.run_agent(run, llm, "Refund", run_config=config, context=Payee(name))).final_output
+
+        return await each("abc", process)
+
+    handle = await bank.fail(mesh, serve, flow)
+    await bank.retry(handle)
+    assert (await handle.result(), bank.effects) == ([f"receipt for {name}" for name in "abc"], ["a", "c", "b"])
 
 
 async def test_a_retry_tells_equal_tool_calls_of_different_conversations_apart(

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ import pytest
 from streammesh import Agent, Chunk, Mesh, Restarted, Run, TaskContext
 from streammesh.errors import ConfigError, RunFailed, StepFailed
 from streammesh.testing import assert_replays
+from tests.runs.retry_bank import Bank, Payee, each
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.serving import Serve, serving
@@ -346,6 +348,28 @@ async def test_a_retry_repeats_no_request_or_tool_of_the_other_agent_runs(
     await handle.retry()
     assert await handle.result(30) == sorted(sent) == list("012345")
     assert sorted(requests) == list("001122334455")
+
+
+async def test_a_retry_tells_agent_runs_apart_by_their_deps(apps: Any, mesh: Mesh, serve: Serve) -> None:
+    from pydantic_ai import RunContext
+
+    bank = Bank("b")
+
+    async def refund(ctx: RunContext[Any]) -> str:
+        return await ctx.deps.bank.pay(Payee(ctx.deps.customer))
+
+    llm = llm_with(apps.scripted([("refund", {})]), refund)
+
+    async def flow(run: Run) -> list[str]:
+        async def process(customer: str) -> str:
+            await run.call("verify", name=customer)
+            return (await llm.run("Refund the last order", deps=SimpleNamespace(bank=bank, customer=customer))).output
+
+        return await each("abc", process)
+
+    handle = await bank.fail(mesh, serve, flow)
+    await bank.retry(handle)
+    assert (await handle.result(), bank.effects) == ([f"receipt for {name}" for name in "abc"], ["a", "c", "b"])
 
 
 def test_framework_errors_survive_the_journal() -> None:

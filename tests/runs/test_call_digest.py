@@ -75,7 +75,7 @@ def pay(*args, **kwargs):
 
 def digest(function, *args, shared=None, **kwargs):
     names = shared or {}
-    return {"args": StepDigests(Tables()).of(function, args, kwargs, names, lambda value: names[id(value)])}
+    return StepDigests(Tables()).of(function, args, kwargs, names, lambda value: names[id(value)])
 
 
 def distinct_values():
@@ -195,22 +195,22 @@ def test_a_new_default_or_a_generated_field_does_not_prove_a_difference():
     assert compare(digest(pay, Payee("a")), digest(pay, extended("a"))) is Match.UNKNOWN
     assert compare(digest(pay, stamped("a")), digest(pay, stamped("a"))) is Match.UNKNOWN
     assert compare(digest(pay, stamped("a")), digest(pay, stamped("b"))) is Match.DIFFERENT
-    old, new = ({"args": payload_digest({"payee": payee})} for payee in (Payee("a"), extended("a")))
+    old, new = (payload_digest({"payee": payee}) for payee in (Payee("a"), extended("a")))
     assert compare(old, new) is Match.UNKNOWN
 
 
 def test_a_library_step_without_a_description_is_equal_to_nothing():
-    blank, described = {"args": library_digest(None, "")}, {"args": library_digest(None, "prompt")}
+    blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 
 
 def test_a_record_of_an_earlier_release_is_equal_only_by_its_whole_payload():
-    now = {"payload": {"n": 1}, "digest": "abc123", "args": payload_digest({"n": 1})}
+    now = {"payload": {"n": 1}, "digest": "abc123", **payload_digest({"n": 1})}
     assert compare({"payload": {"n": 1}}, now) is Match.EQUAL
     assert compare({"payload": {"n": 2}}, now) is Match.DIFFERENT
     assert compare({"payload": {"n": True}}, now) is Match.UNKNOWN
     assert compare({"digest": "abc123"}, now) is Match.UNKNOWN
-    assert compare({"payload": {"n": 1}}, now | {"args": payload_digest({"n": 1}, to="other")}) is Match.UNKNOWN
+    assert compare({"payload": {"n": 1}}, now | payload_digest({"n": 1}, to="other")) is Match.UNKNOWN
 
 
 def test_a_table_that_steps_share_is_read_once(monkeypatch):
@@ -222,4 +222,4 @@ def test_a_table_that_steps_share_is_read_once(monkeypatch):
     assert digests.of(pay, (table, 1), {}, (), str) == first
     assert reads == []
     monkeypatch.undo()
-    assert digest(pay, table, 1)["args"] == first
+    assert digest(pay, table, 1) == first

@@ -236,6 +236,128 @@ async def test_an_at_most_once_step_does_not_run_again_with_another_counter(mesh
     assert bank.effects == ["b", "c", "a"]
 
 
+@dataclass
+class Order:
+    receipts: list[str] = field(default_factory=list)
+
+
+@pytest.mark.parametrize("broken", ["b", "bc"])
+@pytest.mark.parametrize("kind", ["local step", "task"])
+async def test_an_argument_that_collects_the_results_does_not_make_a_later_item_run_again(mesh, serve, kind, broken):
+    bank = Bank(*broken)
+
+    async def verify(order: Order, name: str) -> None:
+        await bank.verify(Payee(name))
+
+    async def pay(order: Order, name: str) -> str:
+        return await bank.pay(Payee(name))
+
+    bank.agent.capability("verify_line", retries=0)(verify)
+    bank.agent.capability("pay_line")(pay)
+
+    async def flow(run: Run):
+        order = Order()
+
+        async def process(name):
+            if kind == "task":
+                await run.call("verify_line", order=order, name=name)
+                order.receipts.append(await run.call("pay_line", order=order, name=name))
+            else:
+                await run.step(verify, order, name)
+                order.receipts.append(await run.step(pay, order, name))
+
+        await each("abcd", process)
+
+    run = await bank.fail(mesh, serve, flow)
+    await assert_stopped(run, await bank.retry(run), "it is about the same item")
+    assert sorted(bank.effects) == list("abcd")
+
+
+async def test_items_that_share_an_argument_by_chance_are_not_confused(mesh, serve):
+    bank, lines = Bank(("a", 7)), {"a": [7, 5], "b": [5, 9]}
+
+    async def ship(customer, quantity):
+        await bank.verify(Payee((customer, quantity)))
+        bank.effects.append((customer, quantity))
+
+    async def flow(run: Run):
+        async def process(customer):
+            for quantity in lines[customer]:
+                await run.step(ship, customer, quantity)
+
+        await each("ab", process)
+
+    head = await bank.retry(await bank.fail(mesh, serve, flow))
+    assert (head.state, bank.effects) == ("succeeded", [("b", 5), ("b", 9), ("a", 7), ("a", 5)])
+
+
+@pytest.mark.parametrize("names", ["ab", "abcd"])
+async def test_a_task_does_not_take_the_number_that_a_waiting_sibling_has_drawn(mesh, serve, names):
+    bank, numbers = Bank("a"), itertools.count()
+
+    @bank.agent.capability("next_number")
+    async def next_number() -> int:
+        return next(numbers)
+
+    async def flow(run: Run):
+        turn = asyncio.Lock()
+
+        async def process(name):
+            async with turn:
+                await run.call("verify", name=name)
+                await run.step(bank.pay, Payee(f"{name}{await run.call('next_number')}"))
+
+        await each(names, {name: asyncio.ensure_future(process(name)) for name in names}.get)
+
+    head = await bank.retry(await bank.fail(mesh, serve, flow))
+    assert (head.state, bank.effects) == ("succeeded", [f"{name}{n}" for n, name in enumerate(f"{names[1:]}a")])
+
+
+async def test_the_workers_of_a_queue_reuse_each_others_results(mesh, serve):
+    bank, names = Bank("1", "4"), [str(number) for number in range(12)]
+
+    async def flow(run: Run):
+        queue, errors = iter(names), []
+
+        async def worker():
+            for name in queue:
+                try:
+                    await run.call("verify", name=name)
+                    await run.call("charge", name=name)
+                except StepFailed as error:
+                    errors.append(error)
+
+        await asyncio.gather(worker(), worker(), worker())
+        if errors:
+            raise ExceptionGroup("some items failed", errors)
+
+    head = await bank.retry(await bank.fail(mesh, serve, flow))
+    assert (head.state, sorted(bank.effects, key=int)) == ("succeeded", names)
+
+
+@pytest.mark.parametrize("argument", ["client from a table", "time"])
+async def test_the_fallback_of_a_later_item_is_protected_like_any_other_step(mesh, serve, argument):
+    bank, clients = Bank("a"), {name: SimpleNamespace(lock=threading.Lock()) for name in "ab"}
+
+    async def flow(run: Run):
+        async def process(name):
+            await run.call("verify", name=name)
+            try:
+                await run.call("charge", name=name, currency="unknown")
+            except StepFailed:
+                await run.step(bank.pay, Payee(name), run.now() if argument == "time" else clients[name])
+
+        await each("ab", process)
+
+    run = await bank.fail(mesh, serve, flow)
+    if argument == "time":
+        await assert_stopped(run, await bank.retry(run), "run.now()")
+    else:
+        with pytest.raises(RunConflict, match="cannot be compared"):
+            await run.retry()
+    assert bank.effects == ["b"]
+
+
 async def test_a_summary_of_all_results_runs_again_with_its_new_arguments(mesh, serve):
     bank = Bank("a")
 

@@ -5,7 +5,8 @@ once, when a command is issued, and is stored in the ``args`` field of its recor
 
 Different main parts prove that the calls differ. The detail covers what can also differ between two executions of the
 same call, such as the function's module and the fields that have their default. It is `OPAQUE` if a part of the call
-cannot be compared. Digests are stored data: the way they are computed must not change.
+cannot be compared. The ``parts`` field has a short digest of each argument, which shows that two different calls are
+about the same item. Digests are stored data: the way they are computed must not change.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
-from itertools import chain
+from itertools import chain, islice
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 from uuid import UUID
+from zlib import crc32
 
 from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.step_arguments.named_objects import is_others
@@ -37,6 +39,7 @@ _UNKNOWN = "\0"
 #: A longer description is replaced by its digest.
 _MAX_TEXT_CHARS = 256
 _MAX_JSON_DEPTH = 16
+_MAX_PARTS, _PART_CHARS = 8, 6
 #: An object of an arbitrary class may lead to a whole framework. With more parts than this, it is not compared.
 _MAX_OBJECT_PARTS = 10_000
 _SCALARS = frozenset((type(None), bool, int, float, str))
@@ -45,6 +48,8 @@ _FUNCTIONS = (FunctionType, BuiltinMethodType, type(lru_cache(len)))
 
 #: The main part and the detail of a value's description.
 _Description = tuple[str, str]
+#: The fields ``args`` and ``parts`` of a record.
+Digest = dict[str, str]
 
 
 class Match(Enum):
@@ -63,7 +68,7 @@ def compare(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> Match:
             return Match.DIFFERENT
         return Match.EQUAL if earlier["args"] == args and is_provable(now) else Match.UNKNOWN
     # Releases before 0.4 recorded only small payloads in full.
-    if "payload" in earlier and args.endswith(value_digest(earlier["payload"])):
+    if "payload" in earlier and args.endswith(_json_digest(earlier["payload"])):
         return Match.EQUAL
     return Match.DIFFERENT if difference(earlier, now) else Match.UNKNOWN
 
@@ -78,28 +83,66 @@ def is_provable(record: Mapping[str, Any]) -> bool:
     return not record["args"].endswith(OPAQUE) if "args" in record else "payload" in record
 
 
-def value_digest(value: Any, **options: Any) -> str:
+def parts_of(record: Mapping[str, Any]) -> set[str]:
+    """Return the digests of a record's single arguments."""
+    text = record.get("parts", "")
+    return {text[start : start + _PART_CHARS] for start in range(0, len(text), _PART_CHARS)}
+
+
+def value_digest(value: Any, **options: Any) -> Digest:
     """Digest a JSON value, and those ``options`` that are set."""
+    return {"args": _json_digest(value, **options)}
+
+
+def payload_digest(values: Mapping[str, Any], **options: Any) -> Digest:
+    """Digest the payload of a task or the input of a child."""
+    args = full = _json_digest(values, **options)
+    if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
+        with suppress(Exception):
+            if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
+                args = f"{main} {full}"
+    parts = _split([*islice(values.values(), _MAX_PARTS)])
+    return _with_parts(args, [*map(_json_digest, parts)] if len(parts) > 1 else [])
+
+
+def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = None) -> Digest:
+    """Digest a library step, with the value that its section depends on.
+
+    The step's function is not inspected, so without a description it equals no other step.
+    """
+    if fingerprint is None and not retry_key:
+        return {"args": f"- {OPAQUE}"}
+    own = _text_digest(f"{_json_digest(fingerprint)} {retry_key}")
+    if section is None:
+        return {"args": own}
+    main, _, detail = section["args"].partition(" ")
+    digest = _with_parts(f"{_text_digest(own + main)} {detail}", [own, main])
+    digest["parts"] += section.get("parts", "")
+    return digest
+
+
+def _json_digest(value: Any, **options: Any) -> str:
     text = codec.encode(value, sort=True, limit=codec.MAX_VALUE_BYTES)
     options = {name: option for name, option in options.items() if option}
     return _digest(text + b"\n" + codec.encode(options, sort=True) if options else text)
 
 
-def payload_digest(values: Mapping[str, Any], **options: Any) -> str:
-    """Digest the payload of a task or the input of a child."""
-    full = value_digest(values, **options)
-    if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
-        with suppress(Exception):
-            if (main := value_digest(without_defaults(dict(values)), **options)) != full:
-                return f"{main} {full}"
-    return full
+def _split(arguments: list[Any]) -> list[Any]:
+    """Return the first arguments. A single dict, dataclass or model stands for its fields."""
+    if len(arguments) == 1:
+        (value,) = arguments
+        if type(value) is dict:
+            return [*islice(value.values(), _MAX_PARTS)]
+        if (fields := fields_of(type(value))) is not None:
+            return [getattr(value, name, None) for name in islice(fields, _MAX_PARTS)]
+    return arguments[:_MAX_PARTS]
 
 
-def library_digest(fingerprint: Any, retry_key: str) -> str:
-    """Digest a library step. Its function is not inspected, so without a description it equals no other step."""
-    if fingerprint is None and not retry_key:
-        return f"- {OPAQUE}"
-    return _digest(f"{value_digest(fingerprint)} {retry_key}".encode(errors="surrogatepass"))
+def _with_parts(args: str, parts: list[str]) -> Digest:
+    if len(parts) < 2:
+        return {"args": args}
+    digests = [f"{crc32(part.encode(errors='surrogatepass')) & 0xFFFFFF:06x}" for part in parts]
+    return {"args": args, "parts": "".join(digests)}
 
 
 class StepDigests:
@@ -117,7 +160,7 @@ class StepDigests:
         kwargs: Mapping[str, Any],
         shared: Container[int],
         name_of: Callable[[Any], str],
-    ) -> str:
+    ) -> Digest:
         """Digest a call that `detached` has copied.
 
         ``shared`` has the IDs of the objects that outlive the run. Their state changes, so they are identified by the
@@ -126,21 +169,38 @@ class StepDigests:
         if not kwargs and _SCALARS.issuperset(map(type, args)) and _is_top_level(function):
             # Most steps. The result is the same as below.
             try:
-                main = ",".join([function.__name__, *map(repr, args)])
+                texts = [*map(repr, args)]
             except ValueError:
                 pass  # An integer is too long.
             else:
                 if detail := _detail_of(function):
-                    return f"{_text_digest(main)} {detail}"
+                    main = _text_digest(",".join([function.__name__, *texts]))
+                    return _with_parts(f"{main} {detail}", texts[:_MAX_PARTS])
         tables = self._tables.copies()
         if self._described:
             self._described = {key: known for key, known in self._described.items() if key in tables}
         reader = _CallReader(shared, name_of, tables, self._described)
         try:
-            parts = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
+            whole = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
+            arguments = [
+                value for value in (*_bound_to(function, shared), *args, *kwargs.values()) if id(value) not in shared
+            ]
+            parts = [reader.read(value)[0] for value in _split(arguments)]
         except RecursionError:
-            parts = [("", _UNKNOWN)]
-        return f"{_text_digest(','.join([part[0] for part in parts]))} {_detail_digest(_joined_details(parts))}"
+            whole, parts = [("", _UNKNOWN)], []
+        main = _text_digest(",".join([description[0] for description in whole]))
+        return _with_parts(f"{main} {_detail_digest(_joined_details(whole))}", parts)
+
+
+def _bound_to(function: Any, shared: Container[int]) -> list[Any]:
+    """Return the arguments that a method, partial or closure carries with it."""
+    if type(function) is MethodType:
+        return [function.__self__]
+    if type(function) is partial:
+        return [*function.args, *function.keywords.values()]
+    if type(function) is not FunctionType or id(function) in shared or _is_top_level(function):
+        return []
+    return [content_of(cell) for cell in function.__closure__ or () if id(cell) not in shared]
 
 
 def _is_top_level(function: Any) -> bool:

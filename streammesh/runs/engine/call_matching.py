@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from operator import attrgetter
 
-from streammesh.runs.engine.call_digest import Match, compare, main_part
-from streammesh.runs.engine.earlier_calls import Record, RecordedCall, parents_of, scope_of
+from streammesh.runs.engine.call_digest import Match, compare, main_part, parts_of
+from streammesh.runs.engine.earlier_calls import Record, RecordedCall, is_task, parents_of, scope_of
 
 Name = tuple[str, str]
 
@@ -33,6 +35,8 @@ class CallMatcher:
     def __init__(self, calls: Sequence[RecordedCall], children: Mapping[str, bool], new_input: bool) -> None:
         self._children = children
         available = [call for call in calls if call.is_available and call.name[0] != "timer"]
+        # An earlier attempt has left only the calls that the later ones did not reach.
+        available.sort(key=attrgetter("attempt"), reverse=True)
         self._in_place = {call.path: call for call in available if call.is_fixed_in_place}
         #: The available calls: by name, by name and the main part of their digest, and by task or section.
         self._by_name: dict[Name, list[RecordedCall]] = defaultdict(list)
@@ -44,7 +48,7 @@ class CallMatcher:
         for call in available:
             self._by_name[call.name].append(call)
             self._by_digest[call.name, main_part(call.record)].append(call)
-            if call.retried or self._is_at_stake(call):
+            if (call.retried or self._is_at_stake(call)) and not call.in_handler:
                 self._by_scope[scope_of(call.path)].append(call)
                 if (scope_of(call.path), call.name) in failed:
                     self._later_items[scope_of(call.path)].append(call)
@@ -56,6 +60,15 @@ class CallMatcher:
         self._changed_names: set[Name] = set()
         #: The tasks that have repeated a failed call, and now do the work that its failure skipped.
         self._catching_up: set[str] = set()
+        #: The same tasks, even if they have read the clock or a random value since.
+        self._behind: set[str] = set()
+        #: Whether a task has repeated another task's call, as the workers of a queue do.
+        self._work_moves = False
+        #: By name: the calls that the workflow has made. Each is its task and the digests of its arguments.
+        self._made: dict[Name, list[tuple[str, set[str]]]] = defaultdict(list)
+        for call in calls:
+            if call.record["what"] != "superseded" and call.name in self._by_name:
+                self._made[call.name].append((scope_of(call.path), parts_of(call.record)))
 
     def note_change(self, consumed: int, source: str) -> None:
         """Note that the workflow has read a value that may differ from the one that it read before the retry."""
@@ -69,24 +82,35 @@ class CallMatcher:
 
         ``others`` returns the paths of the other unfinished tasks.
         """
-        call = self._at_same_place(path, name, fields, consumed) or self._with_same_arguments(path, name, fields)
+        call = self._at_same_place(path, name, fields, consumed) or self._with_same_arguments(
+            path, name, fields, others
+        )
         if call is None and "run" in fields:
             call = self._with_same_id(name, fields["run"])
         if call is None:
             self._check_new(path, name, once, others)
+            self._check_same_item(path, name, fields)
         else:
             self.repeat(call, path, fields, consumed)
+        if name in self._by_name:
+            self._made[name].append((scope_of(path), parts_of(fields)))
         return call
 
     def repeat(self, call: RecordedCall, path: str, fields: Record, consumed: int) -> None:
         """Note that the command at ``path`` repeats ``call``, now or in an earlier execution."""
         call.repeated = True
+        scope = scope_of(path)
+        if call.retried:
+            self._behind.add(scope)
         if compare(call.record, fields) is Match.DIFFERENT:
             self._changed_names.add(call.name)
         elif call.retried:
-            self._catching_up.add(scope_of(path))
+            self._catching_up.add(scope)
         elif call.succeeded:
-            self._catching_up.discard(scope_of(path))
+            if (call.name, _arguments(call)) not in self._varies and not call.in_handler:
+                self._behind.discard(scope)
+                self._work_moves |= scope != scope_of(call.path)
+            self._catching_up.discard(scope)
             if not call.is_fixed_in_place and self._may_belong_elsewhere(call):
                 self.note_change(consumed, f"a result of {call.name[1]!r} that may belong to another equal call")
 
@@ -103,7 +127,9 @@ class CallMatcher:
             return None
         return call
 
-    def _with_same_arguments(self, path: str, name: Name, fields: Record) -> RecordedCall | None:
+    def _with_same_arguments(
+        self, path: str, name: Name, fields: Record, others: Callable[[], set[str]]
+    ) -> RecordedCall | None:
         equal: RecordedCall | None = None
         similar: list[RecordedCall] = []
         # The records of earlier releases have no digest.
@@ -113,7 +139,8 @@ class CallMatcher:
                 if match is Match.EQUAL and scope_of(call.path) == scope_of(path):
                     return call
                 if match is Match.EQUAL:
-                    equal = equal or call
+                    if equal is None and not self._is_a_siblings_own(call, scope_of(path), others):
+                        equal = call
                 elif match is Match.UNKNOWN:
                     similar.append(call)
         if equal is not None:
@@ -123,6 +150,17 @@ class CallMatcher:
                 raise Ambiguous(call, "their arguments cannot be compared, or differ only in a default or a module")
         # Only the ID depends on this choice. An error handler may run again, and so may a failed call.
         return next((call for call in similar if call.outcome is None and not call.in_handler), None)
+
+    def _is_a_siblings_own(self, call: RecordedCall, scope: str, others: Callable[[], set[str]]) -> bool:
+        """Return whether the task ``scope`` makes up for a skipped step that equals ``call``, such as a counter.
+
+        The task that made ``call`` still needs its result. A worker that takes another worker's item does not.
+        """
+        if scope not in self._behind or call.outcome is None or call.outcome.get("result") is None:
+            return False
+        every_item = (call.name, _arguments(call)) in self._varies
+        skipped = every_item or all(task != scope for task, _ in self._made[call.name])
+        return skipped and scope_of(call.path) in others()
 
     def _with_same_id(self, name: Name, id: str) -> RecordedCall | None:
         """Return the reopened child that the workflow has given this ID."""
@@ -144,16 +182,44 @@ class CallMatcher:
             if not call.repeated and self._is_at_stake(call) and (fixed or self._changed_at > call.kept)
         ]
         # Another task that is still running issues its own calls.
-        running = others() - {scope} if namesakes else set()
+        running = others() - {scope} if namesakes and not self._work_moves else set()
         for call in namesakes:
             if scope_of(call.path) not in running:
                 reason = "the arguments of the failed call have changed too" if fixed else self._change
                 raise Ambiguous(call, f"its arguments differ, but {reason}")
 
+    def _check_same_item(self, path: str, name: Name, fields: Record) -> None:
+        """Raise Ambiguous if a command shares an argument with the task's next successful call, and with no other.
+
+        That argument is the item. Another argument has changed, such as an order that collects the results.
+        """
+        parts, scope, made = parts_of(fields), scope_of(path), self._made.get(name)
+        if not parts or not made:
+            return
+        # A later item's first success shows how far the task has come. Its failed calls may have changed too.
+        later_items = [
+            later
+            for task in (scope, *parents_of(scope))
+            for later in islice(filter(_is_unused_success, _pruned(self._later_items.get(task))), 1)
+        ]
+        waiting = (
+            call
+            for call in self._by_name[name]
+            if not call.repeated and scope_of(call.path) == scope and self._is_at_stake(call)
+        )
+        # The tasks of a section share its order.
+        for call in islice(waiting, 1 if is_task(scope) else None):
+            earlier = parts_of(call.record)
+            # The command belongs to the previous item if it shares an argument with that item's call instead.
+            if any(later.precedes(call) for later in later_items) or (parts & made[-1][1]) - earlier:
+                continue
+            if any(all(part not in others for _, others in made) for part in parts & earlier):
+                raise Ambiguous(call, "it is about the same item, but another argument has changed")
+
     def _following(self, scope: str) -> RecordedCall | None:
         """Return the task's next call from before the retry, unless the tasks above it have not come that far."""
         first, *above = (next(iter(_pruned(self._by_scope.get(task))), None) for task in (scope, *parents_of(scope)))
-        if first and any(call and call.record["after"] < first.record["after"] for call in above):
+        if first and any(call and call.precedes(first) for call in above):
             return None
         return first
 
@@ -172,7 +238,7 @@ class CallMatcher:
         if varies is not None and call.name[0] != "ask":
             return varies
         skipped = next(iter(_pruned(self._later_items.get(scope_of(call.path)))), call)
-        return bool(varies) or (skipped.index < call.index and call.outcome["result"] is not None)
+        return bool(varies) or (skipped.precedes(call) and call.outcome["result"] is not None)
 
 
 def _pruned(calls: deque[RecordedCall] | None) -> Sequence[RecordedCall]:
@@ -180,6 +246,10 @@ def _pruned(calls: deque[RecordedCall] | None) -> Sequence[RecordedCall]:
     while calls and calls[0].repeated:
         calls.popleft()
     return calls or ()
+
+
+def _is_unused_success(call: RecordedCall) -> bool:
+    return call.succeeded and not call.repeated
 
 
 def _arguments(call: RecordedCall) -> str:

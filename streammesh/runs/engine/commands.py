@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
-from streammesh.runs.engine.call_digest import StepDigests
+from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests
 from streammesh.runs.engine.call_matching import Ambiguous
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
@@ -88,7 +88,7 @@ class Commands:
         return cursor.fork is not None or path not in cursor.known or bool(cursor.retry and cursor.retry.may_send(path))
 
     def identify(
-        self, path: str, what: str, name: str, fields: dict[str, Any], digest: Callable[[], str], once: bool = False
+        self, path: str, what: str, name: str, fields: dict[str, Any], digest: Callable[[], Digest], once: bool = False
     ) -> None:
         """Add to the record ``fields`` what a retry needs to recognize the command. Call it before `issue`.
 
@@ -105,7 +105,7 @@ class Commands:
             if cursor.retry and cursor.compares and known["name"] == name:
                 self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
             return
-        fields["args"] = digest()
+        fields |= digest()
         if handling:
             fields["handling"] = handling
         if cursor.retry and cursor.compares:
@@ -202,7 +202,7 @@ class Commands:
         known, retry = cursor.known.get(path), cursor.retry
         fields: dict[str, Any] = sketched(function, args, kwargs)
         if known is not None:
-            self.identify(path, "step", name, fields, partial(self._digest_again, path, function, args, kwargs))
+            self.identify(path, "step", name, fields, partial(self.digest_of, path, function, args, kwargs))
             if known["what"] != "step" and not once:
                 self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
             self.issue("begin" if once else "step", name, fields, None, path)
@@ -223,7 +223,7 @@ class Commands:
 
     def _copy(
         self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> tuple[CopiedCall, Callable[[], str]]:
+    ) -> tuple[CopiedCall, Callable[[], Digest]]:
         """Copy a step's call, and return it with a function that digests it. Raises ConfigError."""
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
         owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
@@ -231,13 +231,14 @@ class Commands:
         call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True)
         return call, partial(self._digests.of, *call, owners.name_of)
 
-    def _digest_again(
+    def digest_of(
         self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> str:
+    ) -> Digest:
+        """Digest a call that does not run now, so the workflow must not see an error from copying it."""
         try:
             return self._copy(path, function, args, kwargs)[1]()
         except ConfigError:
-            return ""  # The workflow must not see an error for a step that has a record.
+            return {"args": f"- {OPAQUE}"}
 
     def library_step(
         self,
@@ -245,7 +246,7 @@ class Commands:
         name: str,
         function: Callable[[], Any],
         fields: dict[str, Any],
-        digest: Callable[[], str],
+        digest: Callable[[], Digest],
         options: LibraryStep,
     ) -> None:
         """Start a local step without copying or inspecting ``function``, unless the journal has its outcome."""

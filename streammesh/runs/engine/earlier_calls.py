@@ -39,6 +39,11 @@ def scope_of(path: str) -> str:
     return path.rpartition(":")[0]
 
 
+def is_task(scope: str) -> bool:
+    """Return whether a scope is that of an asyncio task. Sections and update handlers have names instead."""
+    return not scope.strip("c0123456789.")
+
+
 def parents_of(scope: str) -> Iterator[str]:
     """Yield the tasks above ``scope``, up to the workflow's main task."""
     while scope:
@@ -59,10 +64,13 @@ class RecordedCall:
     retried: bool = False
     #: Whether a later command has repeated it.
     repeated: bool = False
-    #: Whether it ran in an error handler of the failure.
+    #: The failed call in whose error handler it ran, and whether a retry has made that handler obsolete.
+    handles: RecordedCall | None = None
     in_handler: bool = False
     #: For a superseded call: how many leading notifications the workflow still receives as it did before.
     kept: int = -1
+    #: How many retries preceded it.
+    attempt: int = 0
     #: The generated fields of its result (see `with_defaults`).
     defaults: Any = None
 
@@ -74,6 +82,10 @@ class RecordedCall:
     def name(self) -> tuple[str, str]:
         """The kind and the name."""
         return kind_of(self.record), self.record["name"]
+
+    def precedes(self, other: RecordedCall) -> bool:
+        """Return whether it came before ``other``. Calls from different attempts have no known order."""
+        return self.attempt == other.attempt and self.index < other.index
 
     @property
     def is_available(self) -> bool:
@@ -108,7 +120,8 @@ def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
             if record["name"] == "made" and (call := latest.get(record["path"].removesuffix("/defaults"))):
                 call.defaults = record["payload"]
         elif kind in COMMANDS:
-            call, former = RecordedCall(index, record), latest.get(record["path"])
+            call, former = RecordedCall(index, record, attempt=len(retries)), latest.get(record["path"])
+            call.handles = latest.get(record.get("handling", ""))
             if _is_begin(record):
                 call.once = True
             elif kind == "step":
@@ -138,10 +151,19 @@ def _place(calls: list[RecordedCall], retries: list[tuple[int, int]]) -> None:
     """Set ``kept`` and ``in_handler``. ``retries`` has the index and the ``kept`` field of each retry."""
     for call in calls:
         call.kept = min((kept for index, kept in retries if index > call.index), default=-1)
-    # If the failed step itself ran in an `except` block, that block is not an error handler of its failure.
-    enclosing = {call.record.get("handling") for call in calls if call.retried and call.record["after"] <= call.kept}
-    for call in calls:
-        call.in_handler = "handling" in call.record and call.record["handling"] not in enclosing
+    # The code's own exception, or a cancellation, was a failure only if its task did not continue afterwards.
+    continued: set[tuple[int, str]] = set()
+    enclosing = any(
+        call.retried and call.record.get("handling") == "-" and call.record["after"] <= call.kept for call in calls
+    )
+    for call in reversed(calls):
+        task = call.attempt, scope_of(call.path)
+        if call.record.get("handling") == "-":
+            call.in_handler = task not in continued and not enclosing
+        elif call.handles is not None and call.handles.retried:
+            call.in_handler = True
+        elif call.name[0] != "timer":
+            continued.add(task)
 
 
 class StartedIds:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from streammesh.runs.engine.call_digest import Match, compare, main_part
+from streammesh.runs.engine.call_digest import Digest, Match, compare, main_part
 from streammesh.runs.engine.call_matching import CallMatcher, Name
 from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
 from streammesh.runs.engine.outbox import Effect
@@ -82,7 +82,7 @@ class RetryHistory:
 
     # -- recorded commands
 
-    def replayed(self, known: Record, digest: Callable[[], str], consumed: int) -> str:
+    def replayed(self, known: Record, digest: Callable[[], Digest], consumed: int) -> str:
         """Note that the workflow has issued the command ``known``. Return the path to which it has moved, or ''.
 
         A fix may insert a call into a loop. The weak comparison of a replay would give it the next call's result.
@@ -92,7 +92,7 @@ class RetryHistory:
             self._matcher.repeat(call, path, known, consumed)
         if (name, main_part(known)) not in self._recorded:
             return ""
-        now = main_part({"args": digest()})
+        now = main_part(digest())
         if now == main_part(known):
             return ""
         self._displaced[name, main_part(known)] = path

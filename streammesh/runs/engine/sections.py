@@ -19,6 +19,8 @@ class Section(NamedTuple):
 
     name: str
     inline_threads: bool
+    #: The digest of the value on which its library steps depend.
+    depends_on: dict[str, str] | None
 
 
 #: Tasks inherit the section in which they are created. Steps do not, because of the variable's prefix.
@@ -26,14 +28,16 @@ current_section: ContextVar[Section | None] = ContextVar("streammesh_section", d
 
 
 @contextmanager
-def open_section(name: Any, inline_threads: bool) -> Iterator[None]:
+def open_section(name: Any, inline_threads: bool, depends_on: dict[str, str] | None = None) -> Iterator[None]:
     """Make ``name`` the current section. Raises ConfigError for an invalid name."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ConfigError(
             f"invalid section name {name!r:.80}: use 1 to 64 characters of A-Z a-z 0-9 . _ - and start with a letter "
             "or an underscore; 'c' followed only by digits and dots is reserved"
         )
-    token = current_section.set(Section(name, inline_threads))
+    if depends_on is None and (outer := current_section.get()) is not None:
+        depends_on = outer.depends_on
+    token = current_section.set(Section(name, inline_threads, depends_on))
     try:
         yield
     finally:
