@@ -26,6 +26,7 @@ from streammesh.errors import (
 )
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
+from streammesh.store.name_lookups import between_forks
 from streammesh.store.server_errors import is_transient
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.text.text_files import read_text_file
@@ -92,7 +93,7 @@ class _ThreadResolver:
             return [str(ip_address(self.host))]
         look_up = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
         async with asyncio.timeout(CALL_TIMEOUT):
-            return dict.fromkeys(str(info[4][0]) for info in await in_own_thread(look_up))
+            return dict.fromkeys(str(info[4][0]) for info in await in_own_thread(partial(between_forks, look_up)))
 
     def _connection_arguments(self) -> dict[str, Any]:
         arguments = dict(super()._connection_arguments())  # type: ignore[misc]
