@@ -14,12 +14,31 @@ import pytest
 from streammesh.agent.runs import run_executor
 from streammesh.errors import RunConflict
 from streammesh.testing import assert_replays
-from tests.runs.retry_bank import ended
 from tests.runs.retry_programs import World, agent_for, case_of
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
 BATCHES = 4
+
+
+async def family(mesh, id, state):
+    """Return the runs in ``state`` among the run ``id`` and its descendants."""
+    found = await mesh.runs(state, prefix=id, limit=1000)
+    return [head for head in found if not head.id.removeprefix(id)[:1].isdigit()]
+
+
+async def ended(mesh, run):
+    """Return the run's record once it has ended, or the record of a stuck run in its family."""
+
+    async def head():
+        found = await run.head()
+        if found.state.final or found.state == "stuck":
+            return found
+        stuck = await family(mesh, run.id, "stuck") if found.state == "parked" and "retries" in found.fields else []
+        return await mesh.run(stuck[0].id).head() if stuck else None
+
+    return await eventually(head, what=f"{run.id} has ended")
 
 
 async def check_case(mesh, agent, world, seed):
@@ -31,7 +50,7 @@ async def check_case(mesh, agent, world, seed):
     retries = 0
     # The failure of a sibling that was still in its error handler counts as handled, and needs one more retry.
     for outage in (outages[1], set(), set(), set()):
-        if (head := await ended(run)).state != "failed":
+        if (head := await ended(mesh, run)).state != "failed":
             break
         world.broken = world.broken - labels | outage | {*expected.always_failing}
         try:
@@ -41,12 +60,14 @@ async def check_case(mesh, agent, world, seed):
             assert "the outcome of its at-most-once step" in str(error)  # noqa: PT017
             return "rejected"
         retries += 1
-    head = await ended(run)
+    head = await ended(mesh, run)
     effects = {label: count for label, count in [*world.effects.items()] if label.startswith((f"{case}.", f"{case}/"))}
-    if head.state == "stuck" and "must run at most once" in head.fields["error"]:
-        # An item calls the same at-most-once function twice, which looks like the next item's changed call.
+    if head.state == "stuck" and "the retry cannot continue safely" in head.fields["error"]:
+        # The generated steps share a few names, so a new call can look like another item's changed call.
         assert all(effects.get(label, 0) <= 1 for label in expected.regular)
-        await run.terminate()
+        assert not [wrong for wrong in world.wrong_results if wrong[0] in labels]
+        while still_open := await family(mesh, case, "open"):
+            await asyncio.gather(*(mesh.run(found.id).terminate() for found in still_open))
         return "rejected"
     assert head.state == "succeeded", head.fields.get("error")
     assert effects.pop(f"{case}/ping", 0) == expected.pings

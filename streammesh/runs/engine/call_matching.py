@@ -199,8 +199,9 @@ class CallMatcher:
         # A later item's first success shows how far the task has come. Its failed calls may have changed too.
         later_items = [
             later
-            for task in (scope, *parents_of(scope))
-            for later in islice(filter(_is_unused_success, _pruned(self._later_items.get(task))), 1)
+            for task, calls in self._later_items.items()
+            if task in (scope, *parents_of(scope)) or scope in parents_of(task)
+            for later in islice(filter(_is_unused_success, _pruned(calls)), 1)
         ]
         waiting = (
             call
