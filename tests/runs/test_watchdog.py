@@ -125,6 +125,18 @@ def watched() -> Iterator[None]:
         watching.join()
 
 
+@contextlib.contextmanager
+def without_hypothesis_gc_callback() -> Iterator[None]:
+    """Hypothesis times every garbage collection. Its callback would count as the workflow's innermost line."""
+    removed = [callback for callback in gc.callbacks if callback.__module__.startswith("hypothesis")]
+    for callback in removed:
+        gc.callbacks.remove(callback)
+    try:
+        yield
+    finally:
+        gc.callbacks.extend(removed)
+
+
 # A coroutine that was about to become a task.
 @pytest.mark.filterwarnings("ignore:coroutine 'sleep' was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("function", [spins, asks_for_much, spins_in_a_callback, leaves_a_spinner])
@@ -135,7 +147,7 @@ def test_endless_workflow_code_raises_workflow_runaway_with_its_line(
     # again, perhaps in the report.
     monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
     began = World(Shape("spins", function)).journal
-    with watched():
+    with watched(), without_hypothesis_gc_callback():
         with pytest.raises(WorkflowRunaway, match=rf"blocked the event loop.*{re.escape(__file__)}:\d+"):
             execute(function, began)
         # The thread is its own again.
