@@ -78,7 +78,7 @@ def test_empty_payload_file_enqueues_nothing(cli: Cli, tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("indent", [None, 2])
-def test_lines_accepts_a_json_array(cli: Cli, tmp_path: Path, indent: int | None) -> None:
+def test_lines_option_accepts_a_json_array(cli: Cli, tmp_path: Path, indent: int | None) -> None:
     path = write(tmp_path, json.dumps([PEOPLE[0], 7, PEOPLE[1]], indent=indent), "utf-16")
     outcome = cli("enqueue", "greet", "--lines", "-p", f"@{path}")
     assert enqueued_payloads(cli, outcome.lines) == PEOPLE

@@ -161,7 +161,7 @@ def test_finishing_runs_every_cleanup_block_once() -> None:
     assert deep.ran.count("async generator") == 1
 
 
-def test_every_shape_can_be_dropped_at_any_journal_prefix() -> None:
+def test_sample_workflows_can_be_unloaded_after_any_record() -> None:
     for shape in SHAPES.values():
         world = World(shape, 3)
         world.run()

@@ -67,7 +67,9 @@ async def test_tasks_and_runs_need_neither_client_nor_config(server: Server, nam
     assert warnings(caplog) == []
 
 
-async def test_an_agent_works_if_the_acl_forbids_client(server: Server, namespace, caplog, tmp_path: Path) -> None:
+async def test_an_agent_works_if_the_acl_forbids_the_client_command(
+    server: Server, namespace, caplog, tmp_path: Path
+) -> None:
     ask(server, "ACL", "SETUSER", namespace, "on", ">pw", "~*", "+@all", "-client", "-config")
     url, ready = server.scratch.replace("://", f"://{namespace}:pw@"), tmp_path / "ready"
     async with Mesh.connect(url, namespace=namespace) as mesh, serving(shop(), mesh, ready):

@@ -75,7 +75,7 @@ def test_ranking_does_not_depend_on_the_order_of_the_counts() -> None:
     assert rank_keywords(counts, {}, 5) == rank_keywords(turned, {}, 5)
 
 
-def test_word_appears_once_among_the_keywords_alone_or_in_a_pair() -> None:
+def test_keywords_do_not_repeat_a_word_from_a_two_word_phrase() -> None:
     assert best_terms({"event loop": 3.0, "loop": 2.9, "event": 2.8, "socket": 2.0}, 6) == ["event loop", "socket"]
 
 

@@ -88,7 +88,7 @@ def test_fragments_code_licences_and_credits_have_zero_fitness(sentence: str) ->
         "Does the heap queue algorithm keep the smallest item at the front?",
     ],
 )
-def test_context_dependent_sentences_have_lower_fitness(sentence: str) -> None:
+def test_sentences_that_need_context_score_lower_for_a_summary(sentence: str) -> None:
     assert 0.0 < fitness(sentence) < fitness(GOOD)
 
 
