@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import traceback
 from collections import Counter
 
 import pytest
@@ -61,7 +62,9 @@ async def check_case(mesh, agent, world, seed):
             return "rejected"
         retries += 1
     head = await ended(mesh, run)
-    effects = {label: count for label, count in [*world.effects.items()] if label.startswith((f"{case}.", f"{case}/"))}
+    # Threads of other cases add effects. `dict.copy` runs no Python code, so they cannot interrupt it.
+    all_effects = dict.copy(world.effects)
+    effects = {label: count for label, count in all_effects.items() if label.startswith((f"{case}.", f"{case}/"))}
     if head.state == "stuck" and "the retry cannot continue safely" in head.fields["error"]:
         # The generated steps share a few names, so a new call can look like another item's changed call.
         assert all(effects.get(label, 0) <= 1 for label in expected.regular)
@@ -100,8 +103,8 @@ async def test_a_retried_run_has_the_effects_of_a_run_that_never_failed(
         async with turns:
             try:
                 return await check_case(mesh, agent, world, seed)
-            except Exception as error:
-                problems.append(f"seed {seed}: {type(error).__name__}: {error}")
+            except Exception:
+                problems.append(f"seed {seed}: {traceback.format_exc(-1)}")
 
     seeds = range(batch, request.config.option.programs or 240, BATCHES)
     outcomes = Counter(await asyncio.gather(*map(check, seeds)))
