@@ -31,6 +31,7 @@ from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, switch
+from streammesh.wire.rewording import error_message
 from streammesh.wire.runaway_limits import FlowLimits
 
 if TYPE_CHECKING:
@@ -207,10 +208,12 @@ class Services:
         A failed connection attempt leaves no connections open.
         """
         if in_workflow():
-            # Do not reword: journals can contain a digest of this message.
             raise ConfigError(
-                "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and "
-                "the other verbs of run, or do it in run.step(…)"
+                error_message(
+                    "client-in-workflow",
+                    "workflow code cannot open a Mesh, because every replay would repeat its calls; use the methods "
+                    "of run, such as run.call(…), or open the Mesh inside run.step(…)",
+                )
             )
         guard = self.store.process_guard
         if self._opened and (guard is None or not guard.gone):

@@ -196,4 +196,9 @@ RELEASED_TEXTS = {
         "bids that gives a number for each"
     ),
     "score-term": "score={{{term!r}: {weight!r}}} is not usable: expected weights from 0 for {terms}",
+    # client/services.py
+    "client-in-workflow": (
+        "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and the "
+        "other verbs of run, or do it in run.step(…)"
+    ),
 }

@@ -20,6 +20,7 @@ from streammesh.wire.released_error_texts import RELEASED_TEXTS
 from tests.runs.released_errors import workflows
 
 JOURNALS = Path(workflows.__file__).parent
+CATCHING_WORKFLOWS = ("caught", "caught-more")
 #: Only an invalid update causes these errors in a workflow, and they go to the update's caller.
 NOT_PROVOKED = {"invalid-field", "invalid-fields"}
 
@@ -29,8 +30,9 @@ def replay_released(workflow: str) -> Replay:
     return replay(workflows.agent.workflows[workflow], journal, id=workflow, keys=Keys("mesh", workflows.SHARDS))
 
 
-def test_an_open_run_that_passed_released_texts_to_steps_replays() -> None:
-    result = replay_released("caught")
+@pytest.mark.parametrize("workflow", CATCHING_WORKFLOWS)
+def test_an_open_run_that_passed_released_texts_to_steps_replays(workflow: str) -> None:
+    result = replay_released(workflow)
     assert (result.ended, result.asks) == ("", ())
 
 
@@ -53,7 +55,8 @@ async def test_a_new_run_records_the_same_commands_as_the_release(monkeypatch: p
         return [(record["what"], record.get("path"), record.get("digest")) for record in journal]
 
     monkeypatch.setattr(rewording, "RELEASED_TEXTS", Tracked(RELEASED_TEXTS))
-    assert commands(await workflows.journal_of("caught")) == commands(read(JOURNALS / "caught.jsonl"))
+    for workflow in CATCHING_WORKFLOWS:
+        assert commands(await workflows.journal_of(workflow)) == commands(read(JOURNALS / f"{workflow}.jsonl"))
     assert RELEASED_TEXTS.keys() - used == NOT_PROVOKED
 
 

@@ -130,7 +130,7 @@ class FailureOutcomes:
             elapsed_s = seconds_since_first_attempt(claim, self.started, clock)
             delay = next_delay(handler.policy, error, claim.failures, elapsed_s) if handler is not None else "failed"
             if not isinstance(delay, str) and not 0 <= delay <= MAX_RETRY_DELAY_S:
-                raise ValueError(f"it says to wait {delay} s")
+                raise ValueError(f"invalid retry delay {delay}: expected 0 to {MAX_RETRY_DELAY_S:.0f} seconds")
         except BaseException as policy_error:
             policy_error.__cause__ = error
             message = f"the retry policy of {claim.capability} failed, {error_text(policy_error)}, on {message}"

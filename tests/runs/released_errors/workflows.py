@@ -206,10 +206,26 @@ def mistakes(run: Run) -> list[Callable[[], Any]]:
     ]
 
 
+def more_mistakes(run: Run) -> list[Callable[[], Any]]:
+    """Return calls that each raise an error that `mistakes` does not cover."""
+    return [
+        lambda: Mesh.connect("memory://").open(),
+    ]
+
+
 @agent.workflow("caught")
 async def caught(run: Run) -> None:
+    await report_errors(run, mistakes(run))
+
+
+@agent.workflow("caught-more")
+async def caught_more(run: Run) -> None:
+    await report_errors(run, more_mistakes(run))
+
+
+async def report_errors(run: Run, calls: list[Callable[[], Any]]) -> None:
     """Pass the text of each error to a step, and stay open."""
-    for number, mistake in enumerate(mistakes(run)):
+    for number, mistake in enumerate(calls):
         try:
             await mistake()
         except Exception as error:
