@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import hashlib
+import io
 import os
 import re
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Iterable, MutableSequence
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable, MutableSequence
+from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from streammesh.errors import StorageUnavailable
 from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.stream_to_thread import consume_in_thread
 
 _T = TypeVar("_T")
 _KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)
 _SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,99}")
 #: A temporary file that has not changed for this many seconds was left by a crashed writer.
 STALE_AFTER_S = 3600.0
+#: The approximate size of the blocks that `ExternalStorage.read` yields.
+BLOCK_BYTES = 256 * 1024
 
 
 class StoredObject(NamedTuple):
@@ -49,12 +53,27 @@ class ExternalStorage(ABC):
         self._mesh = safe_name(namespace)
 
     @abstractmethod
-    async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
-        """Write or replace an object, atomically and durably."""
+    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+        """Write or replace an object, atomically and durably.
+
+        An async iterable is streamed with bounded memory. If it raises, nothing is written and its error propagates.
+        """
 
     @abstractmethod
+    async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
+        """Return the blocks of an object from the offset ``start``, or None if the object does not exist."""
+
     async def get(self, key: str) -> bytes | None:
         """Return an object, or None if it does not exist."""
+        blocks = await self.read(key)
+        if blocks is None:
+            return None
+        # Unlike a join, this needs no second copy.
+        data = io.BytesIO()
+        async with aclosing(blocks):
+            async for block in blocks:
+                data.write(block)
+        return data.getvalue()
 
     @abstractmethod
     async def delete(self, key: str) -> None:
@@ -63,6 +82,9 @@ class ExternalStorage(ABC):
     @abstractmethod
     def list(self, folder: str) -> AsyncIterator[StoredObject]:
         """Yield the objects in ``folder`` and its subfolders, in any order."""
+
+    async def verify(self, *, owner: bool = False) -> None:  # noqa: B027 (a backend alone has no mesh to check)
+        """Check that the storage belongs to this mesh. With ``owner``, also that this Redis may archive and delete."""
 
     def _path(self, key: str) -> str:
         if not _KEY.fullmatch(key):
@@ -86,20 +108,31 @@ class DirectoryStorage(ExternalStorage):
         self._temporary = self._root / self._mesh / ".tmp"
         self._next_cleanup = 0.0
 
-    async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
-        path = self._root / self._path(key)
-        await self._call(lambda: self._write(path, [data] if isinstance(data, bytes) else data))
-
-    async def get(self, key: str) -> bytes | None:
+    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
         path = self._root / self._path(key)
 
-        def read() -> bytes | None:
-            try:
-                return path.read_bytes()
-            except FileNotFoundError:
-                return None
+        def write(pieces: Iterable[bytes]) -> None:
+            self._checked(lambda: self._write(path, pieces))
 
-        return await self._call(read)
+        if isinstance(data, AsyncIterable):
+            await consume_in_thread(data, write)
+        else:
+            await in_own_thread(lambda: write([data] if isinstance(data, bytes) else data))
+
+    async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
+        path = self._root / self._path(key)
+
+        async def blocks() -> AsyncGenerator[bytes, None]:
+            file = await self._call(lambda: _opened(path, start))
+            if file is not None:
+                with file:
+                    yield b""
+                    while block := await self._call(lambda: file.read(BLOCK_BYTES)):
+                        yield block
+
+        # A generator that has started closes its file even if the caller drops it.
+        started = blocks()
+        return None if await anext(started, None) is None else started
 
     async def delete(self, key: str) -> None:
         path = self._root / self._path(key)
@@ -112,13 +145,13 @@ class DirectoryStorage(ExternalStorage):
                 yield found
 
     async def _call(self, work: Callable[[], _T]) -> _T:
-        def checked() -> _T:
+        return await in_own_thread(lambda: self._checked(work))
+
+    def _checked(self, work: Callable[[], _T]) -> _T:
+        try:
             if not self._root.is_dir():
                 raise self._unavailable("the directory does not exist; create or mount it")
             return work()
-
-        try:
-            return await in_own_thread(checked)
         except OSError as error:
             raise self._unavailable(str(error)) from None
 
@@ -164,6 +197,16 @@ class DirectoryStorage(ExternalStorage):
             except FileNotFoundError:
                 continue
         return found
+
+
+def _opened(path: Path, start: int) -> BinaryIO | None:
+    try:
+        # Closing a buffered file would wait for a read that hangs.
+        file = path.open("rb", buffering=0)
+    except FileNotFoundError:
+        return None
+    file.seek(start)
+    return file
 
 
 def _sync(folder: Path) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
@@ -15,15 +15,18 @@ from obstore.store import S3Store
 
 from streammesh.errors import ConfigError
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.external_storage import ExternalStorage, StoredObject
+from streammesh.store.external_storage import BLOCK_BYTES, ExternalStorage, StoredObject
+from streammesh.store.stream_to_thread import consume_in_thread
 
 _FORM = "s3://[KEY:SECRET@]BUCKET[/PREFIX][?endpoint=URL&region=NAME]"
 _BUCKET = re.compile(r"[\w.-]+")
 _ENDPOINT = re.compile(r"https?://[\w.:\[\]-]+(/[\w./-]*)?")
+#: A longer stream is uploaded in parts of this size. S3 needs at least 5 MiB, and allows 10,000 parts.
+PART_BYTES = 5 * 1024 * 1024
 
 
 class S3Storage(ExternalStorage):
-    """Objects in a bucket. Settings that the URL omits come from the ``AWS_*`` variables or the machine's role."""
+    """Objects in a bucket. If the URL has no endpoint or no keys, those come from ``AWS_*`` or the machine's role."""
 
     def __init__(self, url: str, namespace: str) -> None:
         try:
@@ -45,47 +48,90 @@ class S3Storage(ExternalStorage):
             ) from None
         endpoint = config.get("endpoint", "")
         super().__init__(url, f"s3://{bucket}/{prefix}" + (f" on {endpoint}" if endpoint else ""), namespace)
-        if parts.username and parts.password:
-            config |= {"access_key_id": unquote(parts.username), "secret_access_key": unquote(parts.password)}
+        if endpoint:
+            # obstore prefers this setting, and would otherwise take it from AWS_ENDPOINT_URL_S3.
+            config |= {"aws_endpoint_url_s3": endpoint, "virtual_hosted_style_request": False}
         self._settings: dict[str, Any] = {
             "bucket": bucket,
             "prefix": prefix or None,
-            "config": config,
-            "client_options": {"timeout": timedelta(minutes=2)}
-            | ({"allow_http": True} if endpoint.startswith("http://") else {}),
+            # Several S3-compatible servers lack the bulk call, which obstore uses even for one object.
+            "config": config | {"disable_bulk_delete": True},
             # Callers retry with their own backoff, and report the outage meanwhile.
             "retry_config": {"max_retries": 2, "retry_timeout": timedelta(seconds=10)},
         }
-        self._client: tuple[int, S3Store] | None = None
+        if parts.username and parts.password:
+            keys = {"access_key_id": unquote(parts.username), "secret_access_key": unquote(parts.password)}
+            # Unlike keys in the config, a provider is not combined with AWS_SESSION_TOKEN.
+            self._settings["credential_provider"] = lambda: {**keys, "token": None, "expires_at": None}
+            self._settings["config"]["skip_signature"] = False
+        endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
+        self._plain_http = endpoint.startswith("http://")
+        self._clients: dict[tuple[int, bool], S3Store] = {}
 
-    @property
-    def _bucket(self) -> S3Store:
-        """The client of this process. Connections do not survive a fork."""
-        if self._client is None or self._client[0] != os.getpid():
-            self._client = os.getpid(), S3Store(**self._settings)
-        return self._client[1]
+    def _bucket(self, *, download: bool = False) -> S3Store:
+        """Return a client of this process. Connections do not survive a fork."""
+        name = os.getpid(), download
+        if name not in self._clients:
+            # A download lasts as long as its reader needs, so only its idle time is limited.
+            limit = timedelta(minutes=2)
+            options: Any = {"timeout": timedelta(days=1), "read_timeout": limit} if download else {"timeout": limit}
+            options |= {"allow_http": True} if self._plain_http else {}
+            self._clients[name] = S3Store(**self._settings, client_options=options)
+        return self._clients[name]
 
-    async def put(self, key: str, data: bytes | Iterable[bytes]) -> None:
-        path, body = self._path(key), data if isinstance(data, bytes) else b"".join(data)
+    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+        path = self._path(key)
+        if isinstance(data, AsyncIterable):
+            rest, first, size = aiter(data), list[bytes](), 0
+            while size <= PART_BYTES and (piece := await anext(rest, None)) is not None:
+                first.append(piece)
+                size += len(piece)
+            if size > PART_BYTES:
+                await consume_in_thread(_chained(first, rest), lambda blocks: self._put_in_parts(path, blocks))
+                return
+            data = first
+        body = data if isinstance(data, bytes) else b"".join(data)
         with self._reporting():
             # A multipart upload would leave its parts in the bucket if the process crashed.
-            await in_own_thread(lambda: self._bucket.put(path, body, use_multipart=False))
+            await in_own_thread(lambda: self._bucket().put(path, body, use_multipart=False))
 
-    async def get(self, key: str) -> bytes | None:
-        path, data = self._path(key), None
+    def _put_in_parts(self, path: str, blocks: Iterable[bytes]) -> None:
+        with self._reporting():
+            self._bucket().put(path, iter(blocks), use_multipart=True, chunk_size=PART_BYTES, max_concurrency=2)
+
+    async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
+        path = self._path(key)
+        options: Any = {"range": {"offset": start}} if start else {}
+
+        def download() -> Iterator[Any]:
+            try:
+                return self._bucket(download=True).get(path, options=options).stream(BLOCK_BYTES)
+            except BaseError as error:
+                if start and "416 Range Not Satisfiable" in str(error):
+                    return iter(())
+                raise
+
+        async def blocks(stream: Iterator[Any]) -> AsyncGenerator[bytes, None]:
+            while True:
+                with self._reporting():
+                    block = await in_own_thread(lambda: next(stream, None))
+                if block is None:
+                    return
+                yield bytes(block)
+
         with self._reporting(missing_ok=True):
-            data = await in_own_thread(lambda: self._bucket.get(path).bytes().to_bytes())
-        return data  # noqa: RET504 (None if the object is missing)
+            return blocks(await in_own_thread(download))
+        return None
 
     async def delete(self, key: str) -> None:
         path = self._path(key)
         with self._reporting(missing_ok=True):
-            await in_own_thread(lambda: self._bucket.delete(path))
+            await in_own_thread(lambda: self._bucket().delete(path))
 
     async def list(self, folder: str) -> AsyncIterator[StoredObject]:
         path = self._path(folder)
         with self._reporting():
-            pages = iter(self._bucket.list(path, chunk_size=1000))
+            pages = iter(self._bucket().list(path, chunk_size=1000))
             while page := await in_own_thread(lambda: next(pages, None)):
                 for found in page:
                     key = found["path"].removeprefix(f"{self._mesh}/")
@@ -99,6 +145,13 @@ class S3Storage(ExternalStorage):
             text = str(error)
             if not (missing_ok and isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text):
                 raise self._unavailable(_cause(text)) from None
+
+
+async def _chained(first: list[bytes], rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    while first:
+        yield first.pop(0)
+    async for piece in rest:
+        yield piece
 
 
 def _cause(text: str) -> str:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import random
 import time
 import traceback
 from collections.abc import Iterator
@@ -13,8 +15,10 @@ import pytest
 from streammesh import Mesh, sync
 from streammesh.errors import ConfigError, StorageUnavailable
 from streammesh.store.external_storage import ExternalStorage, safe_name
+from streammesh.store.s3_storage import PART_BYTES
 from streammesh.store.storage_url import open_storage
 from tests.support.closed_port import CLOSED
+from tests.support.eventually import eventually
 from tests.support.external_storage import KEY, SECRET, s3_url_at
 
 
@@ -51,6 +55,44 @@ async def test_any_id_has_its_own_key(storage_url: str) -> None:
     for key in ("../a", "/a", "a//b", "a/.", "", "a\n"):
         with pytest.raises(ValueError, match="invalid storage key"):
             await storage.get(key)
+
+
+async def stream_of(*pieces):
+    for piece in pieces:
+        if isinstance(piece, Exception):
+            raise piece
+        yield piece
+
+
+@pytest.mark.parametrize("size", [0, 10, PART_BYTES, 3 * PART_BYTES + 1])
+async def test_a_stream_is_written_whole_and_read_from_any_offset(storage_url: str, size: int) -> None:
+    storage, data = open_storage(storage_url, "shop"), random.Random(size).randbytes(size)
+    await storage.put("a", stream_of(b"", *(data[at : at + 300_001] for at in range(0, size, 300_001))))
+    for start in {0, size // 2, size}:
+        assert b"".join([block async for block in await storage.read("a", start)]) == data[start:]
+    assert await storage.read("b", 1) is None
+
+
+@pytest.mark.parametrize("size", [10, 2 * PART_BYTES])
+async def test_a_stream_that_fails_keeps_the_old_object(storage_url: str, size: int, tmp_path: Path) -> None:
+    storage = open_storage(storage_url, "shop")
+    await storage.put("runs/a", b"old")
+    with pytest.raises(ValueError, match="the source failed"):
+        await storage.put("runs/a", stream_of(bytes(size), ValueError("the source failed")))
+    assert await storage.get("runs/a") == b"old"
+    assert not list(tmp_path.rglob("*.tmp/*"))
+
+
+async def test_a_cancelled_stream_writes_nothing(directory_url: str, tmp_path: Path) -> None:
+    async def stalled():
+        yield bytes(2 * PART_BYTES)
+        await asyncio.Event().wait()
+
+    writing = asyncio.create_task(open_storage(directory_url, "shop").put("a", stalled()))
+    await eventually(lambda: list(tmp_path.rglob("*.tmp/*")))
+    writing.cancel()
+    await eventually(lambda: not list(tmp_path.rglob("*.tmp/*")))
+    assert not (tmp_path / "storage/shop/a").exists()
 
 
 async def test_a_failed_write_keeps_the_old_file(directory_url: str, tmp_path: Path) -> None:
