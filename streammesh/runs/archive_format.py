@@ -11,19 +11,34 @@ A run is one line for its record, followed by one line for each journal record:
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import aclosing, suppress
 from typing import NamedTuple
 
 from streammesh.errors import InvalidPayload
 from streammesh.runs.record import RunRecord
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.external_storage import ExternalStorage, safe_name
+from streammesh.store.line_reader import LineReader
+
+#: How many first lines `read_heads` reads concurrently.
+CONCURRENT_READS = 16
 
 _LIFE = re.compile(r'\{"what":"start","life":"([0-9a-z]+)"')
 _RECORD_LINE = re.compile(r'\{"run":"(?:[^"\\]|\\.)*","life":"\w*","seq":\d+,"record":')
+_RESULT = re.compile(rb'[{,]"result":"')
+
+
+class ArchivedHead(NamedTuple):
+    """The first line of the object ``key``. ``records`` is the number of lines that follow."""
+
+    key: str
+    life: str
+    records: int
+    head: RunRecord
 
 
 class RunCopy(NamedTuple):
@@ -78,21 +93,73 @@ def parse_runs(lines: Iterable[bytes], source: str) -> Iterator[RunCopy]:
     """Yield the runs in ``lines``. Raises InvalidPayload, which names ``source``, if a run is damaged or incomplete."""
     texts = (line.decode(errors="surrogateescape").rstrip() for line in lines if line.strip())
     for text in texts:
-        try:
-            first = json.loads(text)
-            id, fields, count = first["run"], first["head"], range(first["records"])
-            if not all(isinstance(value, str) for value in (id, *fields.values())):
-                raise TypeError
-        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-            raise InvalidPayload(f"{source} is damaged: expected the first line of a run, got {text!r:.80}") from None
-        run = RunCopy(RunRecord(id, fields), [])
-        for seq in count:
+        first = _first_line(text, "", source)
+        run, id = RunCopy(first.head, []), first.head.id
+        for seq in range(first.records):
             line = next(texts, "")
             found = _RECORD_LINE.match(line)
             if found is None or not found[0].endswith(f'"seq":{seq},"record":') or not line.endswith("}}"):
                 raise InvalidPayload(f"{source} is damaged: journal record {seq} of run {id} is missing or incomplete")
             run.texts.append(line[found.end() : -1])
         yield run
+
+
+def _first_line(text: str, key: str, source: str) -> ArchivedHead:
+    try:
+        first = json.loads(text)
+        id, life, fields, count = first["run"], first["life"], first["head"], first["records"]
+        if not isinstance(count, int) or not all(isinstance(value, str) for value in (id, life, *fields.values())):
+            raise TypeError
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        raise InvalidPayload(f"{source} is damaged: expected the first line of a run, got {text[:80]!r}") from None
+    return ArchivedHead(key, life, count, RunRecord(id, fields))
+
+
+async def read_head(storage: ExternalStorage, key: str) -> ArchivedHead | None:
+    """Return the first line of an object, or None if the object does not exist.
+
+    The record has no ``result``, which can be large. Raises StorageUnavailable, or InvalidPayload if it is damaged.
+    """
+    if (blocks := await storage.read(key)) is None:
+        return None
+    async with aclosing(blocks):
+        first = _first_line(await LineReader(blocks).line(_RESULT), key, f"the archived run {key} in {storage.where}")
+    fields = {name: text for name, text in first.head.fields.items() if name != "result"}
+    return first._replace(head=RunRecord(first.head.id, fields))
+
+
+async def read_heads(
+    storage: ExternalStorage,
+    wanted: Callable[[str], bool] | None = None,
+    on_damaged: Callable[[str, InvalidPayload], object] | None = None,
+) -> AsyncIterator[ArchivedHead]:
+    """Yield the first line of every archived run whose key is ``wanted``, in any order. See `read_head`.
+
+    ``on_damaged`` receives the key and the error of each damaged object. Without it, the error is raised.
+    """
+
+    async def read(keys: list[str]) -> list[ArchivedHead]:
+        heads = []
+        outcomes = await asyncio.gather(*(read_head(storage, key) for key in keys), return_exceptions=True)
+        for key, outcome in zip(keys, outcomes, strict=True):
+            if isinstance(outcome, InvalidPayload) and on_damaged:
+                on_damaged(key, outcome)
+            elif isinstance(outcome, BaseException):
+                raise outcome
+            elif outcome is not None:
+                heads.append(outcome)
+        return heads
+
+    batch: list[str] = []
+    async for found in storage.list("runs"):
+        if found.key.endswith(".jsonl") and (wanted is None or wanted(found.key)):
+            batch.append(found.key)
+        if len(batch) == CONCURRENT_READS:
+            for head in await read(batch):
+                yield head
+            batch = []
+    for head in await read(batch):
+        yield head
 
 
 async def fetch_run(storage: ExternalStorage, id: str) -> RunCopy | None:

@@ -1,0 +1,56 @@
+"""The first lines of archived runs are read without their results and journals."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from streammesh.errors import InvalidPayload
+from streammesh.runs.archive_format import read_head, read_heads
+from streammesh.store.line_reader import LineReader
+from streammesh.store.storage_url import open_storage
+
+TRICKY = st.lists(st.sampled_from(['"', "\\", ',"result":"', "é", "\n", "x"]), max_size=8).map("".join)
+
+
+def first_line(id: str, **fields: str) -> bytes:
+    return json.dumps({"run": id, "life": "a1", "records": 1, "head": fields}, separators=(",", ":")).encode() + b"\n"
+
+
+@given(TRICKY, TRICKY, TRICKY, st.integers(1, 20))
+def test_a_skipped_string_ends_at_its_closing_quote_wherever_the_blocks_end(
+    before: str, result: str, after: str, size: int
+) -> None:
+    data = first_line("r", before=before, result=result, after=after) + b"next"
+
+    async def blocks() -> AsyncIterator[bytes]:
+        for at in range(0, len(data), size):
+            yield data[at : at + size]
+
+    async def lines() -> list[str]:
+        reader = LineReader(blocks())
+        return [await reader.line(re.compile(rb'[{,]"result":"')), await reader.line(), await reader.line()]
+
+    assert asyncio.run(lines()) == [first_line("r", before=before, result="", after=after).decode(), "next", ""]
+
+
+async def test_every_first_line_is_read_and_a_damaged_object_is_reported(storage_url: str) -> None:
+    storage, ids = open_storage(storage_url, "mesh"), [f"run-{n}" for n in range(20)]
+    for id in ids:
+        await storage.put(f"runs/{id}/a1-0000.jsonl", first_line(id, result="1", state="succeeded") + b"not read")
+    await storage.put("runs/cut/a1-0000.jsonl", first_line("cut", result="x" * 50)[:-20])
+
+    damaged: list[str] = []
+    heads = [first.head async for first in read_heads(storage, on_damaged=lambda key, _: damaged.append(key))]
+    assert {head.id: head.fields for head in heads} == {id: {"state": "succeeded"} for id in ids}
+    assert damaged == ["runs/cut/a1-0000.jsonl"]
+    assert [first.head.id async for first in read_heads(storage, lambda key: "/run-7/" in key)] == ["run-7"]
+    assert await read_head(storage, "runs/unknown/a1-0000.jsonl") is None
+    with pytest.raises(InvalidPayload, match="is damaged"):
+        [first async for first in read_heads(storage)]
