@@ -89,7 +89,7 @@ class CallRecords:
         return created
 
     async def _enqueue(self, capability: str, id: str, body: bytes, extra: tuple[str, ...]) -> bool:
-        verdict = await self._mesh.queue.put(capability, id, body.decode(), "normal", extra)
+        verdict = await self._mesh.queue.put(capability, id, body, "normal", extra)
         if verdict.startswith("conflict"):
             # The script compares bytes, but the order of keys makes no difference.
             name, stored = await self._mesh.store.command("HMGET", self._mesh.keys.task(id), "capability", "payload")

@@ -9,6 +9,7 @@ from typing import Any
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, encode_with_reference
+from streammesh.store.checked_references import WithReference
 from streammesh.store.large_values import LargeValues
 
 #: The position of the payload among the arguments of a `task` effect, and of the input in a `child` effect.
@@ -21,7 +22,8 @@ async def record_text(
     """Encode a record. A large value is stored in ``shard``, unless it is ``known``, and replaced by a reference."""
     for name in VALUE_FIELDS:
         if name in record and len(body := codec.encode(record[name], limit=codec.MAX_VALUE_BYTES)) > codec.MAX_BYTES:
-            return encode_with_reference({**record, name: await values.put(body, shard, known)})
+            upload = await values.put(body, shard, known)
+            return WithReference.of(upload, encode_with_reference({**record, name: upload.large}))
     return codec.encode_record(record)
 
 
@@ -35,7 +37,7 @@ async def store_large_values(
 ) -> tuple[str | bytes, list[bytes], list[Effect]]:
     """Return a commit's result, record texts and effects, with references in place of their large values."""
     if isinstance(result, bytes) and len(result) > codec.MAX_BYTES:
-        result = (await values.put(result, shard, known)).text.encode()
+        result = WithReference.of(await values.put(result, shard, known))
     texts = [
         await record_text(values, record, shard, known) if len(text) > codec.MAX_BYTES else text
         for record, text in records
@@ -45,7 +47,7 @@ async def store_large_values(
         args = [*effect.args]
         if effect.verb in ("task", "child") and len(args[_BODY]) > codec.MAX_BYTES:
             # The run does not hold this value, so it must not become known.
-            args[_BODY] = (await values.put(args[_BODY], shard, dict(known))).text.encode()
+            args[_BODY] = WithReference.of(await values.put(args[_BODY], shard, dict(known)))
         elif effect.verb == "reuse" and len(args[0]) > codec.MAX_BYTES:
             args[0] = await record_text(values, codec.decode_own(args[0]), shard, known)
         sent.append(replace(effect, args=tuple(args)))

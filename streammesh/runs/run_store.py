@@ -28,8 +28,9 @@ from streammesh.runs.engine.run_fork import opening, taken_over
 from streammesh.runs.large_records import record_text
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
-from streammesh.serialization.large_reference import LargeValue, reference_in
+from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.batcher import Batch
+from streammesh.store.checked_references import WithReference, uploading_again
 from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.large_values import LargeValues
 from streammesh.store.store import Store
@@ -160,9 +161,9 @@ class Journal:
             flat += (f"signal {new_id()}", "1")
         item = [id, workflow, version, body, on_conflict, len(records), *records, len(flat) // 2, *flat]
         if durability is None:
-            reply = await self._starts[shard].put(item)
+            reply = await uploading_again(self._starts[shard].put, item)
         else:
-            (reply,) = await self._start(shard, [item], durability=Durability.named(durability))
+            (reply,) = await uploading_again(self._start, shard, [item], Durability.named(durability))
         if reply != "ok":
             await self.values.release(body, *records)
             _check_started(reply, id, workflow, origin)
@@ -191,7 +192,8 @@ class Journal:
         # Scripts read an update's ID from its record, so an update cannot be a large value.
         body = codec.encode(payload, limit=codec.MAX_BYTES if update else codec.MAX_VALUE_BYTES)
         body = await self.values.stored(body, shard)
-        reply: str = await self._store.run(
+        reply: str = await uploading_again(
+            self._store.run,
             "run_deliver",
             [self._keys.prefix(shard)],
             [
@@ -248,7 +250,8 @@ class Journal:
         fields = head.fields
         copied = (name for name in fields if name.startswith("header.") and name[7:] not in UNINHERITED_HEADERS)
         headers = [item for name in copied for item in (name, fields[name])]
-        reply: str = await self._store.run(
+        reply: str = await uploading_again(
+            self._store.run,
             "run_fork",
             [self._keys.prefix(self._keys.shard_of(id))],
             [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(inherited)]
@@ -275,10 +278,12 @@ class Journal:
         """Return a fork's first record and its inherited records. Their large values are stored in ``shard``."""
         taken_over(records, path)  # Reject an unknown path before anything is stored.
         given = records[0]["input"] if input is None else input
+        upload = None
         if isinstance(given, LargeValue):
-            given = reference_in(await self.values.moved(given.text, shard))
+            upload = await self.values.shared(given, shard)
         elif len(body := codec.encode(given, what="input of the run", limit=codec.MAX_VALUE_BYTES)) > codec.MAX_BYTES:
-            given = await self.values.put(body, shard)
+            upload = await self.values.put(body, shard)
+        given = upload.large if upload else given
         if input is None:
             records[0]["input"] = given
         first, places = opening(records, of, path, None if input is None else given)
@@ -289,7 +294,7 @@ class Journal:
                 inherited.append(await record_text(self.values, records[place], shard))
             else:
                 inherited.append(await self.values.moved(texts[place], shard))
-        return first, inherited
+        return WithReference.of(upload, first) if upload else first, inherited
 
     async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
         """Apply a retry that `runs.retry` has planned, or check it if ``token`` is ''. See `run_retry.lua`."""
@@ -305,7 +310,8 @@ class Journal:
         body = await self.values.stored(
             codec.encode(result, what="result of the step", limit=codec.MAX_VALUE_BYTES), shard
         )
-        reply: str = await self._store.run("run_skip_step", [self._keys.prefix(shard)], [id, path, body, by, new_id()])
+        args = [id, path, body, by, new_id()]
+        reply: str = await uploading_again(self._store.run, "run_skip_step", [self._keys.prefix(shard)], args)
         if reply == "not_open":
             open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"
             raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {open_paths}")

@@ -1,7 +1,8 @@
 """Stores values over 1 MiB outside their records: compressed, in pieces in Redis or in the external storage.
 
-A writer stores the value first, and then writes its reference. The script that writes the reference registers the task,
-run, dead letter or auction as a holder (`lua/lib/large_values.lua`). Agents delete the values that have no holder left.
+A writer stores the value first, and then writes its reference. The script that writes the reference checks the value
+(`checked_references`), and registers the task, run, dead letter or auction as a holder (`lua/lib/large_values.lua`).
+Agents delete the values that have no holder left.
 A value is in the shard of its holders, and each write gets a new ID, so a deletion never races with a later write.
 """
 
@@ -14,6 +15,7 @@ import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property, partial
 from hashlib import sha256
 from itertools import count
@@ -23,6 +25,7 @@ from streammesh.errors import InvalidPayload, MeshError, ServerFull, StorageUnav
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.checked_references import Upload, WithReference
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
@@ -33,10 +36,27 @@ PIECE_BYTES = 250_000
 ABANDONED_AFTER_S = 3600.0
 #: How long an agent retries a read before it returns the work to the queue and frees the slot.
 AGENT_READ_PATIENCE_S = 3.0
+#: How often a client uploads a value again after Redis has lost it. An agent never gives up.
+MAX_LOSSES = 3
 _GZIP = 31
 
 _Result = TypeVar("_Result")
 _log = logger("streammesh.store")
+
+
+@dataclass(slots=True)
+class _Upload:
+    """See `Upload`. ``body`` is None for a value that was not read, and ``own`` means that this writer stored it."""
+
+    values: LargeValues
+    large: LargeValue
+    body: bytes | None
+    known: dict[str, LargeValue]
+    own: bool
+    losses: int = 0
+
+    async def repeat(self) -> None:
+        await self.values._repeat(self)
 
 
 class LargeValues:
@@ -60,22 +80,22 @@ class LargeValues:
 
     async def stored(self, body: bytes, shard: int) -> bytes:
         """Return the JSON ``body`` if it fits in a record. Otherwise store it in ``shard`` and return its reference."""
-        return body if len(body) <= codec.MAX_BYTES else (await self.put(body, shard)).text.encode()
+        return body if len(body) <= codec.MAX_BYTES else WithReference.of(await self.put(body, shard))
 
-    async def put(self, body: bytes, shard: int, known: dict[str, LargeValue] | None = None) -> LargeValue:
+    async def put(self, body: bytes, shard: int, known: dict[str, LargeValue] | None = None) -> Upload:
         """Store the JSON ``body``, unless it is among the ``known`` values, which are listed by SHA-256.
 
         An agent retries until it succeeds, because repeating the work that produced the value would be worse.
         """
         digest = await in_own_thread(lambda: sha256(body).hexdigest())
-        if known and digest in known:
-            return known[digest]
-        pieces = await in_own_thread(partial(_packed, body))
-        patience = None if self._agent else self._store.patience
-        large = await self._retrying(partial(self._write, pieces, len(body), digest, shard), patience)
-        if known is not None:
-            known[digest] = large
-        return large
+        known = {} if known is None else known
+        if fresh := digest not in known:
+            known[digest] = await self._upload(body, digest, shard)
+        return _Upload(self, known[digest], body, known, own=fresh)
+
+    async def _upload(self, body: bytes, digest: str, shard: int) -> LargeValue:
+        write = partial(self._write, await in_own_thread(partial(_packed, body)), len(body), digest, shard)
+        return await (self._retrying(write, None) if self._agent or self._store.patience is None else write())
 
     async def _write(self, pieces: list[bytes], size: int, digest: str, shard: int) -> LargeValue:
         external, prefix = self._store.external, [self._keys.prefix(shard)]
@@ -83,31 +103,66 @@ class LargeValues:
         try:
             if external is None:
                 for number, piece in enumerate(pieces):
-                    await self._store.run("value_put", prefix, [large.id, "redis", number, piece])
+                    if (
+                        await self._store.run("value_put", prefix, [large.id, "redis", number, piece, len(pieces)])
+                        != "ok"
+                    ):
+                        # The script that gets the reference reports the loss.
+                        break
             else:
                 # Register the value first, so that the sweep finds the object if this process crashes.
                 await self._store.run("value_put", prefix, [large.id, "storage"])
-                await external.put(_object_key(large.id), pieces)
+                patience = None if self._agent else self._store.patience
+                await self._retrying(partial(external.put, _object_key(large.id), pieces), patience)
         except (StorageUnavailable, ServerFull):
-            await self.release(large.text.encode())
+            await self._release(large)
             raise
         return large
 
     async def release(self, *bodies: bytes) -> None:
         """Let the next sweep delete the values in ``bodies``, unless they have a holder. Call it for unused writes."""
         for body in bodies:
-            if large := reference_in(body.decode()):
-                with suppress(MeshError):
-                    await self._store.run(
-                        "value_release", [self._keys.prefix(self._keys.shard_of(large.id))], [large.id]
-                    )
+            if isinstance(body, WithReference):
+                await self._release(body.upload.large)
 
-    async def moved(self, text: str, shard: int) -> str:
-        """Return a field or journal record for use in ``shard``. A value in another shard is copied."""
-        large = reference_in(text)
-        if large is None or self._keys.shard_of(large.id) == shard:
-            return text
-        return text.replace(large.text, (await self.put(await self.read(large), shard)).text, 1)
+    async def _release(self, large: LargeValue) -> None:
+        prefix = self._keys.prefix(self._keys.shard_of(large.id))
+        with suppress(MeshError):
+            await self._store.run("value_release", [prefix], [large.id, large["stored_in"]])
+
+    async def shared(self, large: LargeValue, shard: int) -> Upload:
+        """Prepare another reference to a stored value, for use in ``shard``. A value in another shard is copied."""
+        if self._keys.shard_of(large.id) == shard:
+            return _Upload(self, large, None, {}, own=False)
+        return await self.put(await self.read(large), shard)
+
+    async def moved(self, text: str, shard: int) -> bytes:
+        """Return a stored field or journal record for use in ``shard``."""
+        if (large := reference_in(text)) is None:
+            return text.encode(errors="surrogateescape")
+        upload = await self.shared(large, shard)
+        return WithReference.of(upload, text.replace(large.text, upload.large.text, 1).encode(errors="surrogateescape"))
+
+    async def _repeat(self, upload: _Upload) -> None:
+        """Store a lost value under a new ID, because a sweep may be deleting the old one."""
+        lost, digest = upload.large, upload.large["sha256"]
+        if upload.own:
+            await self._release(lost)
+        upload.losses += 1
+        if upload.losses > MAX_LOSSES:
+            if not self._agent:
+                raise StoreUnavailable(
+                    f"Redis at {self._store.where} lost a large value ({lost.size} bytes) {upload.losses} times before "
+                    "it could be used; check whether Redis keeps restarting or evicts keys, and repeat the call"
+                )
+            await asyncio.sleep(1.0)
+        # Another record of the same commit may have stored the value again.
+        upload.own = upload.known.get(digest, lost).id == lost.id
+        if upload.own:
+            _log.warning("Redis has lost the large value %s (%d bytes); uploading it again", lost.id, lost.size)
+            body = await self.read(lost) if upload.body is None else upload.body
+            upload.known[digest] = await self._upload(body, digest, self._keys.shard_of(lost.id))
+        upload.large = upload.known[digest]
 
     # -- read
 

@@ -142,16 +142,24 @@ def _reachable(parts: Iterable[_Part]) -> set[str]:
     return needed
 
 
+#: Precedes the body of a script that is called with references to large values.
+_VALUE_CHECK = _Part(
+    "", "do local lost = lib.check_values() if lost then return lost end end\n", frozenset(["check_values"])
+)
+
+
 @cache
-def load_script(name: str, *, shebang: bool = True, movable: bool = False) -> Script:
+def load_script(name: str, *, shebang: bool = True, movable: bool = False, checks_values: bool = False) -> Script:
     """Link `lua/<name>.lua`: its `#!lua` line, then the library code that it uses, then its body.
 
     ``shebang=False`` omits the first line, which fakeredis does not support. ``movable`` adds the test clock.
+    With ``checks_values``, the script takes one more argument. See `lua/lib/value_check.lua`.
     """
     first, _, body = _sources()[name].partition("\n")
     core, *used = _dependencies(body)
+    used += ["value_check"] if checks_values else []
     library = [part for file in (core, *(["test_clock"] if movable else []), *used) for part in _parts(f"lib/{file}")]
-    own = _parts(name)
+    own = (_VALUE_CHECK, *_parts(name)) if checks_values else _parts(name)
     needed = _reachable([*library, *own])
     # Redis creates every function of a script again on each call, which can cost more than the script's commands.
     # Most calls need few of them, so the `lib` table creates each function on first use.

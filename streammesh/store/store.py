@@ -21,6 +21,7 @@ from redis.exceptions import MovedError, NoScriptError, RedisError, ResponseErro
 from tenacity import AsyncRetrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from streammesh.errors import ConfigError, Forbidden, MeshError, ServerUnfit, Unconfirmed
+from streammesh.store.checked_references import WithReference, run_checked
 from streammesh.store.confirmations import CONFIRM_TIMEOUT_S, Confirmations
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.external_storage import ExternalStorage
@@ -203,14 +204,23 @@ class Store:
 
         Raises InvalidPayload, before sending anything, if a client's string is not encodable as UTF-8. Raises
         Unconfirmed, which carries the reply, if the writes miss ``durability`` or the store's default level.
+        Raises ValuesLost if an argument refers to a large value that is not complete and registered.
         """
         if name in _FROM_CLIENTS:
             check_sendable(args)
         if link is None:
             async with self._borrowed(str(keys[0])) as borrowed:
                 return await self.run(name, keys, args, borrowed, durability)
-        script, args = self.script(name), within_limit(keys, args)
         level = durability or self.confirmations.default
+        if WithReference in map(type, args):
+            script = load_script(name, shebang=self.is_real_server, movable=self.movable, checks_values=True)
+            return await run_checked(partial(self._run_script, script, keys, link, level), args)
+        return await self._run_script(self.script(name), keys, link, level, args)
+
+    async def _run_script(
+        self, script: Script, keys: Sequence[Any], link: Link | ServerLinks, level: Durability, args: Sequence[Any]
+    ) -> Reply:
+        name, args = script.name, within_limit(keys, args)
         if level.name != "primary" and (name in _MUST_CONFIRM or name in _TRY_TO_CONFIRM):
             return await self._run_confirmed(name, script, keys, args, link, level)
 

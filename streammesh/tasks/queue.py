@@ -28,6 +28,7 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import reference_in
 from streammesh.store.batcher import Batch
+from streammesh.store.checked_references import current_text, uploading_again
 from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.large_values import LargeValues
 from streammesh.store.link import Reply
@@ -202,11 +203,11 @@ class Tasks:
         self._replies.under_way.add(id)
         try:
             if dedup is not None:
-                verdict = await self._deduplicate(shard, item, level)
+                verdict = await uploading_again(self._deduplicate, shard, item, level)
             elif level is None:
-                verdict = await self._batchers[shard].put(item)
+                verdict = await uploading_again(self._batchers[shard].put, item)
             else:
-                (verdict,) = await self._send(shard, [item], durability=level)
+                (verdict,) = await uploading_again(self._send, shard, [item], level)
         except BaseException:
             if pushed:
                 self._replies.forget(id, pushed)
@@ -285,7 +286,7 @@ class Tasks:
         code, _, state = verdict.partition(" ")
         if code == "conflict" and state != "unusable" and " " not in state:
             stored = await self._store.command("HGET", self._keys.task(id), "payload")
-            if stored is not None and await self._same_payload(stored, body.decode()):
+            if stored is not None and await self._same_payload(stored, current_text(body)):
                 verdict = f"duplicate {state}"
         if code != "ok":
             await self.values.release(body)
@@ -414,10 +415,8 @@ class Tasks:
         args = {shard: [*shared] for shard in set(shards)}
         for shard, task in zip(shards, tasks, strict=True):
             args[shard] += task
-        sends = (
-            self._run_enqueue("task_enqueue_many", [self._keys.prefix(shard), streams[shard]], args[shard], level)
-            for shard in args
-        )
+        send = partial(uploading_again, self._run_enqueue, "task_enqueue_many")
+        sends = (send([self._keys.prefix(shard), streams[shard]], args[shard], level) for shard in args)
         replies = dict(zip(args, map(iter, await asyncio.gather(*map(background_task, sends))), strict=True))
         return [next(replies[shard]) for shard in shards]
 
@@ -558,10 +557,10 @@ class Tasks:
 
     # -- for agents
 
-    async def put(self, capability: str, id: str, payload: str, priority: str, extra: tuple[str, ...]) -> str:
+    async def put(self, capability: str, id: str, payload: bytes, priority: str, extra: tuple[str, ...]) -> str:
         """Enqueue a task with ``extra`` fields (name, value, …) in its record, and return the script's reply."""
-        shard, item = self._prepare(capability, id, payload.encode(), "", priority, None, extra)
-        return await self._batchers[shard].put(item)
+        shard, item = self._prepare(capability, id, payload, "", priority, None, extra)
+        return await uploading_again(self._batchers[shard].put, item)
 
     async def settle(self, shard: int, agent: str, streams: Sequence[str], items: Sequence[Sequence[Any]]) -> list[str]:
         """Settle attempts in one script call. Each item is (stream index, entry, ID, attempt, action, a, b, c)."""

@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.large_values_app import text_of
 from tests.support.serving import Serve
+from tests.support.value_lifetimes import expire, keys_of, reaches, remaining
 
 TEXT = text_of(1.1)
 
@@ -38,45 +38,6 @@ def press(mesh: Mesh) -> Iterator[subprocess.Popen[bytes]]:
             yield process
         finally:
             process.kill()
-
-
-async def remaining(mesh: Mesh) -> list[str]:
-    """Sweep every value now. Return the keys and objects that are left."""
-    left = []
-    for shard in range(mesh.keys.shards):
-        index = mesh.keys.values(shard)
-        for id in await mesh.store.command("ZRANGE", index, 0, -1):
-            await mesh.store.command("ZADD", index, "XX", 0, id)
-        await mesh.queue.values.sweep(shard)
-        left += await keys_of(mesh, shard, "large:~*")
-    if mesh.store.external is not None:
-        left += [found.key async for found in mesh.store.external.list("values")]
-    return left
-
-
-async def keys_of(mesh: Mesh, shard: int, pattern: str) -> list[str]:
-    prefix = mesh.keys.prefix(shard)
-    return list(await mesh.store.command("EVAL", "return redis.call('KEYS', ARGV[1])", 1, prefix, prefix + pattern))
-
-
-async def expire(mesh: Mesh, *patterns: str) -> None:
-    """End the retention of the matching keys, which must get one. With a storage, a run is archived first."""
-
-    async def expires(key: str) -> bool:
-        return bool(await mesh.store.command("PTTL", key) != -1)
-
-    for shard in range(mesh.keys.shards):
-        for key in [key for pattern in patterns for key in await keys_of(mesh, shard, pattern)]:
-            await eventually(partial(expires, key), timeout=120)
-            await mesh.store.command("DEL", key)
-
-
-async def reaches(handle: Any, state: str) -> Any:
-    async def check() -> Any:
-        head = await handle.head()
-        return head if head.state == state else None
-
-    return await eventually(check)
 
 
 SLOW = pytest.mark.slow

@@ -16,6 +16,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, Forbidden, StoreUnavailable
 from streammesh.runtime.protected_tasks import unlisted
+from streammesh.store.checked_references import ValuesLost, kept_bytes
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text
 
@@ -39,6 +40,8 @@ class Settler:
         shards = range(mesh.keys.shards)
         self._unsettled: list[list[tuple[Claim, Outcome]]] = [[] for _ in shards]
         self._flushers: list[asyncio.Task[None] | None] = [None for _ in shards]
+        #: Uploads of large results that Redis lost before they were settled.
+        self._uploads: set[asyncio.Task[None]] = set()
         #: For each shard, whether its streams were empty at the last check.
         self.empty = [False for _ in shards]
         #: Set while nothing is held or unsettled, and no more work is available or can be started.
@@ -52,7 +55,7 @@ class Settler:
     def behind(self, shard: int) -> bool:
         """Return whether so many outcomes are unsettled that claiming should pause."""
         waiting = self._unsettled[shard]
-        results = (len(outcome.result) for _, outcome in waiting if isinstance(outcome, Complete))
+        results = (kept_bytes(outcome.result) for _, outcome in waiting if isinstance(outcome, Complete))
         return len(waiting) > MAX_UNSETTLED or sum(results) > MAX_UNSETTLED_BYTES
 
     def forget(self, held: Claim) -> None:
@@ -104,10 +107,23 @@ class Settler:
                 half = len(batch) // 2
                 await self._settle_batch(shard, batch[:half])
                 await self._settle_batch(shard, batch[half:])
+            elif isinstance(error, ValuesLost):
+                # The storage may be slow or unavailable, and the other outcomes must not wait for it.
+                upload = unlisted(self._upload_again(*batch[0], error))
+                self._uploads.add(upload)
+                upload.add_done_callback(self._uploads.discard)
             else:
                 self._unsettleable(*batch[0], error)
         else:
             self._apply_replies(batch, verdicts)
+
+    async def _upload_again(self, held: Claim, outcome: Outcome, lost: ValuesLost) -> None:
+        try:
+            await lost.upload_again()
+        except Exception as error:
+            self._unsettleable(held, outcome, error)
+        else:
+            self.settle(held, outcome)
 
     def _unsettleable(self, held: Claim, outcome: Outcome, error: Exception) -> None:
         """Turn an outcome that Redis rejects into a dead letter. If that is rejected too, drop the claim."""
@@ -164,12 +180,12 @@ class Settler:
 
     async def flushed(self) -> None:
         """Wait until every outcome is settled."""
-        while flushers := [flusher for flusher in self._flushers if flusher is not None]:
+        while flushers := [flusher for flusher in (*self._flushers, *self._uploads) if flusher is not None]:
             await asyncio.wait(flushers)
 
     async def close(self) -> None:
         """Cancel the flushes. Pending outcomes remain unsettled."""
-        await ended(flusher for flusher in self._flushers if flusher is not None)
+        await ended(flusher for flusher in (*self._flushers, *self._uploads) if flusher is not None)
 
     def find(self, id: str) -> Claim | None:
         """Return the claim of the task ``id``, if this agent holds it."""

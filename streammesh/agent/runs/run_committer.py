@@ -18,6 +18,7 @@ from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
+from streammesh.store.checked_references import uploading_again
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 
@@ -95,7 +96,7 @@ class RunCommitter:
         try:
             while reply is None:
                 try:
-                    reply = await self._journal.commit(self._me, commit)
+                    reply = await uploading_again(self._journal.commit, self._me, commit)
                 except ServerFull as error:
                     # Keep the finished steps, instead of executing them again on each retry.
                     _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from contextlib import suppress
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
@@ -77,7 +76,7 @@ class ForwardedTasks:
         match work.state:
             case TaskState.SUCCEEDED:
                 result = await self._mesh.queue.values.for_agent.moved(work.fields["result"], shard)
-                return Complete(result.encode(), keep)
+                return Complete(result, keep)
             case TaskState.FAILED:
                 return Rejection(work.error, keep)
             case TaskState.CANCELLED:
@@ -101,13 +100,14 @@ class ForwardedTasks:
         lane = streams.get(claim.stream, "normal")
         if lane != "normal":
             extra += ("priority", lane)
-        payload = fields.get("payload", "{}")
-        # If the value is missing, the proxy fails with that cause.
-        with suppress(PayloadError):
-            payload = await self._mesh.queue.values.for_agent.moved(payload, 0)
+        try:
+            payload = await self._mesh.queue.values.for_agent.moved(fields.get("payload", "{}"), 0)
+        except PayloadError:
+            # The value is missing, and the proxy fails with that cause.
+            payload = fields["payload"].encode()
         reply = await self._mesh.queue.put(claim.capability, id, payload, lane, tuple(extra))
-        if reply != "ok" and payload != fields.get("payload"):
-            await self._mesh.queue.values.release(payload.encode())
+        if reply != "ok":
+            await self._mesh.queue.values.release(payload)
         if reply.rpartition(" ")[2] in _ENDED:
             await self._mesh.timers.resume(claim.id)
             self._wakeup.within(0.0)
