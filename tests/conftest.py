@@ -28,6 +28,7 @@ from streammesh.testing.leaks import leaked_keys
 from tests.support import programs, skips
 from tests.support.eventually import eventually
 from tests.support.external_storage import directory_url, s3_url, seaweedfs, storage_url  # noqa: F401 (fixtures)
+from tests.support.fake_s3 import fake_s3  # noqa: F401 (fixture)
 from tests.support.servers import FLAVOURS, Server
 from tests.support.serving import Serve
 from tests.support.skips import require_server

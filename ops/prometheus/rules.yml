@@ -80,6 +80,15 @@ groups:
         annotations:
           summary: "Runs of {{ $labels.workflow }} have failed"
           cure: "streammesh run ls -w {{ $labels.workflow }} --state failed; retry them after fixing the cause"
+      - alert: StreammeshStorageFails
+        expr: |
+          max by (mesh) (streammesh_storage_failing_agents{mesh="mesh"}) > 0
+          or max by (mesh) (increase(streammesh_storage_errors_total{mesh="mesh"}[2m])) > 0
+        for: 5m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Agents or clients cannot use the external storage"
+          cure: "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0

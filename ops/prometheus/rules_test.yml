@@ -18,6 +18,8 @@ tests:
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="succeeded"}', values: '0+9x80' }
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="cancelled"}', values: '0+1x80' }
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="failed"}', values: '0x20 4x59' }
+      - { series: 'streammesh_storage_failing_agents{mesh="mesh"}', values: '0x80' }
+      - { series: 'streammesh_storage_errors_total{mesh="mesh"}', values: '0x68 3x11' }
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x80' }
       - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="openai"}', values: '20x80' }
       # A healthy rate limit with short tasks: no scrape sees one running.
@@ -39,6 +41,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshPausedForLong, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsStuck, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsFail, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshStorageFails, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshKeysUnreadable, exp_alerts: [] }
@@ -160,6 +163,18 @@ tests:
             exp_annotations:
               summary: "Tasks are waiting for the limit openai, and none has started in 15 minutes"
               cure: "streammesh limits show openai; the limit may be 0 or throttled, or no agent may be running"
+  - name: StreammeshStorageFails fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_storage_failing_agents{mesh="mesh"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshStorageFails
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh }
+            exp_annotations:
+              summary: "Agents or clients cannot use the external storage"
+              cure: "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors"
   - name: StreammeshRunsFail fires
     interval: 1m
     input_series:

@@ -92,7 +92,7 @@ class Session:
             name="streammesh:cli",
             unsafe=unsafe or environment.unsafe,
             looking=looking,
-            storage=environment.storage,
+            storage=environment.storage_for(url),
         )
 
     def run(self, work: Callable[[Mesh], Awaitable[T]], *, unsafe: bool = True, looking: bool = False) -> T:

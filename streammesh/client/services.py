@@ -130,8 +130,13 @@ class Services:
             patience=self._patience,
             prefix=Keys(self.namespace).prefix(),
             durability=self._durability,
-            external=self._external,
         )
+        if self._external:
+            from streammesh.store.guarded_storage import GuardedStorage
+
+            # The URL of an embedded server changes when it is given a port.
+            url = f"embedded://{self._embedded.folder}" if self._embedded else self.store.where
+            self.store.external = GuardedStorage(self._external, self.store, url, read_only=self._looking)
 
     @classmethod
     def connect(
@@ -164,7 +169,8 @@ class Services:
         - ``credential_provider``: A redis-py credential provider, for IAM or Entra ID tokens. It replaces the password
           in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the CLI.
         - ``storage``: The URL of the external storage for large values and archived runs, such as
-          ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is ``$STREAMMESH_STORAGE_URL``.
+          ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is ``$STREAMMESH_STORAGE_URL``,
+          except for a ``memory://`` mesh.
 
         ``durability`` sets where a write must be stored before the call returns. You can also set it in the URL, with
         ``?durability=…``.
@@ -187,7 +193,7 @@ class Services:
             unsafe=switch(unsafe, "unsafe") or settings.unsafe,
             durability=durability,
             tracing=switch(tracing or False, "tracing") or settings.tracing,
-            storage=storage or settings.storage,
+            storage=storage or settings.storage_for(settings.server(url)),
         )
         mesh._implied = settings.implied and not url
         return mesh

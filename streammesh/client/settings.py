@@ -44,6 +44,10 @@ class Settings:
             )
         return url or self.url
 
+    def storage_for(self, url: str) -> str:
+        """Return the storage for the mesh at ``url``. An in-memory mesh must not use the storage of a real mesh."""
+        return "" if url.startswith("memory://") else self.storage
+
 
 def from_env(environ: Mapping[str, str] | None = None) -> Settings:
     """Read the settings from ``environ``, which defaults to the process environment.

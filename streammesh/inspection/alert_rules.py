@@ -124,6 +124,15 @@ ALERTS = (
         "streammesh run ls -w {{ $labels.workflow }} --state failed; retry them after fixing the cause",
     ),
     Alert(
+        "StreammeshStorageFails",
+        "max by (mesh) (streammesh_storage_failing_agents{}) > 0\n"
+        "or max by (mesh) (increase(streammesh_storage_errors_total{}[2m])) > 0",
+        "5m",
+        "critical",
+        "Agents or clients cannot use the external storage",
+        "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors",
+    ),
+    Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
         "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"

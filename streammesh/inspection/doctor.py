@@ -15,6 +15,7 @@ from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunListing, RunNumbers
 from streammesh.inspection.server_checks import Finding
+from streammesh.inspection.storage_check import examine_storage
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules
@@ -78,10 +79,11 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     `brief` skips the key scan and reads fewer events, for pages that refresh often.
     """
     overview = await MeshOverview(store, keys).overview()
-    sweep, incidents, runs, archive, schedules, limits, topics, streams = await asyncio.gather(
+    sweep, incidents, runs, storage, archive, schedules, limits, topics, streams = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
         _runs(store, keys),
+        examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
         _schedules(store, keys, overview),
         _limits(store, keys, overview.now_ms),
@@ -96,6 +98,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *incidents,
         *_work(overview),
         *runs,
+        *storage,
         *archive,
         *schedules,
         *limits,

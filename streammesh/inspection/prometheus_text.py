@@ -11,6 +11,7 @@ from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
+from streammesh.inspection.storage_check import StorageHealth, read_storage_health
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
@@ -78,7 +79,21 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
     limits = await Limits(store, keys).all()
     found = metrics_of(overview, runs, totals, limits, await read_runnable_work(store, keys, overview, runs, limits))
     found += run_metrics(await run_totals(store, keys, runs.offered))
+    found += storage_metrics(await read_storage_health(store, keys, overview))
     return [*found, *await _questions(store, keys, overview.now_ms)]
+
+
+def storage_metrics(health: StorageHealth) -> list[Metric]:
+    """Build the metrics of the external storage."""
+    return [
+        _metric("storage_errors_total", "counter", "Failed calls to the external storage.", [("", {}, health.errors)]),
+        _metric(
+            "storage_failing_agents",
+            "gauge",
+            "Live agents that cannot use the external storage.",
+            [("", {}, len(health.failing))],
+        ),
+    ]
 
 
 def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:

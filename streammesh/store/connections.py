@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache, partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, cast
 from urllib.parse import urlsplit
 
 import redis.asyncio.connection as aconn
@@ -59,6 +59,7 @@ class Connections(Protocol):
     where: str
     is_real_server: bool
     topology: TopologyURL | None
+    database: int
     #: The durability level given in the URL, if any.
     durability: str
     #: Set if a credential provider supplies the username and password.
@@ -179,6 +180,7 @@ class _Sockets:
                 else re.sub(r".*unexpected keyword argument", "there is no option", str(error))
             )
             raise InvalidURL(f"the URL {self.where} cannot be used: {cause}") from None
+        self.database = cast("int", self._async.get("db", 0))
         # Sentinels have separate credentials.
         if not (asking and self.topology and self.topology.kind == "sentinel"):
             self.credentials = credentials_for(given, str(self._async.get("username", "")))
@@ -285,6 +287,7 @@ class _Memory:
 
     is_real_server = False
     topology: TopologyURL | None = None
+    database = 0
     durability = ""
     credentials: Credentials | None = None
 

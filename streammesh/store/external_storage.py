@@ -8,11 +8,12 @@ import os
 import re
 import secrets
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable, MutableSequence
 from contextlib import aclosing, suppress
 from pathlib import Path
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from streammesh.errors import StorageUnavailable
@@ -24,6 +25,8 @@ _KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)
 _SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,99}")
 #: A temporary file that has not changed for this many seconds was left by a crashed writer.
 STALE_AFTER_S = 3600.0
+#: The object that says which mesh a storage belongs to.
+MARKER = "mesh.json"
 #: The approximate size of the blocks that `ExternalStorage.read` yields.
 BLOCK_BYTES = 256 * 1024
 
@@ -50,7 +53,10 @@ class ExternalStorage(ABC):
         #: The configured URL, which may contain a secret. Messages use ``where``.
         self.url = url
         self.where = where
-        self._mesh = safe_name(namespace)
+        self.namespace = namespace
+        self.folder = safe_name(namespace)
+        #: Whether the storage is known to have a marker.
+        self.marked = False
 
     @abstractmethod
     async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
@@ -89,9 +95,9 @@ class ExternalStorage(ABC):
     def _path(self, key: str) -> str:
         if not _KEY.fullmatch(key):
             raise ValueError(f"invalid storage key {key!r}")
-        return f"{self._mesh}/{key}"
+        return f"{self.folder}/{key}"
 
-    def _unavailable(self, cause: str) -> StorageUnavailable:
+    def unavailable(self, cause: str) -> StorageUnavailable:
         return StorageUnavailable(f"the external storage at {self.where} is unavailable: {cause}")
 
     def __repr__(self) -> str:
@@ -99,20 +105,20 @@ class ExternalStorage(ABC):
 
 
 class DirectoryStorage(ExternalStorage):
-    """Objects as files. The root is never created, so an unmounted volume is not mistaken for an empty one."""
+    """Objects as files. The root is never created, and nothing is written to a mount point that has lost its marker."""
 
     def __init__(self, url: str, namespace: str) -> None:
         self._root = Path(unquote(url.removeprefix("file://")))
         super().__init__(url, url, namespace)
         # No key starts with a dot, so temporary files are never listed.
-        self._temporary = self._root / self._mesh / ".tmp"
+        self._temporary = self._root / self.folder / ".tmp"
         self._next_cleanup = 0.0
 
     async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
         path = self._root / self._path(key)
 
         def write(pieces: Iterable[bytes]) -> None:
-            self._checked(lambda: self._write(path, pieces))
+            self._checked(lambda: self._write(path, pieces), key)
 
         if isinstance(data, AsyncIterable):
             await consume_in_thread(data, write)
@@ -122,17 +128,12 @@ class DirectoryStorage(ExternalStorage):
     async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
         path = self._root / self._path(key)
 
-        async def blocks() -> AsyncGenerator[bytes, None]:
-            file = await self._call(lambda: _opened(path, start))
-            if file is not None:
-                with file:
-                    yield b""
-                    while block := await self._call(lambda: file.read(BLOCK_BYTES)):
-                        yield block
+        async def blocks(file: _OpenFile) -> AsyncGenerator[bytes, None]:
+            while not file.at_end and (block := await self._call(file.read_block, key)):
+                yield block
 
-        # A generator that has started closes its file even if the caller drops it.
-        started = blocks()
-        return None if await anext(started, None) is None else started
+        file = await self._call(lambda: _opened(path, start), key)
+        return None if file is None else blocks(file)
 
     async def delete(self, key: str) -> None:
         path = self._root / self._path(key)
@@ -144,16 +145,24 @@ class DirectoryStorage(ExternalStorage):
             for found in await self._call(lambda: self._scan(folders)):
                 yield found
 
-    async def _call(self, work: Callable[[], _T]) -> _T:
-        return await in_own_thread(lambda: self._checked(work))
+    async def _call(self, work: Callable[[], _T], key: str = "") -> _T:
+        return await in_own_thread(lambda: self._checked(work, key))
 
-    def _checked(self, work: Callable[[], _T]) -> _T:
+    def _checked(self, work: Callable[[], _T], key: str) -> _T:
+        def require_mounted() -> None:
+            # An unmounted volume leaves an empty mount point. The caller of a marker operation expects that.
+            if self.marked and key != MARKER and not (self._root / self.folder / MARKER).exists():
+                raise self.unavailable(f"its marker {self.folder}/{MARKER} has disappeared; mount the volume again")
+
         try:
             if not self._root.is_dir():
-                raise self._unavailable("the directory does not exist; create or mount it")
-            return work()
+                raise self.unavailable("the directory does not exist; create or mount it")
+            require_mounted()
+            result = work()
+            require_mounted()
+            return result
         except OSError as error:
-            raise self._unavailable(str(error)) from None
+            raise self.unavailable(str(error)) from None
 
     def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
         self._make(path.parent)
@@ -191,7 +200,7 @@ class DirectoryStorage(ExternalStorage):
             try:
                 if path.is_dir():
                     folders.append(path)
-                elif _KEY.fullmatch(key := path.relative_to(self._root / self._mesh).as_posix()):
+                elif _KEY.fullmatch(key := path.relative_to(self._root / self.folder).as_posix()):
                     status = path.stat()
                     found.append(StoredObject(key, status.st_size, status.st_mtime))
             except FileNotFoundError:
@@ -199,14 +208,29 @@ class DirectoryStorage(ExternalStorage):
         return found
 
 
-def _opened(path: Path, start: int) -> BinaryIO | None:
+class _OpenFile:
+    """Closes its file when it is dropped. A thread may still be using it after the caller was cancelled."""
+
+    def __init__(self, path: Path, start: int) -> None:
+        self._descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, self._descriptor)
+        self._offset, self._size = start, os.fstat(self._descriptor).st_size
+
+    @property
+    def at_end(self) -> bool:
+        return self._offset >= self._size
+
+    def read_block(self) -> bytes:
+        block = os.pread(self._descriptor, BLOCK_BYTES, self._offset)
+        self._offset += len(block)
+        return block
+
+
+def _opened(path: Path, start: int) -> _OpenFile | None:
     try:
-        # Closing a buffered file would wait for a read that hangs.
-        file = path.open("rb", buffering=0)
+        return _OpenFile(path, start)
     except FileNotFoundError:
         return None
-    file.seek(start)
-    return file
 
 
 def _sync(folder: Path) -> None:

@@ -64,8 +64,8 @@ class S3Storage(ExternalStorage):
             # Unlike keys in the config, a provider is not combined with AWS_SESSION_TOKEN.
             self._settings["credential_provider"] = lambda: {**keys, "token": None, "expires_at": None}
             self._settings["config"]["skip_signature"] = False
-        endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL", "")
-        self._plain_http = endpoint.startswith("http://")
+        # An endpoint from the environment may be plain HTTP too.
+        self._plain_http = not endpoint.startswith("https://")
         self._clients: dict[tuple[int, bool], S3Store] = {}
 
     def _bucket(self, *, download: bool = False) -> S3Store:
@@ -119,9 +119,10 @@ class S3Storage(ExternalStorage):
                     return
                 yield bytes(block)
 
+        stream = None
         with self._reporting(missing_ok=True):
-            return blocks(await in_own_thread(download))
-        return None
+            stream = await in_own_thread(download)
+        return None if stream is None else blocks(stream)
 
     async def delete(self, key: str) -> None:
         path = self._path(key)
@@ -134,7 +135,7 @@ class S3Storage(ExternalStorage):
             pages = iter(self._bucket().list(path, chunk_size=1000))
             while page := await in_own_thread(lambda: next(pages, None)):
                 for found in page:
-                    key = found["path"].removeprefix(f"{self._mesh}/")
+                    key = found["path"].removeprefix(f"{self.folder}/")
                     yield StoredObject(key, found["size"], found["last_modified"].timestamp())
 
     @contextmanager
@@ -144,7 +145,7 @@ class S3Storage(ExternalStorage):
         except (BaseError, OSError, ValueError) as error:
             text = str(error)
             if not (missing_ok and isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text):
-                raise self._unavailable(_cause(text)) from None
+                raise self.unavailable(_cause(text)) from None
 
 
 async def _chained(first: list[bytes], rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

@@ -103,13 +103,12 @@ class Store:
         patience: float | None = 10.0,
         prefix: str = "",
         durability: str | None = None,
-        external: ExternalStorage | None = None,
     ) -> None:
         self.servers = Servers(url, prefix, self._follow_switch)
         self.name = name
         self.patience = patience
         #: The storage for large values and archived runs, if one is configured.
-        self.external = external
+        self.external: ExternalStorage | None = None
         #: Set when the store is closed, so that background tasks can stop.
         self.closed_event = asyncio.Event()
         #: Set briefly after a failover.

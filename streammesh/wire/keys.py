@@ -50,6 +50,8 @@ and build the same names.
     {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which its index entries are next checked for removal
     {mesh}:started:~archive:state  HASH    exists while the archive is on: its location, last pass and last error
     {mesh}:started:~archive:queue  ZSET    finished run that is not archived yet -> ms from which an agent may take it
+    {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
+    {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
     {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs, durations and failed steps
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
@@ -339,6 +341,14 @@ class Keys:
 
     def archive_queue(self, shard: int = 0) -> str:
         return self.started("~archive:queue", shard)
+
+    @property
+    def storage(self) -> str:
+        return self.started("~storage", 0)
+
+    @property
+    def storage_lock(self) -> str:
+        return self.started("~storage:lock", 0)
 
     def every(self, kind: str, shard: int = 0) -> str:
         """Return the pattern with which `Store.each` reads `task` or `run` records."""

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from streammesh.inspection.alert_rules import alert_rules, rules_text
+from streammesh.inspection.alert_rules import ALERTS, alert_rules, rules_text
 from streammesh.inspection.overview import Overview
-from streammesh.inspection.prometheus_text import metrics_of, run_metrics
+from streammesh.inspection.prometheus_text import metrics_of, run_metrics, storage_metrics
 from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.storage_check import StorageHealth
 from tests.cli.conftest import Cli, cli
 
 __all__ = ["cli"]
@@ -63,13 +64,14 @@ def test_per_capability_rules_and_dashboard_queries_are_valid_promql(tmp_path: P
     (tmp_path / "own.yml").write_text(rules_text(alert_rules('a "mesh"', {"email.send": 30, "report": 3600})))
     rows = [f"  - record: panel{n}\n    expr: {json.dumps(one)}" for n, one in enumerate(expressions())]
     (tmp_path / "board.yml").write_text("\n".join(["groups:", "- name: board", "  rules:", *rows, ""]))
-    for name, count in (("own.yml", 16), ("board.yml", len(rows))):
+    for name, count in (("own.yml", len(ALERTS) + 3), ("board.yml", len(rows))):
         assert f"{count} rules found" in promtool("check", "rules", str(tmp_path / name))
 
 
 def test_every_queried_metric_exists() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
     known = {one.name for one in (*nothing, *run_metrics({}))} | QUESTIONS
+    known |= {one.name for one in storage_metrics(StorageHealth(0, {}))}
     asked = set(re.findall(r"\bstreammesh_\w+", RULES.read_text(encoding="utf-8") + "".join(expressions())))
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= known
 

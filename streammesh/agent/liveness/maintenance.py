@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.agent.claiming.timing import MaintenanceWakeup
+from streammesh.agent.liveness.storage_watch import StorageWatch
 from streammesh.agent.liveness.sweep import Sweep
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
@@ -23,6 +24,7 @@ from streammesh.registry.peer_suspicion import SelfHealth
 from streammesh.runs.archiver import Archiver
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runtime.protected_tasks import unlisted
+from streammesh.store.guarded_storage import GuardedStorage
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text, exc_info
 
@@ -69,6 +71,9 @@ class Maintenance:
         self._auditor = LostWaits(mesh.store, mesh.keys)
         storage = mesh.store.external
         self.archiver = storage and Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease)
+        self._storage_watch = (
+            StorageWatch(mesh.store, mesh.keys, storage, me) if isinstance(storage, GuardedStorage) else None
+        )
         #: The running task for each (job, shard).
         self._in_progress: dict[tuple[str, int], asyncio.Task[None]] = {}
         #: The monotonic time of the loop's last progress.
@@ -98,6 +103,8 @@ class Maintenance:
                     # In a large mesh, spread the sweeps. About twenty per interval across all shards are enough.
                     pause = min(interval * max(1.0, self._counters.live * len(shards) / 20), self._lease)
                     wakeup.sweep_at = min(wakeup.sweep_at, time.monotonic() + pause * random.uniform(0.9, 1.0))
+                if self._storage_watch and self._storage_watch.due:
+                    await self._on_each_shard("check the storage", [0], self._check_storage)
                 if now >= self._next_audit:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
@@ -191,6 +198,10 @@ class Maintenance:
         live = await self._mesh.store.command("ZRANGE", self._mesh.keys.agents, 0, -1)
         for run, job in await self._auditor.repair(shard, live):
             _log.warning("agent=%s run=%s was repaired: %s", self._me, run, job)
+
+    async def _check_storage(self, _: int) -> None:
+        assert self._storage_watch is not None
+        await self._storage_watch.check(self._counters.live)
 
     async def _sweep_indexes(self, shard: int) -> None:
         await sweep_indexes(self._mesh.store, self._mesh.keys, shard)

@@ -60,6 +60,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
     from streammesh.inspection.acl_roles import examine_roles
     from streammesh.inspection.doctor import examine_mesh
     from streammesh.inspection.server_checks import Finding, examine_client, examine_server
+    from streammesh.inspection.storage_check import probe_storage
 
     findings = [] if acl else examine_client()
     mesh = session.mesh(looking=True)
@@ -81,6 +82,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
         else:
             findings += await examine_server(mesh.store)
             findings += await examine_mesh(mesh.store, mesh.keys)
+            findings += await probe_storage(mesh.store)
     except StoreUnavailable as error:
         return [
             *findings,

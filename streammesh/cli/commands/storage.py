@@ -1,0 +1,62 @@
+"""The `storage` commands."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from streammesh.cli.exit_codes import Ended
+from streammesh.cli.output import Output
+from streammesh.cli.session import Noun, command
+
+if TYPE_CHECKING:
+    from streammesh.client.mesh import Mesh
+
+
+@click.group("storage", cls=Noun)
+def storage_command() -> None:
+    """Assign the external storage to this mesh."""
+
+
+@command(storage_command, epilog="A Redis restart or failover does not need this command.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Adopt the storage even if it lacks large values that are still in use.")
+async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
+    """Make $STREAMMESH_STORAGE_URL the storage of this mesh, after a move or a restore.
+
+    Any other mesh that uses this storage loses access to it. So do agents that still use this mesh's old storage.
+    """
+    from streammesh.errors import ConfigError, StorageUnavailable
+    from streammesh.store.guarded_storage import GuardedStorage
+    from streammesh.store.storage_inventory import missing_values
+
+    storage = mesh.store.external
+    if not isinstance(storage, GuardedStorage):
+        raise ConfigError("no storage is configured; set STREAMMESH_STORAGE_URL to the storage to adopt")
+    missing = await missing_values(mesh.store, mesh.keys, storage.unguarded)
+    if missing and not force:
+        raise Ended(
+            f"{storage.where} lacks {len(missing)} of the large values that are in use, such as {missing[0]}. Mount "
+            "the storage or finish copying it. If the values are lost, pass --force; work that needs them then fails",
+            1,
+        )
+    owner = ""
+    with suppress(StorageUnavailable):
+        owner = marker.addresses[-1] if (marker := await storage.ownership.marker()) else ""
+    if not yes:
+        archived = await anext(storage.unguarded.list("runs"), None) is not None
+        out.note(f"{storage.where} has {'archived runs' if archived else 'no archived runs'} of {mesh.namespace!r}")
+        if owner:
+            out.note(f"it belongs to the Redis at {owner}; if that is another mesh, that mesh loses its storage")
+        if not (sys.stdin.isatty() and sys.stderr.isatty()):
+            raise click.UsageError("pass --yes to adopt this storage")
+        if not click.confirm(f"assign it to the Redis at {mesh.store.where}?", err=True):
+            raise Ended("nothing was changed", 1)
+    await storage.ownership.adopt()
+    if out.json:
+        out.object({"storage": storage.where, "previous_owner": owner or None, "missing_values": missing})
+    else:
+        out.line(f"{storage.where} now belongs to the mesh {mesh.namespace!r} at {mesh.store.where}")

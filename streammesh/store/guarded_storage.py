@@ -1,0 +1,145 @@
+"""The storage as a mesh uses it. Every call checks the marker, so a wrong or unmounted storage is never "empty"."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing, asynccontextmanager, suppress
+
+from streammesh.errors import MeshError, StorageUnavailable
+from streammesh.store.external_storage import ExternalStorage, StoredObject
+from streammesh.store.storage_ownership import ClaimPending, StorageAccess, StorageOwnership
+from streammesh.store.storage_timeouts import TimedStorage
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+
+#: For how many seconds a check of the marker lets new calls start. Their outcome needs a later check.
+TRUSTED_S = 10.0
+_PROBE = "probe/object"
+
+
+class GuardedStorage(ExternalStorage):
+    """``backend``, with timeouts and ownership checks. ``url`` is the configured Redis URL, without secrets.
+
+    A ``read_only`` client writes nothing to Redis.
+    """
+
+    def __init__(self, backend: ExternalStorage, store: Store, url: str, *, read_only: bool = False) -> None:
+        super().__init__(backend.url, backend.where, backend.namespace)
+        self.backend = backend
+        #: The storage without ownership checks.
+        self.unguarded = TimedStorage(backend, store.patience)
+        self.ownership = StorageOwnership(self.unguarded, store, url, read_only=read_only)
+        #: The latest error. The agent's watch takes it and resets this.
+        self.last_error: StorageUnavailable | None = None
+        self._store = store
+        self._read_only = read_only
+        #: Concurrent calls share one check.
+        self._checking = asyncio.Lock()
+        #: The monotonic time at which the last successful check began, and its result.
+        self._checked: tuple[float, StorageAccess] = -math.inf, StorageAccess.READ
+        #: The monotonic time at which the last failed check ended, the access that it needed, and its error.
+        self._failed: tuple[float, StorageAccess, StorageUnavailable] | None = None
+
+    async def verify(self, *, owner: bool = False) -> None:
+        async with self._counting_errors():
+            await self._check(StorageAccess.OWN if owner else StorageAccess.READ, TRUSTED_S)
+
+    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+        need = StorageAccess.ADD if key.startswith("values/") else StorageAccess.OWN
+        async with self._counting_errors():
+            await self._check(need, TRUSTED_S)
+            await self.unguarded.put(key, data)
+            await self._check(need)
+
+    async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
+        async def counted(blocks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+            async with self._counting_errors(), aclosing(blocks):
+                async for block in blocks:
+                    yield block
+
+        async with self._counting_errors():
+            await self._check(StorageAccess.READ, TRUSTED_S)
+            blocks = await self.unguarded.read(key, start)
+            if blocks is None:
+                await self._check(StorageAccess.READ)
+                # The storage may have come back just before the check.
+                blocks = await self.unguarded.read(key, start)
+            if blocks is None:
+                await self._check(StorageAccess.READ)
+        return None if blocks is None else counted(blocks)
+
+    async def delete(self, key: str) -> None:
+        async with self._counting_errors():
+            await self._check(StorageAccess.OWN, TRUSTED_S)
+            await self.unguarded.delete(key)
+            await self._check(StorageAccess.OWN)
+
+    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
+        async with self._counting_errors():
+            await self._check(StorageAccess.READ, TRUSTED_S)
+            async for found in self.unguarded.list(folder):
+                yield found
+            await self._check(StorageAccess.READ)
+
+    async def maintain(self) -> None:
+        """Do an agent's share: create or update the marker, and reject the claim of a copy of Redis."""
+        async with self._counting_errors():
+            await self._check(StorageAccess.OWN, agent=True)
+
+    async def probe(self) -> None:
+        """Put, get, list and delete a small object. The error names the call that failed."""
+        storage = self.unguarded
+        # All processes use one key, so that a crash leaves nothing that the next probe does not delete.
+        calls: dict[str, Callable[[], Awaitable[object]]] = {
+            "put": lambda: storage.put(_PROBE, b"probe\n"),
+            "get": lambda: storage.get(_PROBE),
+            "list": lambda: anext(storage.list("probe"), None),
+            "delete": lambda: storage.delete(_PROBE),
+        }
+        async with self._counting_errors():
+            await self._check(StorageAccess.READ)
+            for name, call in calls.items():
+                try:
+                    await call()
+                except StorageUnavailable as error:
+                    raise StorageUnavailable(f"a test {name} failed: {error}") from None
+
+    async def _check(self, need: StorageAccess, max_age: float = 0.0, *, agent: bool = False) -> None:
+        """Raise StorageUnavailable unless a check that began at most ``max_age`` seconds ago has granted ``need``."""
+        called = time.monotonic()
+        if self._granted(need, called - max_age):
+            return
+        async with self._checking:
+            if not agent and self._granted(need, called - max_age):
+                return
+            if self._failed and self._failed[0] > called and self._failed[1] <= need:
+                raise type(self._failed[2])(str(self._failed[2]))
+            began = time.monotonic()
+            try:
+                self._checked = began, await self.ownership.check(need, agent=agent)
+            except StorageUnavailable as error:
+                self._failed = time.monotonic(), need, error
+                self._checked = -math.inf, StorageAccess.READ
+                raise
+            self.backend.marked = self.ownership.marked
+
+    def _granted(self, need: StorageAccess, since: float) -> bool:
+        return self._checked[0] > since and self._checked[1] >= need
+
+    @asynccontextmanager
+    async def _counting_errors(self) -> AsyncIterator[None]:
+        try:
+            yield
+        except ClaimPending:
+            raise
+        except StorageUnavailable as error:
+            # The error of a nested read passes through the write that it feeds.
+            if error is not self.last_error and not self._read_only:
+                self.last_error = error
+                with suppress(MeshError):
+                    key = Keys(self.namespace).storage
+                    await self._store.command("HINCRBY", key, "errors", 1, patient=False)
+            raise

@@ -1,0 +1,195 @@
+"""Decides whether a storage belongs to this mesh, and whether this Redis may archive to it and delete from it.
+
+Redis and the storage's marker hold the same random identity. A copy of Redis holds it too, so the marker also names the
+server process that owns the storage. Another server becomes the owner without a command in these cases:
+
+- An agent or client that used the owner now reaches the other server with the same URL.
+- The other server has the owner's port or socket on the owner's machine.
+- The other server has one of the owner's addresses or was its replica, and has filed a claim that the owner's agents
+  did not reject. If they reject it, both servers are running, so the other server is a copy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from enum import IntEnum
+
+from streammesh.errors import MeshError, StorageUnavailable
+from streammesh.store.external_storage import MARKER, ExternalStorage
+from streammesh.store.lenient_replies import fields_of, list_of, number, whole
+from streammesh.store.storage_inventory import is_held_in_storage
+from streammesh.store.storage_marker import Marker, RedisServer
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+
+CLAIM = "claim.txt"
+#: How long the owner's agents have to reject a claim. They look every few seconds.
+CLAIM_WAIT_S = 30.0
+#: If the process that creates the marker crashes, another one does it after this many seconds.
+CREATION_LOCK_S = 15.0
+#: How many values and runs per shard are looked up to recognize a storage that has no marker yet.
+_SAMPLE = 20
+_ADOPT = "`streammesh storage adopt`"
+
+
+class StorageAccess(IntEnum):
+    """Each level includes the lower ones."""
+
+    READ = 0
+    #: Also add large values. Their keys are unique, so they cannot replace anything.
+    ADD = 1
+    #: Also archive and delete.
+    OWN = 2
+
+
+class ClaimPending(StorageUnavailable):
+    """This Redis becomes the owner shortly, unless it is a copy."""
+
+
+class StorageOwnership:
+    """The ownership of ``storage`` by the mesh in ``store``. ``url`` is the configured Redis URL, without secrets."""
+
+    def __init__(self, storage: ExternalStorage, store: Store, url: str, *, read_only: bool) -> None:
+        self._storage = storage
+        self._store = store
+        self._url = url
+        self._read_only = read_only
+        self._keys = Keys(storage.namespace)
+        #: The server that owned the storage when this process last reached the owner.
+        self._last_owner = ""
+        #: Whether this process has seen the mesh's marker.
+        self.marked = False
+
+    async def check(self, need: StorageAccess, *, agent: bool = False) -> StorageAccess:
+        """Return this process's access, which is at least ``need``, or raise StorageUnavailable with the cause.
+
+        Only an ``agent`` teaches the marker its address. A client's address may be a tunnel that leads elsewhere later.
+        """
+        # The identity is written after the marker, so it must be read first.
+        state = await self._state()
+        marker, server = await self.marker(), await RedisServer.of(self._store, self._url)
+        if marker is None:
+            if "id" in state:
+                raise self._no_marker()
+            await self._require_earlier_data()
+            if need == StorageAccess.READ:
+                return StorageAccess.READ
+            await self._create(server)
+            return await self.check(need, agent=agent)
+        is_owner = marker.server in (server.id, self._last_owner) or marker.was_replaced_in_place_by(server)
+        # The owner has no identity if Redis has lost its data.
+        if state.get("id", marker.mesh if is_owner else "") != marker.mesh:
+            raise self._storage.unavailable(
+                f"it belongs to another mesh, which uses the Redis at {marker.addresses[-1]}. Give this mesh a "
+                f"separate storage or prefix. If this mesh replaces that one, or has lost its Redis data, run {_ADOPT}"
+            )
+        if "id" not in state and not self._read_only:
+            await self._store.command("HSETNX", self._keys.storage, "id", marker.mesh)
+        self.marked = True
+        if not is_owner:
+            if "copy" in state or not marker.may_have_been_replaced_by(server):
+                raise self._copy(marker)
+            if need < StorageAccess.OWN:
+                return StorageAccess.ADD
+            await self._claim(marker, server, state)
+        elif marker.server != server.id and need < StorageAccess.OWN:
+            self._last_owner = marker.server
+            return StorageAccess.ADD
+        if (agent or marker.server != server.id) and marker.owned_by(server) != marker:
+            await self._storage.put(MARKER, marker.owned_by(server).encode())
+        self._last_owner = server.id
+        if agent:
+            await self._reject_claim(server, state)
+        return StorageAccess.OWN
+
+    async def marker(self) -> Marker | None:
+        data = await self._storage.get(MARKER)
+        try:
+            return None if data is None else Marker.parse(data)
+        except MeshError:
+            raise self._storage.unavailable(f"its marker {MARKER} is damaged. To replace it, run {_ADOPT}") from None
+
+    async def adopt(self) -> None:
+        """Make this Redis the owner. The new identity locks out the storage's earlier location and owner."""
+        marker = Marker.new(secrets.token_hex(16), await RedisServer.of(self._store, self._url))
+        await self._storage.put(MARKER, marker.encode())
+        await self._store.command("HSET", self._keys.storage, "id", marker.mesh)
+        await self._store.command("HDEL", self._keys.storage, "claim", "copy")
+
+    async def _state(self) -> dict[str, str]:
+        return fields_of(await self._store.command("HGETALL", self._keys.storage))
+
+    # -- the first marker
+
+    async def _create(self, server: RedisServer) -> None:
+        """Write the marker, or wait briefly for the process that does."""
+        lock, token = self._keys.storage_lock, secrets.token_hex(16)
+        if not await self._store.command("SET", lock, token, "NX", "PX", int(CREATION_LOCK_S * 1000)):
+            await asyncio.sleep(0.2)
+            return
+        try:
+            if "id" not in await self._state() and await self.marker() is None:
+                await self._storage.put(MARKER, Marker.new(token, server).encode())
+                await self._store.command("HSETNX", self._keys.storage, "id", token)
+        finally:
+            await self._store.command("DEL", lock, patient=False)
+
+    async def _require_earlier_data(self) -> None:
+        """Raise if release 0.3, which wrote no marker, has stored something that cannot be in this storage."""
+        for folder in ("values", "runs"):
+            if await anext(self._storage.list(folder), None) is not None:
+                return
+        keys = Keys(self._keys.namespace, whole(await self._store.command("HGET", self._keys.meta, "shards")) or 1)
+        for shard in range(keys.shards):
+            values = list_of(await self._store.look("ZRANGE", keys.values(shard), -_SAMPLE, -1))
+            runs = list_of(await self._store.look("ZRANGE", keys.started("~run:expiry", shard), 0, _SAMPLE))
+            found = await self._store.commands(
+                [
+                    *(("HGETALL", keys.value(id)) for id in values),
+                    *(("HMGET", keys.run(id), "archive") for id in runs),
+                ]
+            )
+            held = any(map(is_held_in_storage, found[: len(values)]))
+            # Another process may have created the marker and stored these meanwhile.
+            if (held or ["done"] in found[len(values) :]) and await self.marker() is None:
+                raise self._no_marker()
+
+    def _no_marker(self) -> StorageUnavailable:
+        return self._storage.unavailable(
+            f"it lacks this mesh's marker, {self._storage.folder}/{MARKER}, so it is not mounted or is not the mesh's "
+            f"storage. Mount it, or correct STREAMMESH_STORAGE_URL. After a move or a restore, run {_ADOPT}"
+        )
+
+    # -- a new owner
+
+    async def _claim(self, marker: Marker, server: RedisServer, state: dict[str, str]) -> None:
+        """Return once the claim of ``server`` has stood for `CLAIM_WAIT_S`. Raises StorageUnavailable until then."""
+        seconds, microseconds = await self._store.command("TIME")
+        now, claim = int(seconds) + int(microseconds) / 1e6, await self._storage.get(CLAIM)
+        if claim == f"rejected {server.id}".encode():
+            # Otherwise this copy would become the owner when the original next restarts.
+            await self._store.command("HSET", self._keys.storage, "copy", "1")
+            raise self._copy(marker)
+        claimant, _, since = state.get("claim", "").rpartition(" ")
+        if claim != server.id.encode() or claimant != server.id or number(since) > now:
+            await self._storage.put(CLAIM, server.id.encode())
+            await self._store.command("HSET", self._keys.storage, "claim", f"{server.id} {(since := str(int(now)))}")
+        if (left := number(since) + CLAIM_WAIT_S - now) > 0:
+            raise ClaimPending(
+                f"Redis has restarted or failed over, so archiving to and deleting from {self._storage.where} wait "
+                f"until it is clear that this Redis is not a copy. Try again in {left + 1:.0f} s"
+            )
+
+    async def _reject_claim(self, server: RedisServer, state: dict[str, str]) -> None:
+        claim = await self._storage.get(CLAIM)
+        if claim and claim != server.id.encode() and not claim.startswith(b"rejected "):
+            await self._storage.put(CLAIM, b"rejected " + claim)
+        if state.keys() & {"claim", "copy"}:
+            await self._store.command("HDEL", self._keys.storage, "claim", "copy")
+
+    def _copy(self, marker: Marker) -> StorageUnavailable:
+        return self._storage.unavailable(
+            f"it belongs to another Redis server, at {marker.addresses[-1]}, and this Redis has a copy of that "
+            f"server's data. Give the copy a separate storage. If this Redis replaces the original, run {_ADOPT}"
+        )

@@ -1,0 +1,77 @@
+"""S3 servers that lack calls or stop answering, and `AWS_*` variables that are meant for another service."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+
+import pytest
+
+from streammesh import Mesh
+from streammesh.errors import StorageUnavailable
+from streammesh.store import storage_timeouts
+from streammesh.store.storage_timeouts import TimedStorage
+from streammesh.store.storage_url import open_storage
+from tests.support.eventually import eventually
+from tests.support.external_storage import KEY
+from tests.support.fake_s3 import serve_fake_s3
+
+other_s3 = pytest.fixture(serve_fake_s3)
+
+
+@pytest.fixture(autouse=True)
+def _no_aws_variables(monkeypatch):
+    for name in [name for name in os.environ if name.startswith("AWS_") and name != "AWS_CA_BUNDLE"]:
+        monkeypatch.delenv(name)
+
+
+async def test_objects_are_deleted_without_the_bulk_call(fake_s3, url, namespace):
+    async with Mesh.connect(url, namespace=namespace, storage=fake_s3.url) as mesh:
+        await mesh.store.external.put("values/a", b"a")
+        await mesh.store.external.delete("values/a")
+    assert list(fake_s3.objects) == [f"prefix/{namespace}/mesh.json"]
+
+
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
+async def test_an_endpoint_and_keys_in_the_url_replace_the_variables(fake_s3, other_s3, monkeypatch, variable):
+    monkeypatch.setenv(variable, f"http://{other_s3.address}")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.setenv(name, "for-another-service")
+    await open_storage(fake_s3.url, "shop").put("a", b"a")
+    ((_, _, headers),) = fake_s3.requests
+    assert f"Credential={KEY}/" in headers["Authorization"]
+    assert "for-another-service" not in str(headers)
+    assert other_s3.requests == []
+
+
+async def test_a_url_without_endpoint_and_keys_uses_the_variables(fake_s3, monkeypatch):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{fake_s3.address}")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
+        monkeypatch.setenv(name, "from-the-environment")
+    await open_storage("s3://bucket/prefix?region=us-east-1", "shop").put("a", b"a")
+    ((_, _, headers),) = fake_s3.requests
+    assert headers["x-amz-security-token"] == "from-the-environment"
+
+
+@pytest.fixture
+def impatient(fake_s3, monkeypatch):
+    monkeypatch.setattr(storage_timeouts, "MIN_TIMEOUT_S", 0.0)
+    return TimedStorage(open_storage(fake_s3.url, "shop"), 1.0)
+
+
+async def test_every_call_to_a_silent_server_times_out(fake_s3, impatient):
+    fake_s3.answering.clear()
+    calls = impatient.put("a", b"a"), impatient.get("a"), impatient.delete("a"), anext(impatient.list("runs"))
+    for error in await asyncio.gather(*calls, return_exceptions=True):
+        assert isinstance(error, StorageUnavailable)
+        assert "did not answer within 1 s" in str(error)
+
+
+async def test_a_slow_upload_continues_while_the_server_answers(fake_s3, impatient):
+    fake_s3.uploading.clear()
+    upload = asyncio.create_task(impatient.put("a", b"a"))
+    # The storage is checked four times per timeout.
+    await eventually(lambda: len(fake_s3.requests) > 7 or upload.done())
+    fake_s3.uploading.set()
+    await upload
+    assert fake_s3.objects == {"prefix/shop/a": b"a"}

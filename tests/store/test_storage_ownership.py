@@ -1,0 +1,325 @@
+"""A storage belongs to one mesh. Without that mesh's marker it is unavailable, and a copy of Redis cannot change it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from streammesh.agent.liveness import storage_watch
+from streammesh.errors import RunNotFound, StorageUnavailable
+from streammesh.store import guarded_storage, storage_ownership
+from streammesh.store.storage_ownership import ClaimPending
+from streammesh.store.storage_url import open_storage
+from streammesh.testing import working
+from tests.support.eventually import eventually, eventually_sync
+from tests.support.large_values_app import text_of
+from tests.support.servers import Server
+from tests.support.topologies import ask
+
+TEXT = text_of(1.1)
+#: The name that the Redis of every environment has, as in Compose or Kubernetes.
+SERVICE = "redis://redis:6379"
+
+
+@pytest.fixture(autouse=True)
+def _check_often(monkeypatch):
+    monkeypatch.setattr(guarded_storage, "TRUSTED_S", 0.0)
+    monkeypatch.setattr(storage_watch, "CHECK_INTERVAL_S", 0.2)
+
+
+@pytest.fixture
+def start_redis(server, tmp_path):
+    """Start a server. With `copy_of`, it starts from the files of another one."""
+    started = []
+
+    def start(copy_of=None, **options):
+        folder = tmp_path / f"redis-{len(started)}"
+        if copy_of:
+            shutil.copytree(copy_of.directory, folder)
+        folder.mkdir(exist_ok=True)
+        started.append(Server(server.flavour, folder, {"appendfsync": "always", **options}))
+        started[-1].start()
+        return started[-1]
+
+    yield start
+    for one in started:
+        one.kill()
+
+
+@pytest.fixture
+async def connect(directory_url, namespace):
+    """Open a client. With `known_as`, it believes that it has reached its Redis at that URL."""
+    async with AsyncExitStack() as stack:
+
+        async def open_mesh(url, storage=directory_url, known_as=None):
+            mesh = await stack.enter_async_context(Mesh.connect(url, namespace=namespace, storage=storage, patience=2))
+            if known_as:
+                mesh.store.external.ownership._url = known_as
+            return mesh
+
+        yield open_mesh
+
+
+def shop():
+    agent = Agent("shop")
+
+    @agent.capability("measure")
+    async def measure(text: str) -> int:
+        return len(text)
+
+    @agent.workflow("invoice", retention=0)
+    async def invoice(run: Run, customer: str) -> str:
+        return f"invoice for {customer}"
+
+    return agent
+
+
+def files(folder):
+    return {path.relative_to(folder): path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
+
+
+async def assert_unavailable(mesh, cause):
+    storage = mesh.store.external
+    calls = [
+        storage.get("values/a"),
+        storage.get("values/absent"),
+        storage.put("values/b", b"b"),
+        storage.put("runs/b", b"b"),
+        storage.delete("values/a"),
+        anext(storage.list("runs"), None),
+    ]
+    for call in calls:
+        with pytest.raises(StorageUnavailable, match=cause):
+            await call
+
+
+async def archived(mesh, id):
+    return not await mesh.store.command("EXISTS", mesh.keys.run(id))
+
+
+async def test_a_second_mesh_can_neither_read_nor_change_the_archive(start_redis, connect, url, tmp_path):
+    production, staging = await connect(url), await connect(start_redis().url)
+    async with working(production, shop()):
+        await (await production.start("invoice", customer="a customer", id="order-7")).result(30)
+        await eventually(lambda: archived(production, "order-7"))
+    before = files(tmp_path / "storage")
+
+    with pytest.raises(StorageUnavailable, match="belongs to another mesh"):
+        await staging.run("order-7").result(5)
+    async with working(staging, shop()):
+        await (await staging.start("invoice", customer="a test account", id="order-7")).result(30)
+        await eventually(lambda: staging.store.command("HGET", staging.keys.storage, "errors"))
+    await assert_unavailable(staging, "belongs to another mesh")
+    assert files(tmp_path / "storage") == before
+    assert await production.run("order-7").result(5) == "invoice for a customer"
+
+
+async def test_an_agent_with_another_storage_leaves_large_tasks_to_other_agents(connect, url, tmp_path):
+    (tmp_path / "unshared").mkdir()
+    mesh, stray = await connect(url), await connect(url, (tmp_path / "unshared").as_uri())
+    task = await mesh.enqueue("measure", text=TEXT)
+
+    async def deferred():
+        return await mesh.store.command("ZSCORE", mesh.keys.due(0), f"task:{task.id}")
+
+    async with working(stray, shop()):
+        await eventually(deferred)
+    async with working(mesh, shop()):
+        assert await task.result(45) == len(TEXT)
+    assert files(tmp_path / "unshared") == {}
+
+
+async def test_an_empty_mount_point_is_unavailable_and_stays_empty(connect, url, tmp_path, monkeypatch):
+    mesh, disk = await connect(url), tmp_path / "storage"
+    await mesh.store.external.put("values/a", b"a")
+    disk.rename(tmp_path / "away")
+    disk.mkdir()
+    # The first call still trusts the last check.
+    monkeypatch.setattr(guarded_storage, "TRUSTED_S", 3600.0)
+    await assert_unavailable(mesh, "marker")
+    await assert_unavailable(await connect(url), "lacks this mesh's marker")
+    with pytest.raises(StorageUnavailable):
+        await mesh.run("order-7").head()
+    assert list(disk.iterdir()) == []
+
+    (tmp_path / "away").replace(disk)
+    assert await mesh.store.external.get("values/a") == b"a"
+    with pytest.raises(RunNotFound):
+        await mesh.run("order-7").head()
+
+
+async def test_a_proxy_that_answers_404_is_not_an_empty_bucket(connect, url, fake_s3, monkeypatch):
+    mesh = await connect(url, fake_s3.url)
+    for call in (lambda: mesh.store.external.get("values/a"), lambda: mesh.store.external.delete("values/a")):
+        fake_s3.proxy_down = False
+        await mesh.store.external.put("values/a", b"a")
+        await mesh.store.external.verify(owner=True)
+        fake_s3.proxy_down = True
+        monkeypatch.setattr(guarded_storage, "TRUSTED_S", 3600.0)
+        with pytest.raises(StorageUnavailable):
+            await call()
+
+
+async def test_processes_that_start_together_agree_on_one_storage(connect, url, tmp_path):
+    folders = [tmp_path / name for name in "ab"]
+    for folder in folders:
+        folder.mkdir()
+    meshes = [await connect(url, folder.as_uri()) for folder in folders * 4]
+    outcomes = await asyncio.gather(*(one.store.external.maintain() for one in meshes), return_exceptions=True)
+    accepted = [outcome is None for outcome in outcomes]
+    assert accepted in ([True, False] * 4, [False, True] * 4)
+    assert [bool(files(folder)) for folder in folders] == accepted[:2]
+
+
+async def test_a_memory_mesh_ignores_the_storage_in_the_environment(monkeypatch, directory_url, namespace):
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
+    assert Mesh.connect("memory://").store.external is None
+    async with Mesh.connect("memory://", namespace=namespace, storage=directory_url) as mesh:
+        await mesh.store.external.put("runs/a", b"a")
+
+
+# -- copies of Redis
+
+
+async def test_a_copy_of_redis_at_another_address_cannot_use_the_storage(start_redis, connect, tmp_path):
+    original = start_redis()
+    await (await connect(original.url)).store.external.put("values/a", b"a")
+    copy, before = start_redis(copy_of=original), files(tmp_path / "storage")
+    original.kill()
+    await assert_unavailable(await connect(copy.url), "has a copy of that server's data")
+    assert files(tmp_path / "storage") == before
+
+
+async def test_a_copy_of_redis_at_the_same_address_is_rejected_for_good(start_redis, connect, monkeypatch):
+    original = start_redis()
+    production = await connect(original.url, known_as=SERVICE)
+    await production.store.external.put("values/a", b"a")
+    copy = start_redis(copy_of=original)
+    staging = await connect(copy.url, known_as=SERVICE)
+    with pytest.raises(ClaimPending):
+        await staging.store.external.delete("values/a")
+
+    async def rejected():
+        (error,) = await asyncio.gather(staging.store.external.delete("values/a"), return_exceptions=True)
+        return not isinstance(error, ClaimPending) and error
+
+    async with working(production, shop()):
+        assert "has a copy" in str(await eventually(rejected))
+    # Production restarts completely, and the copy has had all the time it needs.
+    monkeypatch.setattr(storage_ownership, "CLAIM_WAIT_S", 0.0)
+    for one in (original, copy):
+        one.kill()
+        one.start()
+    await assert_unavailable(await connect(copy.url, known_as=SERVICE), "has a copy")
+    restarted = await connect(original.url, known_as=SERVICE)
+    await restarted.store.external.verify(owner=True)
+    assert await restarted.store.external.get("values/a") == b"a"
+
+
+# -- restarts and failovers
+
+
+@pytest.mark.parametrize("persistence", ["yes", "no"])
+@pytest.mark.parametrize("witness", ["a process that kept running", "the port on this machine"])
+async def test_a_restart_of_redis_needs_no_command_and_no_wait(start_redis, connect, witness, persistence):
+    redis, known_as = start_redis(appendonly=persistence), SERVICE if "process" in witness else None
+    mesh = await connect(redis.url, known_as=known_as)
+    await mesh.store.external.put("runs/a", b"a")
+    for _ in range(2):
+        redis.kill()
+        redis.start()
+        mesh = mesh if known_as else await connect(redis.url)
+        await mesh.store.external.put("runs/b", b"b")
+        assert await mesh.store.external.get("runs/a") == b"a"
+
+
+@pytest.mark.parametrize("change", ["restart", "failover to another address"])
+async def test_a_new_server_without_a_witness_becomes_the_owner_after_a_wait(start_redis, connect, monkeypatch, change):
+    redis, address = start_redis(**{"repl-diskless-sync-delay": "0"}), SERVICE
+    if change != "restart":
+        replica, address = start_redis(), "redis://standby:6379"
+        ask(replica, "REPLICAOF", "127.0.0.1", redis.port)
+        eventually_sync(lambda: "connected" in str(ask(replica, "ROLE")))
+    mesh = await connect(redis.url, known_as=SERVICE)
+    await mesh.store.external.put("runs/a", b"a")
+    if change == "restart":
+        redis.kill()
+        redis.start()
+    else:
+        await eventually(lambda: ask(replica, "HEXISTS", mesh.keys.storage, "id"))
+        redis.kill()
+        ask(redis := replica, "REPLICAOF", "NO", "ONE")
+
+    storage = (await connect(redis.url, known_as=address)).store.external
+    await storage.put("values/b", b"b")
+    assert await storage.get("runs/a") == b"a"
+    with pytest.raises(ClaimPending, match=r"Try again in \d+ s"):
+        await storage.delete("runs/a")
+    monkeypatch.setattr(storage_ownership, "CLAIM_WAIT_S", 0.0)
+    await storage.delete("runs/a")
+    assert await storage.get("runs/a") is None
+
+
+async def test_an_empty_redis_at_the_same_remote_address_is_another_mesh(start_redis, connect):
+    await (await connect(start_redis().url, known_as=SERVICE)).store.external.put("values/a", b"a")
+    await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
+
+
+async def test_a_client_may_use_any_address_but_only_agents_are_remembered(connect, url, tmp_path, namespace):
+    await (await connect(url, known_as=SERVICE)).store.external.put("values/a", b"a")
+    await (await connect(url, known_as="redis://:secret@localhost:7000")).store.external.delete("values/a")
+    await (await connect(url, known_as="redis://user:secret@internal:6379?password=secret")).store.external.maintain()
+    marker = json.loads((tmp_path / "storage" / namespace / "mesh.json").read_text())
+    assert marker["addresses"] == [f"{SERVICE}/1", "redis://internal:6379/1"]
+
+
+# -- storages without a marker
+
+
+@pytest.mark.parametrize("stored", ["value", "run"])
+async def test_the_storage_of_release_0_3_is_adopted_but_an_empty_one_is_not(
+    connect, url, tmp_path, directory_url, namespace, stored
+):
+    earlier = await connect(url)
+    earlier.store.external = open_storage(directory_url, namespace)
+    if stored == "value":
+        task = await earlier.enqueue("measure", text=TEXT)
+    else:
+        agent = Agent("shop")
+
+        @agent.workflow("kept")
+        async def kept(run: Run) -> None: ...
+
+        async with working(earlier, agent):
+            await earlier.start("kept", id="order-7")
+            await eventually(lambda: is_done(earlier, "order-7"))
+    assert not list(tmp_path.rglob("mesh.json"))
+
+    (tmp_path / "empty").mkdir()
+    await assert_unavailable(await connect(url, (tmp_path / "empty").as_uri()), "lacks this mesh's marker")
+    mesh = await connect(url)
+    async with working(mesh, shop()):
+        await eventually(lambda: list((tmp_path / "storage").rglob("mesh.json")))
+        if stored == "value":
+            assert await task.result(30) == len(TEXT)
+    assert files(tmp_path / "empty") == {}
+
+
+async def is_done(mesh, id):
+    return await mesh.store.command("HGET", mesh.keys.run(id), "archive") == "done"
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b'{"mesh": "a"}', b"\xff"])
+async def test_a_damaged_marker_is_unavailable_until_it_is_replaced(connect, url, tmp_path, namespace, content):
+    mesh = await connect(url)
+    await mesh.store.external.put("values/a", b"a")
+    (tmp_path / "storage" / namespace / "mesh.json").write_bytes(content)
+    await assert_unavailable(mesh, "is damaged")
+    await mesh.store.external.ownership.adopt()
+    assert await mesh.store.external.get("values/a") == b"a"
