@@ -228,7 +228,7 @@ def each_server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
     if request.config.option.cluster:
         if request.param != "valkey":
             pytest.skip("not applicable: the cluster runs on Valkey")
-        yield cast(Server, request.getfixturevalue("cluster"))
+        yield cast(Server, request.getfixturevalue("steady_cluster"))
     elif request.param in named:
         yield request.getfixturevalue(named[request.param])
     else:
@@ -242,10 +242,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield found
 
 
+@pytest.fixture(scope="session")
+def steady_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """The server of --cluster. A script that blocks a node for a second must not cause a failover."""
+    with Cluster("valkey", tmp_path_factory.mktemp("cluster") / "nodes", timeout=60_000) as found:
+        yield found
+
+
 @pytest.fixture
 def url(request: pytest.FixtureRequest) -> Iterator[str]:
     """The URL of a Redis database that only this test uses. The database is emptied afterwards."""
-    found: Server | Cluster = request.getfixturevalue("cluster" if request.config.option.cluster else "server")
+    found: Server | Cluster = request.getfixturevalue("steady_cluster" if request.config.option.cluster else "server")
     yield found.scratch
     found.clear()
 

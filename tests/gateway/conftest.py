@@ -9,7 +9,9 @@ from tests.gateway.gateways import Gateways
 
 @pytest.fixture
 def url(request):
-    found = request.getfixturevalue("cluster" if request.config.option.cluster else getattr(request, "param", "server"))
+    found = request.getfixturevalue(
+        "steady_cluster" if request.config.option.cluster else getattr(request, "param", "server")
+    )
     yield found.scratch
     found.clear()
 
