@@ -72,6 +72,15 @@ groups:
         annotations:
           summary: "Runs are stuck and need an operator"
           cure: "streammesh run ls --state stuck, then streammesh run explain ID"
+      - alert: StreammeshArchiveLate
+        expr: |
+          max by (mesh) (streammesh_archive_oldest_age_seconds{mesh="mesh"}) > 900
+          or max by (mesh) (streammesh_archive_set_aside{mesh="mesh"}) > 0
+        for: 5m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "Finished runs are not being archived, and stay in Redis"
+          cure: "streammesh doctor"
       - alert: StreammeshRunsFail
         expr: |
           max by (mesh, workflow) (increase(streammesh_runs_finished_total{mesh="mesh",outcome="failed"}[10m])) > 0

@@ -29,6 +29,8 @@ tests:
       - { series: 'streammesh_tasks_started_total{mesh="mesh",capability="send"}', values: '0+60x80' }
       - { series: 'streammesh_question_oldest_age_seconds{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_unreadable_keys{mesh="mesh"}', values: '0x80' }
+      - { series: 'streammesh_archive_oldest_age_seconds{mesh="mesh"}', values: '2x80' }
+      - { series: 'streammesh_archive_set_aside{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_agents{mesh="mesh",state="ready"}', values: '2x80' }
       - { series: 'streammesh_task_oldest_age_seconds{mesh="mesh",capability="read"}', values: '1x80' }
     alert_rule_test:
@@ -40,6 +42,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshHeartbeatsLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshPausedForLong, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsStuck, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshArchiveLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsFail, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshStorageFails, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
@@ -147,6 +150,18 @@ tests:
             exp_annotations:
               summary: "Runs are stuck and need an operator"
               cure: "streammesh run ls --state stuck, then streammesh run explain ID"
+  - name: StreammeshArchiveLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_archive_oldest_age_seconds{mesh="mesh"}', values: '0+60x30' }
+    alert_rule_test:
+      - eval_time: 22m
+        alertname: StreammeshArchiveLate
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh }
+            exp_annotations:
+              summary: "Finished runs are not being archived, and stay in Redis"
+              cure: "streammesh doctor"
   - name: StreammeshLimitStarves fires
     interval: 1m
     input_series:

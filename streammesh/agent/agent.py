@@ -366,7 +366,7 @@ class Agent:
         self.capability(capability or function, **options)(work)
 
     def workflow(
-        self, name: str, *, version: int = 1, retention: float | timedelta = RUN_RETENTION
+        self, name: str, *, version: int = 1, retention: float | timedelta = RUN_RETENTION, archive: bool = True
     ) -> WorkflowDecorator:
         """Declare the decorated ``async def f(run: Run, **input)`` as the workflow ``name``.
 
@@ -377,6 +377,7 @@ class Agent:
         - ``version``: the workflow version. A run keeps the version that it started with.
         - ``retention``: how long a finished run is kept, including its journal and ID, in seconds or as a
           ``timedelta``. The default is one week. `Mesh.start` can override it for a single run.
+        - ``archive``: False keeps the runs of this workflow version out of the mesh's archive.
 
         Raises `ConfigError` for an invalid option or function, or if the version is already declared.
         """
@@ -385,7 +386,7 @@ class Agent:
         check_decorator("workflow", name)
 
         def declared(function: Any) -> Any:
-            workflow = Workflow.make(name, version, function, retention)
+            workflow = Workflow.make(name, version, function, retention, archive)
             if workflow.stream in self.workflows:
                 raise ConfigError(f"agent {self.name!r} already has version {version} of workflow {name!r}")
             self.workflows[workflow.stream] = workflow

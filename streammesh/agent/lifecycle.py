@@ -327,6 +327,7 @@ class AgentRuntime:
         await parts.offered.describe(self._declared.workflows.values())
         for schedule in self._declared.schedules.values():
             await schedule.put(self._mesh, self._declared.name)
+        await parts.maintenance.opt_outs.declare({name: one.archive for name, one in self._declared.workflows.items()})
         if parts.maintenance.archiver:
             await parts.maintenance.archiver.turn_on()
 

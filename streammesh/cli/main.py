@@ -41,7 +41,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "events": ("trace", "Print or follow the event log."),
         "keys": ("keys", "List the mesh's Redis keys, with redis-cli commands to read them."),
         "doctor": ("doctor", "Check the server, mesh and client, and suggest fixes."),
-        "archive": ("archive", "Turn off the archive of finished runs."),
+        "archive": ("archive", "List archived runs, and manage the archive."),
         "storage": ("storage", "Assign the external storage to this mesh."),
         "acl": ("acl", "Print the Redis ACL rule for a role."),
         "migrate": ("migrate", "Convert a mesh from key layout 1 to the current layout."),

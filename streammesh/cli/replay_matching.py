@@ -1,4 +1,4 @@
-"""`run replay` with a filter: checks all matching runs, and groups their mismatches by file and line."""
+"""`run replay` with a filter or an export: checks many runs, and groups their mismatches by file and line."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from typing import Any
 
 import click
 
-from streammesh.cli.exit_codes import Ended
+from streammesh.cli.exit_codes import Ended, Missing
 from streammesh.cli.output import Output
 from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
-from streammesh.errors import RunNotFound
+from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.record import RunState
-from streammesh.runs.release_check import StoredRun, mismatch, read_run
+from streammesh.runs.release_check import StoredRun, mismatch, read_run, stored_run
+from streammesh.runs.replay import journals_of
 from streammesh.runs.workflow import Workflow
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
@@ -42,31 +43,68 @@ async def replay_matching(
     ids = [id for id, name in listed if workflow or name in names]
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
+    unreadable: dict[str, str] = {}
     checked = 0
     hidden = out.quiet or not sys.stderr.isatty()
     with click.progressbar(length=len(ids), label="replaying", show_pos=True, file=sys.stderr, hidden=hidden) as bar:
         for start in range(0, len(ids), BATCH_SIZE):
-            for run in await asyncio.gather(*(_read(mesh, id) for id in ids[start : start + BATCH_SIZE])):
+            for run in await asyncio.gather(*(_read(mesh, id, unreadable) for id in ids[start : start + BATCH_SIZE])):
                 checked += run is not None
                 if run is not None and (found := mismatch(run, workflows, prefixes=prefixes)):
                     groups.setdefault(found[0], (found[1], []))[1].append(run.id)
                 bar.update(1)
-    _report(out, checked, skipped, groups)
+    _report(out, checked, skipped, groups, unreadable)
 
 
-async def _read(mesh: Mesh, id: str) -> StoredRun | None:
+def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
+    """Parse a journal or an export. ``id`` names the run of a journal, and selects runs from an export."""
+    runs = []
+    for head, records in journals_of(text):
+        if head is None:
+            runs.append(StoredRun(id or "", records, ""))
+        elif id in (None, head.id):
+            runs.append(stored_run(head, records))
+    if not runs:
+        raise Missing(f"the export has no run {id}")
+    return runs
+
+
+def replay_exported(out: Output, runs: list[StoredRun], workflows: Mapping[str, Workflow], prefixes: bool) -> None:
+    """Replay the runs of an export. Raises Ended if one does not match the code."""
+    names = {known.name for known in workflows.values()}
+    skipped = Counter(run.records[0]["workflow"] for run in runs if run.records[0]["workflow"] not in names)
+    groups: dict[str, tuple[str, list[str]]] = {}
+    for run in runs:
+        if run.records[0]["workflow"] in names and (found := mismatch(run, workflows, prefixes=prefixes)):
+            groups.setdefault(found[0], (found[1], []))[1].append(run.id)
+    _report(out, len(runs) - skipped.total(), skipped, groups, {})
+
+
+async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | None:
     try:
         return await read_run(mesh.journal, id)
     except RunNotFound:
         return None  # It expired after it was listed.
+    except MeshError as error:
+        if isinstance(error, Forbidden | StoreUnavailable) and not isinstance(error, StorageUnavailable):
+            raise
+        unreadable[id] = str(error)
+        return None
 
 
-def _report(out: Output, checked: int, skipped: Counter[str], groups: dict[str, tuple[str, list[str]]]) -> None:
+def _report(
+    out: Output,
+    checked: int,
+    skipped: Counter[str],
+    groups: dict[str, tuple[str, list[str]]],
+    unreadable: dict[str, str],
+) -> None:
     ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
     failed = sum(len(ids) for _, ids in groups.values())
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
-        out.object({"ok": not failed, "checked": checked, "skipped": dict(skipped), "mismatches": mismatches})
+        counts = {"ok": not (failed or unreadable), "checked": checked, "skipped": dict(skipped)}
+        out.object({**counts, "mismatches": mismatches, **({"unreadable": unreadable} if unreadable else {})})
     else:
         for where, (error, ids) in ordered:
             more = f" and {len(ids) - SHOWN_IDS} more" if len(ids) > SHOWN_IDS else ""
@@ -76,5 +114,9 @@ def _report(out: Output, checked: int, skipped: Counter[str], groups: dict[str, 
             out.line(f"{checked} of {checked} runs match the code")
     if skipped:
         out.warn(f"skipped {skipped.total()} runs of workflows that this app lacks: {', '.join(sorted(skipped))}")
+    for id, error in unreadable.items():
+        out.warn(f"run {id} was not checked: {error}")
     if failed:
         raise Ended(f"{failed} of {checked} runs do not match the code", 1)
+    if unreadable:
+        raise Ended(f"{len(unreadable)} of {checked + len(unreadable)} runs could not be read", 1)

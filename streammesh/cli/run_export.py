@@ -1,57 +1,138 @@
-"""`run export`: prints runs in the archive's format."""
+"""`run export` and `run history --json`, which print whole runs without holding them in memory."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Mapping
+from functools import partial
+from tempfile import SpooledTemporaryFile
 from typing import Any
 
 import click
 
+from streammesh.cli.archive_search import archived_runs
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.output import Output
 from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
-from streammesh.errors import InvalidPayload, RunNotFound
+from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
-from streammesh.runs.record import RunRecord, RunState
+from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.record import RunState
+from streammesh.runs.run_lines import RunLines, decoded
+from streammesh.runs.run_store import JournalChanged
+from streammesh.store.value_chunks import UnreadableValue
+from streammesh.text.printable import json_text
 
 #: Escaping these keeps the output independent of the locale, and safe for a terminal.
 _NOT_ASCII = re.compile(r"[^\x00-\x7e]+")
+#: More output than this is collected in a temporary file.
+_BUFFER_CHARACTERS = 4 * 1024 * 1024
 
 
-async def matching_ids(mesh: Mesh, *, states: tuple[str, ...], **filters: Any) -> list[str]:
-    """Return the IDs of the runs that match the filters, newest first."""
-    pages = mesh.runlist.every(states_of(states or None, RunState), **await search_of(mesh, filters))
-    return [head.id async for page in pages for head in page]
+class Export:
+    """Prints runs in the archive's format. A run that cannot be read is reported, and the export continues."""
 
+    def __init__(self, mesh: Mesh, out: Output) -> None:
+        self._mesh = mesh
+        self._out = out
+        #: The ID and life of each printed run.
+        self._printed: set[tuple[str, str]] = set()
+        self._failed = 0
 
-async def export_runs(mesh: Mesh, out: Output, ids: Sequence[str], *, listed: bool) -> None:
-    """Print the runs. ``listed`` runs are skipped if they have expired. Raises Ended if a large value is missing."""
-    problems: list[InvalidPayload] = []
+    async def named(self, ids: tuple[str, ...]) -> None:
+        """Print the runs with these IDs. Raises the error of the first run that is missing or unavailable."""
+        errors = [error for id in ids if (error := await self._run(id, reported=len(ids) > 1))]
+        self._finish(errors[0] if errors else None)
 
-    async def inline(text: str) -> str:
+    async def matching(self, filters: Mapping[str, Any], *, include_archive: bool) -> None:
+        """Print the runs that match the filters, newest first. Runs that only the archive has follow the others."""
+        mesh = self._mesh
+        pages = mesh.runlist.every(states_of(filters["states"] or None, RunState), **await search_of(mesh, filters))
+        ids = [head.id async for page in pages for head in page]
+        # A run that leaves Redis between the two searches is found by the second.
+        archived, self._failed = await archived_runs(mesh, self._out, filters) if include_archive else ([], 0)
+        for id in ids:
+            await self._run(id, listed=True)
+        for run in archived:
+            if (run.head.id, run.life) not in self._printed:
+                await self._run(run.head.id, run.key, listed=True)
+        if not include_archive and (mesh.store.external or await mesh.store.look("EXISTS", mesh.keys.archive_state())):
+            self._out.warn("runs that are only in the archive were not exported; add --include-archive")
+        self._finish()
+
+    def _finish(self, error: MeshError | None = None) -> None:
+        self._out.note(f"{len(self._printed)} exported")
+        if error:
+            raise error
+        if self._failed:
+            raise Ended(f"{self._failed} {'run' if self._failed == 1 else 'runs'} could not be exported completely", 1)
+
+    async def _run(self, id: str, key: str = "", *, listed: bool = False, reported: bool = True) -> MeshError | None:
+        """Print one run, or return why it cannot be read. A ``listed`` run may have expired since."""
+        lines = RunLines(self._mesh.store, self._mesh.keys, self._mesh.store.external)
         try:
-            return await mesh.journal.values.inline(text)
-        except InvalidPayload as error:
-            problems.append(error)
-            raise
-
-    exported = 0
-    for id in ids:
-        try:
-            run = await mesh.journal.copy(id)
-        except RunNotFound:
-            if listed:
+            while not await self._attempt(id, key, lines):
                 continue
+        except MeshError as error:
+            if isinstance(error, Forbidden | StoreUnavailable) and not isinstance(error, StorageUnavailable):
+                raise
+            if listed and isinstance(error, RunNotFound):
+                return None
+            self._failed += 1
+            if reported:
+                self._out.warn(f"run {id} was not exported: {error}")
+            return error
+        for problem in lines.unreadable.values():
+            self._out.warn(f"run {id} has a reference in place of a value: {problem}")
+        self._failed += bool(lines.unreadable)
+        return None
+
+    async def _attempt(self, id: str, key: str, lines: RunLines) -> bool:
+        """Print a run. Return False if a corrupt value was found, which the next attempt omits."""
+        try:
+            if key:
+                async with self._mesh.journal.archived(id, key=key, result=True) as run:
+                    await self._print(lines, run)
+            else:
+                await self._mesh.journal.stream(id, partial(self._print, lines), result=True)
+        except UnreadableValue:
+            return False
+        return True
+
+    async def _print(self, lines: RunLines, run: StreamedRun) -> None:
+        known = dict(lines.unreadable)
+        try:
+            await _print_if_complete(_as_ascii(text) async for text in decoded(lines.of(run)))
+        except JournalChanged:
+            # The values of the earlier journal no longer matter.
+            lines.unreadable = known
             raise
-        # The marker describes this read, not the run.
-        fields = {name: text for name, text in run.head.fields.items() if name != "from_archive"}
-        run = run._replace(head=RunRecord(id, fields))
-        text = b"".join((await run.inlined(inline)).lines()).decode(errors="surrogateescape")
-        click.echo(_NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text), nl=False)
-        exported += 1
-    out.note(f"{exported} exported")
-    if problems:
-        raise Ended(f"the export has references in place of large values that cannot be read: {problems[0]}", 1)
+        self._printed.add((run.head.id, run.life))
+
+
+async def print_journal(mesh: Mesh, id: str) -> None:
+    """Print a run's journal records with their large values, as JSON Lines."""
+
+    async def lines(run: StreamedRun) -> AsyncIterator[str]:
+        async for text in run.texts:
+            await mesh.journal.values.fill([record := read_record(text)])
+            yield json_text(record) + "\n"
+
+    await mesh.journal.stream(id, lambda run: _print_if_complete(lines(run)))
+
+
+def _as_ascii(text: str) -> str:
+    return _NOT_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text)
+
+
+async def _print_if_complete(texts: AsyncIterator[str]) -> None:
+    """Print ``texts``. If the iteration raises, print nothing, so that the output never has a part of a run."""
+    with SpooledTemporaryFile(_BUFFER_CHARACTERS, "w+", encoding="utf-8", newline="") as file:
+        async for text in texts:
+            file.write(text)
+        file.seek(0)
+        while text := file.read(_BUFFER_CHARACTERS):
+            click.echo(text, nl=False)

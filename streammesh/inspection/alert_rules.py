@@ -116,6 +116,15 @@ ALERTS = (
         "streammesh run ls --state stuck, then streammesh run explain ID",
     ),
     Alert(
+        "StreammeshArchiveLate",
+        "max by (mesh) (streammesh_archive_oldest_age_seconds{}) > 900\n"
+        "or max by (mesh) (streammesh_archive_set_aside{}) > 0",
+        "5m",
+        "warning",
+        "Finished runs are not being archived, and stay in Redis",
+        "streammesh doctor",
+    ),
+    Alert(
         "StreammeshRunsFail",
         'max by (mesh, workflow) (increase(streammesh_runs_finished_total{mesh,outcome="failed"}[10m])) > 0',
         "0m",

@@ -2,26 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import sha256
 from typing import Any
 
 from streammesh.errors import PayloadError
+from streammesh.runs.archive_format import read_record_at
 from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.record import RunRecord
+from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.large_values import LargeValues
+from streammesh.store.lenient_replies import legible
+
+#: After a view has kept this much of an archived journal, it keeps only values of up to `SMALL_BYTES`.
+KEPT_BYTES, SMALL_BYTES = 16 * 1024 * 1024, 256
 
 
 class ArchivedValue(LargeValue):
-    """Describes a large value that is part of an archived run, and so has been read already."""
+    """Describes a value that is part of a journal record, as the values of an archived run are."""
 
-    body: bytes
-
-
-def _archived(body: bytes) -> ArchivedValue:
-    large = ArchivedValue(large_value=None, bytes=len(body), sha256=sha256(body).hexdigest(), stored_in="archive")
-    large.body = body
-    return large
+    read: Callable[[], Awaitable[Any]]
 
 
 def sized_field(text: str) -> Any:
@@ -33,29 +36,43 @@ def sized_field(text: str) -> Any:
         return text
 
 
-def sized_result(text: str) -> Any:
-    """Like `sized_field`, for the result of a run that may be archived."""
-    body = text.encode(errors="surrogateescape")
-    return _archived(body) if len(body) > codec.MAX_BYTES else sized_field(text)
+async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[dict[str, Any]], Any]:
+    """Return a run's record, journal and result, with a `LargeValue` in place of a large value. Raises RunNotFound."""
+    if stored := await journal.in_redis(id):
+        with legible(f"run {id}"):
+            return stored.head, [*map(read_record, stored.texts)], sized_field(stored.head.fields.get("result", "null"))
+    records, kept = list[dict[str, Any]](), 0
+    async with journal.archived(id) as run:
+        offset = run.offset()
+        async for text in run.texts:
+            record, size = read_record(text), run.offset() - offset
+            limit = codec.MAX_BYTES if kept < KEPT_BYTES or record.get("what") == "end" else SMALL_BYTES
+            for name in VALUE_FIELDS if size > limit else ():
+                if len(body := codec.encode_record(record.get(name))) > limit:
+                    digest, size = sha256(body).hexdigest(), size - len(body)
+                    large = ArchivedValue(large_value=None, bytes=len(body), sha256=digest, stored_in="archive")
+                    large.read = partial(_archived_value, journal, run.head, len(records), offset, name)
+                    record[name] = large
+            records.append(record)
+            offset, kept = run.offset(), kept + size
+    # The last record repeats the result.
+    return run.head, records, records[-1].get("result") if records and run.head.state == "succeeded" else None
 
 
-def sized_record(text: str) -> dict[str, Any]:
-    """Parse a journal record, with a `LargeValue` in place of a large value."""
-    record = read_record(text)
-    # A character has at most four bytes.
-    for name in VALUE_FIELDS if len(text) > codec.MAX_BYTES // 4 else ():
-        if len(body := codec.encode_record(record.get(name))) > codec.MAX_BYTES:
-            record[name] = _archived(body)
-    return record
+async def _archived_value(journal: Journal, head: RunRecord, seq: int, offset: int, name: str) -> Any:
+    assert journal.storage is not None
+    return read_record(await read_record_at(journal.storage, head, seq, offset))[name]
 
 
 async def fetched(values: LargeValues, value: Any) -> Any:
     """Return the value that a `LargeValue` describes. Any other value is returned unchanged."""
     if isinstance(value, ArchivedValue):
-        return codec.decode_record(value.body)
+        return await value.read()
     return await values.load(value) if isinstance(value, LargeValue) else value
 
 
 def size_text(large: LargeValue) -> str:
     """Describe a large value in a few words."""
+    if large.size <= codec.MAX_BYTES:
+        return f"value of {large.size / 1024:.1f} KiB"
     return f"large value, {large.size / 2**20:.1f} MiB"

@@ -14,6 +14,7 @@ from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
 from streammesh.inspection.storage_check import StorageHealth, read_storage_health
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
+from streammesh.runs.archive_queue import ArchiveQueue, Backlog
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.text.printable import clean
@@ -79,6 +80,7 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
     limits = await Limits(store, keys).all()
     found = metrics_of(overview, runs, totals, limits, await read_runnable_work(store, keys, overview, runs, limits))
     found += run_metrics(await run_totals(store, keys, runs.offered))
+    found += archive_metrics(await ArchiveQueue(store, keys).backlog(overview.now_ms))
     found += storage_metrics(await read_storage_health(store, keys, overview))
     return [*found, *await _questions(store, keys, overview.now_ms)]
 
@@ -110,6 +112,16 @@ def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:
         _metric("run_duration_seconds", "histogram", "Time from the start of a run to its end.", durations),
         _metric("local_steps_failed_total", "counter", "Local steps that failed after their last attempt.", steps),
     ]
+
+
+def archive_metrics(backlog: Backlog) -> list[Metric]:
+    """Build the metrics of the runs that are not archived yet."""
+    gauges = (
+        ("archive_waiting", "Finished runs that wait in Redis to be archived.", backlog.waiting),
+        ("archive_oldest_age_seconds", "How long the oldest of these runs has waited, or 0.", backlog.oldest_s),
+        ("archive_set_aside", "Finished runs that stay in Redis because archiving them failed.", backlog.set_aside),
+    )
+    return [_metric(name, "gauge", help_text, [("", {}, float(value))]) for name, help_text, value in gauges]
 
 
 async def _questions(store: Store, keys: Keys, now_ms: int) -> list[Metric]:

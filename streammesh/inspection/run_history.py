@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.auctions.bid import LONGEST_ID
-from streammesh.inspection.large_value_sizes import fetched, sized_record, sized_result
+from streammesh.inspection.large_value_sizes import sized_field, sized_run
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARKS, is_told, read_record
@@ -95,15 +95,19 @@ class RunHistory:
 
     async def read(self, id: str, *, full: bool = False) -> RunSteps:
         """Return the run with all its steps. Large values are fetched only with ``full``. Raises `RunNotFound`."""
-        head, texts = await self._journal.copy(id)
+        head, records, result = await (self._whole_run(id) if full else sized_run(self._journal, id))
         with legible(f"run {id}"):
-            records = [read_record(text) if full else sized_record(text) for text in texts]
-            result = sized_result(head.fields.get("result", "null"))
-            if full:
-                await self._journal.values.fill(records)
-                result = await fetched(self._journal.values, result)
             steps = await self._join(head, _journal_steps(id, records, head))
             return RunSteps(head, records, steps, _waits(head, steps, records), result)
+
+    async def _whole_run(self, id: str) -> tuple[RunRecord, list[dict[str, Any]], Any]:
+        while True:
+            run = await self._journal.copy(id)
+            with legible(f"run {id}"):
+                records = [*map(read_record, run.texts)]
+            end = {"result": sized_field(run.head.fields.get("result", "null"))}
+            if await self._journal.fill(run, [*records, end]):
+                return run.head, records, end["result"]
 
     async def _join(self, head: RunRecord, steps: list[Step]) -> list[Step]:
         """Add details from task and child records to the steps."""

@@ -1,14 +1,15 @@
 #!lua flags=allow-oom
 -- Removes a run from the archive queue, and lets it expire when its retention ends.
--- Uses archive_queue, record_index
+-- Uses archive_queue, archive_attempts, record_index
 -- KEYS 1 prefix of the shard
 -- ARGV 1 queue member  2 the version of the run that was archived, '' if none was, or 'off' to skip the archive
 -- Returns 'ok' | 'gone' (the run no longer waits) | 'changed' (another version of the run waits, and stays queued)
--- Called by runs.archiver.release
+-- Called by runs.archive_queue.ArchiveQueue.release
 local now = clock()
 local id, version = ARGV[1], ARGV[2]
 local copy = string.match(id, '^replaced (.+)$')
 if copy then
+  forget_attempts(id)
   redis.call('DEL', TAG .. 'journal:' .. copy, TAG .. 'large:' .. copy)
   return redis.call('ZREM', archive_queue(), id) == 1 and 'ok' or 'gone'
 end
@@ -19,6 +20,7 @@ if expires and version ~= 'off' and version ~= (run[3] or '') .. ' ' .. (run[4] 
   return 'changed'
 end
 redis.call('ZREM', archive_queue(), id)
+forget_attempts(id)
 -- The record was deleted by hand. The run's other keys have no expiry.
 if not run[2] then redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id) end
 if not expires then return 'gone' end

@@ -7,6 +7,7 @@ A run is one line for its record, followed by one line for each journal record:
     {"run":"order-7","life":"mjn0a1b2","seq":1,"record":{"what":"end",…}}
 
 ``life`` distinguishes runs that had the same ID. Journal records are copied as text, so no value is encoded again.
+This module reads the format, and `run_lines` writes it.
 """
 
 from __future__ import annotations
@@ -14,13 +15,12 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import aclosing, asynccontextmanager
 from typing import NamedTuple
 
-from streammesh.errors import InvalidPayload
+from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.runs.record import RunRecord
-from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.external_storage import ExternalStorage, safe_name
 from streammesh.store.line_reader import LineReader
 
@@ -41,6 +41,17 @@ class ArchivedHead(NamedTuple):
     head: RunRecord
 
 
+class StreamedRun(NamedTuple):
+    """A run's record, and its ``length`` journal records as JSON, which can be read once."""
+
+    head: RunRecord
+    life: str
+    length: int
+    texts: AsyncIterator[str]
+    #: For an archived run: returns the offset of the next line in its object.
+    offset: Callable[[], int] = int
+
+
 class RunCopy(NamedTuple):
     """A run's record, and its journal records as JSON."""
 
@@ -49,39 +60,19 @@ class RunCopy(NamedTuple):
 
     @property
     def life(self) -> str:
-        """The token that orders the runs of one ID. Runs from key layout 1 have none, and get "0"."""
-        found = _LIFE.match(self.texts[0]) if self.texts else None
-        return found[1] if found else "0"
+        """See `life_of`."""
+        return life_of(self.texts[0] if self.texts else "")
 
     @property
     def key(self) -> str:
-        """The object key. A later run with this ID, or this run after a retry, has a key that sorts later."""
-        return f"{folder_of(self.head.id)}/{self.life:0>9}-{self.head.fields.get('retries', ''):0>4}.jsonl"
+        """See `key_of`."""
+        return key_of(self.head, self.life)
 
-    async def inlined(self, inline: Callable[[str], Awaitable[str]]) -> RunCopy:
-        """Return a copy with large values in place of their references. A missing value keeps its reference."""
 
-        async def whole(text: str) -> str:
-            with suppress(InvalidPayload):
-                return await inline(text)
-            return text
-
-        fields = dict(self.head.fields)
-        if "result" in fields:
-            fields["result"] = await whole(fields["result"])
-        return RunCopy(RunRecord(self.head.id, fields), [await whole(text) for text in self.texts])
-
-    def lines(self) -> Iterator[bytes]:
-        """Yield the run's lines, each with its newline."""
-        fields, name = self.head.fields, {"run": self.head.id, "life": self.life}
-        summary = {column: fields.get(column) for column in ("state", "started_at", "finished_at")}
-        first = name | {"workflow": self.head.workflow, **summary, "records": len(self.texts), "head": dict(fields)}
-        yield json.dumps(first, separators=(",", ":")).encode() + b"\n"
-        start = json.dumps(name, separators=(",", ":"))[:-1]
-        for seq, text in enumerate(self.texts):
-            # A result that another program wrote may have line breaks between its JSON tokens.
-            text = text.replace("\n", " ").replace("\r", " ")
-            yield f'{start},"seq":{seq},"record":{text}}}\n'.encode(errors="surrogateescape")
+def life_of(first_record: str) -> str:
+    """Return the token that orders the runs of one ID. Runs from key layout 1 have none, and get "0"."""
+    found = _LIFE.match(first_record)
+    return found[1] if found else "0"
 
 
 def folder_of(id: str) -> str:
@@ -89,19 +80,25 @@ def folder_of(id: str) -> str:
     return f"runs/{safe_name(id)}"
 
 
+def key_of(head: RunRecord, life: str) -> str:
+    """Return the object key. A later run with this ID, or this run after a retry, has a key that sorts later."""
+    return f"{folder_of(head.id)}/{life:0>9}-{head.fields.get('retries', ''):0>4}.jsonl"
+
+
 def parse_runs(lines: Iterable[bytes], source: str) -> Iterator[RunCopy]:
     """Yield the runs in ``lines``. Raises InvalidPayload, which names ``source``, if a run is damaged or incomplete."""
-    texts = (line.decode(errors="surrogateescape").rstrip() for line in lines if line.strip())
+    texts = (line.decode(errors="surrogateescape") for line in lines if line.strip())
     for text in texts:
         first = _first_line(text, "", source)
-        run, id = RunCopy(first.head, []), first.head.id
-        for seq in range(first.records):
-            line = next(texts, "")
-            found = _RECORD_LINE.match(line)
-            if found is None or not found[0].endswith(f'"seq":{seq},"record":') or not line.endswith("}}"):
-                raise InvalidPayload(f"{source} is damaged: journal record {seq} of run {id} is missing or incomplete")
-            run.texts.append(line[found.end() : -1])
-        yield run
+        records = [_record(next(texts, ""), seq, first.head.id, source) for seq in range(first.records)]
+        yield RunCopy(first.head, records)
+
+
+def _record(line: str, seq: int, id: str, source: str) -> str:
+    found, end = _RECORD_LINE.match(line), line.rfind("}}")
+    if found is None or not found[0].endswith(f'"seq":{seq},"record":') or end < 0 or line[end + 2 :].strip():
+        raise InvalidPayload(f"{source} is damaged: journal record {seq} of run {id} is missing or incomplete")
+    return line[found.end() : end + 1]
 
 
 def _first_line(text: str, key: str, source: str) -> ArchivedHead:
@@ -123,9 +120,16 @@ async def read_head(storage: ExternalStorage, key: str) -> ArchivedHead | None:
     if (blocks := await storage.read(key)) is None:
         return None
     async with aclosing(blocks):
-        first = _first_line(await LineReader(blocks).line(_RESULT), key, f"the archived run {key} in {storage.where}")
+        return _without_result(_first_line(await LineReader(blocks).line(_RESULT), key, _source(storage, key)))
+
+
+def _without_result(first: ArchivedHead) -> ArchivedHead:
     fields = {name: text for name, text in first.head.fields.items() if name != "result"}
     return first._replace(head=RunRecord(first.head.id, fields))
+
+
+def _source(storage: ExternalStorage, key: str) -> str:
+    return f"the archived run {key} in {storage.where}"
 
 
 async def read_heads(
@@ -162,20 +166,52 @@ async def read_heads(
         yield head
 
 
-async def fetch_run(storage: ExternalStorage, id: str) -> RunCopy | None:
-    """Return the newest archived run with this ID, or None. Raises StorageUnavailable or InvalidPayload."""
+@asynccontextmanager
+async def open_run(
+    storage: ExternalStorage,
+    id: str,
+    *,
+    key: str = "",
+    result: bool = False,
+    progress: Callable[[], object] | None = None,
+) -> AsyncIterator[StreamedRun | None]:
+    """Open the newest archived run with this ID, or the object ``key``. Yield None if there is none.
+
+    The record has its ``result`` only on request, and its field ``from_archive`` is the key. ``progress`` is called
+    whenever data arrives. Raises StorageUnavailable or InvalidPayload.
+    """
+    blocks, newest = None, key
     # A retried run's copy can be replaced between the listing and the read.
     for _ in range(3):
-        keys = [found.key async for found in storage.list(folder_of(id)) if found.key.endswith(".jsonl")]
-        if not keys:
+        keys = [key] if key else [one.key async for one in storage.list(folder_of(id)) if one.key.endswith(".jsonl")]
+        if progress:
+            progress()
+        if not keys or (blocks := await storage.read(newest := max(keys))) is not None:
             break
-        if (data := await storage.get(max(keys))) is not None:
-            return await _only_run(data, id, f"the archived run {max(keys)} in {storage.where}")
-    return None
+    if blocks is None:
+        yield None
+        return
+    async with aclosing(blocks):
+        lines, source = LineReader(blocks, progress), _source(storage, newest)
+        first = _first_line(await lines.line(None if result else _RESULT), newest, source)
+        if first.head.id != id:
+            raise InvalidPayload(f"{source} is damaged: it does not hold the run {id}")
+        head = RunRecord(id, {**(first if result else _without_result(first)).head.fields, "from_archive": newest})
+        yield StreamedRun(head, first.life, first.records, _texts(lines, first, source), lambda: lines.offset)
 
 
-async def _only_run(data: bytes, id: str, source: str) -> RunCopy:
-    runs = await in_own_thread(lambda: list(parse_runs(data.split(b"\n"), source)))
-    if [run.head.id for run in runs] != [id]:
-        raise InvalidPayload(f"{source} is damaged: it does not hold exactly the run {id}")
-    return runs[0]
+async def _texts(lines: LineReader, first: ArchivedHead, source: str) -> AsyncIterator[str]:
+    for seq in range(first.records):
+        yield _record(await lines.line(), seq, first.head.id, source)
+    while line := await lines.line():
+        if line.strip():
+            raise InvalidPayload(f"{source} is damaged: it continues after the last record of run {first.head.id}")
+
+
+async def read_record_at(storage: ExternalStorage, head: RunRecord, seq: int, offset: int) -> str:
+    """Return the journal record ``seq`` of a run that `open_run` has opened. Its line starts at ``offset``."""
+    key = head.fields["from_archive"]
+    if (blocks := await storage.read(key, offset)) is None:
+        raise RunNotFound(f"{_source(storage, key)} was deleted or replaced during the read", id=head.id)
+    async with aclosing(blocks):
+        return _record(await LineReader(blocks).line(), seq, head.id, _source(storage, key))

@@ -2,31 +2,48 @@
 
 While the archive is on, a run that finishes joins a queue and gets no expiry (`lua/lib/archive_queue.lua`). An agent
 writes the run, and only then sets the expiry. The object key depends only on the run, so repeating a write after a
-crash creates no duplicate.
+crash creates no duplicate. `lua/lib/archive_attempts.lua` describes how a run that crashes agents is set aside.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import nullcontext
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
+from typing import TypeVar
 
-from streammesh.runs.archive_format import RunCopy, folder_of
+from streammesh.errors import Forbidden, MeshError, StoreUnavailable
+from streammesh.runs.archive_cleanup import clean_up
+from streammesh.runs.archive_format import StreamedRun, key_of
+from streammesh.runs.archive_queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.runs.record import RunRecord
-from streammesh.runs.run_store import Journal
-from streammesh.serialization.large_reference import MARK
+from streammesh.runs.run_lines import RunLines
+from streammesh.runs.run_store import Journal, JournalChanged
 from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.store import Store
+from streammesh.store.value_chunks import UnreadableValue
 from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
+from streammesh.wire.text_checks import truncated
 
-#: How many runs of a shard an agent writes concurrently.
-BATCH = 16
+#: How many runs of a shard an agent leases together, and how many runs it writes concurrently in all shards.
+BATCH, CONCURRENT_WRITES = 16, 32
+#: A larger run needs full read and upload buffers, so an agent writes only one such run at a time.
+SMALL_RUN_BYTES = 512 * 1024
+#: A shard that is silent for this long, and for a lease, gives up its turns to the other shards.
+SHARD_PATIENCE_S = 10.0
+#: These errors are not the fault of a run.
+_OUTAGES = (StoreUnavailable, Forbidden)
+
+_T = TypeVar("_T")
+_log = logging.getLogger("streammesh.agent")
 
 
 class Archiver:
-    """Archives the runs of one mesh. Another agent takes over a run that is not written within ``lease`` seconds."""
+    """Archives the runs of one mesh. Another agent takes over a run whose ``lease``, in seconds, is not renewed."""
 
     def __init__(self, store: Store, keys: Keys, journal: Journal, storage: ExternalStorage, lease: float) -> None:
         self._store = store
@@ -34,48 +51,177 @@ class Archiver:
         self._journal = journal
         self._storage = storage
         self._lease = lease
-        #: Only one run with large values is in memory at a time.
-        self._large = asyncio.Lock()
+        self._queue = ArchiveQueue(store, keys)
+        self._turns = asyncio.Semaphore(CONCURRENT_WRITES)
+        self._large, self._suspect = asyncio.Lock(), asyncio.Lock()
+        #: For each shard, the members whose attempt does not count. They are kept until Redis can be told.
+        self._excused: list[set[str]] = [set() for _ in range(keys.shards)]
 
     async def turn_on(self) -> None:
-        """Keep every run that finishes from now on until it is archived."""
+        """Keep every run that finishes from now on until it is archived. The storage need not be available."""
         for shard in range(self._keys.shards):
-            await self._take(shard, 0)
+            await self._queue.act(shard, "on", self._storage.where)
 
     async def archive(self, shard: int) -> None:
-        """Archive the runs that wait in a shard. After an error, record it for `streammesh doctor` and raise it."""
-        state = self._keys.archive_state(shard)
-        while members := await self._take(shard, BATCH):
-            outcomes = await asyncio.gather(*(self._archive(shard, one) for one in members), return_exceptions=True)
-            for error in outcomes:
-                if isinstance(error, BaseException):
-                    await self._store.command("HSET", state, "error", error_text(error))
-                    raise error
-            await self._store.command("HDEL", state, "error")
+        """Archive the runs that wait in a shard. After an outage, record it for `streammesh doctor` and raise it."""
+        await self._excuse(shard)
+        try:
+            while await self._next_batch(shard):
+                await self._store.command("HDEL", self._keys.archive_state(shard), "error")
+        except _OUTAGES as error:
+            await self._queue.act(shard, "error", self._storage.where, error_text(error), UNATTENDED_AFTER_MS)
+            raise
 
-    async def _take(self, shard: int, count: int) -> list[str]:
-        args = [self._storage.where, count, int(self._lease * 1000)]
-        members: list[str] = await self._store.run("archive_take", [self._keys.prefix(shard)], args)
-        return members
+    async def _next_batch(self, shard: int) -> bool:
+        """Archive some runs, and return whether there were any."""
+        await self._storage.verify(owner=True)
+        members, suspect_waits, cleanups = await self._take(shard, alone=False)
+        await self._archive_batch(shard, members, self._turns)
+        for cleanup in cleanups:
+            if await clean_up(self._storage, self._queue, shard, cleanup):
+                await self._store.command("ZREM", self._keys.archive_cleanups(shard), cleanup)
+        if suspect_waits:
+            async with self._all_turns():
+                suspects, *_ = await self._take(shard, alone=True)
+                await self._archive_batch(shard, suspects, asyncio.Semaphore())
+        return bool(members) or suspect_waits
 
-    async def _archive(self, shard: int, member: str) -> None:
-        head = await self._head(member)
-        if head is None:
-            await release(self._store, self._keys, shard, member, "")
+    @asynccontextmanager
+    async def _all_turns(self) -> AsyncIterator[None]:
+        async with self._suspect, AsyncExitStack() as turns:
+            for _ in range(CONCURRENT_WRITES):
+                await turns.enter_async_context(self._turns)
+            yield
+
+    async def _take(self, shard: int, *, alone: bool) -> tuple[list[str], bool, list[str]]:
+        """Lease runs. Return them, whether a suspect waits, and the cleanups that are due."""
+        args = [self._storage.where, BATCH, int(self._lease * 1000), "1" if alone else ""]
+        taking = self._store.run("archive_take", [self._keys.prefix(shard)], args)
+        members, suspect_waits, set_aside, cleanups = await self._in_time(taking)
+        for member in set_aside:
+            _log.error("run=%s is set aside, because every attempt to archive it failed; see streammesh doctor", member)
+        return members, bool(suspect_waits), cleanups
+
+    async def _archive_batch(self, shard: int, members: list[str], turns: asyncio.Semaphore) -> None:
+        if not members:
             return
-        run = RunCopy(head, [text async for text in self._journal.read(member.removeprefix("replaced "))])
-        async with self._large if any(MARK in text for text in run.texts) else nullcontext():
-            run = await run.inlined(self._journal.values.inline)
-            # If the run was retried, replaced or archived meanwhile, the copy may be incomplete.
-            if _version(await self._head(member)) != _version(head):
-                return
-            key = run.key
-            await self._storage.put(key, run.lines())
-        if "retries" in head.fields:
-            await self._delete_superseded(head.id, key)
-        if await release(self._store, self._keys, shard, member, _version(head)) != "ok":
+        # A write is stopped by letting its timeout expire.
+        writes: dict[str, asyncio.Timeout] = {}
+        unsettled = set(members)
+
+        async def attempt(member: str) -> None:
+            try:
+                if await self._archive(shard, member, turns, writes):
+                    unsettled.remove(member)
+            except _OUTAGES:
+                raise
+            except Exception as error:
+                unsettled.remove(member)
+                await self._in_time(self._queue.act(shard, "blame", member, truncated(error_text(error))))
+                raise
+
+        renewal = asyncio.create_task(self._renew(shard, writes))
+        try:
+            outcomes = await asyncio.gather(*map(attempt, members), return_exceptions=True)
+        finally:
+            renewal.cancel()
+            self._excused[shard] |= unsettled
+            with suppress(MeshError):
+                await self._excuse(shard)
+        for error in outcomes:
+            if error is not None:
+                raise error
+
+    async def _excuse(self, shard: int) -> None:
+        if members := set(self._excused[shard]):
+            await self._in_time(self._queue.act(shard, "excuse", *members))
+            self._excused[shard] -= members
+
+    async def _renew(self, shard: int, writes: dict[str, asyncio.Timeout]) -> None:
+        """Renew the leases of ``writes``. Stop a write if its run has left the queue, or Redis is unavailable."""
+        while True:
+            await asyncio.sleep(self._lease / 3)
+            try:
+                lost = await self._in_time(self._queue.act(shard, "renew", int(self._lease * 1000), *writes))
+            except MeshError:
+                lost = [*writes]
+            for member in lost:
+                if write := writes.pop(member, None):
+                    write.reschedule(0)
+
+    async def _archive(
+        self, shard: int, member: str, turns: asyncio.Semaphore, writes: dict[str, asyncio.Timeout]
+    ) -> bool:
+        """Write a run and release it. Return whether it has left the queue."""
+        #: The run whose write has started. The object may exist even if the write was interrupted.
+        started: list[StreamedRun] = []
+        version: str | None = None
+        write = asyncio.timeout(None)
+        try:
+            async with write:
+                writes[member] = write
+                async with turns:
+                    version = await self._write(shard, member, started)
+        except JournalChanged:
+            pass
+        except TimeoutError:
+            if not write.expired():
+                raise
+        except _OUTAGES:
+            # The storage may have completed the write without confirming it.
+            if started:
+                await self._delete_if_erased(shard, started[0])
+            raise
+        finally:
+            writes.pop(member, None)
+        reply = "changed" if version is None else await self._in_time(self._queue.release(shard, member, version))
+        if started and reply != "ok" and not await self._delete_if_erased(shard, run := started[0]):
             # This write was slow, and may have arrived after that of a retry.
-            await self._delete_superseded(head.id, key)
+            await clean_up(self._storage, self._queue, shard, f"older {key_of(run.head, run.life)}")
+        return reply != "changed"
+
+    async def _write(self, shard: int, member: str, started: list[StreamedRun]) -> str:
+        """Write a run, unless it needs no write, and return its version. Raises JournalChanged."""
+        head, id = await self._head(member), member.removeprefix("replaced ")
+        if head is None:
+            return ""
+        # A client of an earlier release queues every run.
+        workflow = f"{head.workflow}@{head.fields.get('version', '1')}".removesuffix("@1")
+        excluded, length = await asyncio.gather(
+            self._store.look("HEXISTS", self._keys.archive_excluded(shard), workflow),
+            self._store.command("LLEN", self._keys.journal(id)),
+        )
+        if excluded:
+            return _version(head)
+        small = await self._journal.weigh(id, length, SMALL_RUN_BYTES, page=32) <= SMALL_RUN_BYTES
+        lines = RunLines(self._store, self._keys, self._storage)
+        async with nullcontext() if small else self._large:
+            while True:
+                started[:] = [run := await self._journal.streamed(head, id)]
+                with suppress(UnreadableValue):
+                    async with aclosing(self._checked(member, run, lines)) as pieces:
+                        await self._storage.put(key_of(head, run.life), pieces)
+                    break
+        for error in lines.unreadable.values():
+            _log.warning("run=%s is archived with a reference in place of a value: %s", head.id, error)
+        if "retries" in head.fields:
+            await clean_up(self._storage, self._queue, shard, f"older {key_of(head, run.life)}")
+        return _version(head)
+
+    async def _checked(self, member: str, run: StreamedRun, lines: RunLines) -> AsyncGenerator[bytes, None]:
+        async with aclosing(lines.of(run)) as pieces:
+            async for piece in pieces:
+                yield piece
+        # If the run was retried, replaced, erased or archived meanwhile, the copy may be incomplete.
+        if _version(await self._head(member)) != _version(run.head):
+            raise JournalChanged
+
+    async def _delete_if_erased(self, shard: int, run: StreamedRun) -> bool:
+        """Delete the object if its run was erased during the write. A run that has merely expired keeps its object."""
+        field = f"erased {run.head.id} {run.life}"
+        if erased := await self._in_time(self._store.command("HEXISTS", self._keys.archive_state(shard), field)):
+            await clean_up(self._storage, self._queue, shard, f"erased {key_of(run.head, run.life)}")
+        return bool(erased)
 
     async def _head(self, member: str) -> RunRecord | None:
         """Return the record of a queue member, or None if the run no longer waits for the archive."""
@@ -86,30 +232,16 @@ class Archiver:
             id, fields = member, fields_of(await self._store.command("HGETALL", self._keys.run(member)))
         return None if fields.pop("archive", "done") == "done" else RunRecord(id, fields)
 
-    async def _delete_superseded(self, id: str, key: str) -> None:
-        """Delete the copies of a run from before its last retry."""
-        same_life = key.rpartition("-")[0]
-        keys = sorted([found.key async for found in self._storage.list(folder_of(id))])
-        for old in [other for other in keys if other.rpartition("-")[0] == same_life][:-1]:
-            await self._storage.delete(old)
+    async def _in_time(self, call: Awaitable[_T]) -> _T:
+        """Limit a Redis call, which on an agent would wait for the server indefinitely."""
+        limit = max(self._lease, SHARD_PATIENCE_S)
+        try:
+            async with asyncio.timeout(limit):
+                return await call
+        except TimeoutError:
+            raise StoreUnavailable(f"Redis did not answer within {limit:g} s") from None
 
 
 def _version(head: RunRecord | None) -> str:
     """Identify one ending of a run. `archive_release.lua` builds the same string."""
     return " ".join(head.fields.get(name, "") for name in ("started_at", "generation", "retries")) if head else ""
-
-
-async def release(store: Store, keys: Keys, shard: int, member: str, version: str) -> str:
-    """Remove a member from the archive queue, and return the reply of `archive_release.lua`."""
-    reply: str = await store.run("archive_release", [keys.prefix(shard)], [member, version])
-    return reply
-
-
-async def turn_off(store: Store, keys: Keys) -> int:
-    """Let runs expire without being archived. Return how many were waiting."""
-    count = 0
-    for shard in range(keys.shards):
-        await store.command("DEL", keys.archive_state(shard))
-        while members := await store.command("ZRANGE", keys.archive_queue(shard), 0, BATCH - 1):
-            count += (await asyncio.gather(*(release(store, keys, shard, one, "off") for one in members))).count("ok")
-    return count

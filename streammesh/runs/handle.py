@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Mapping
+from contextlib import aclosing, suppress
 from datetime import timedelta
 from typing import Any, Generic, TypeVar, overload
 
 from streammesh.declarations.declared import Given
-from streammesh.errors import RunNotFound, UpdateFailed
+from streammesh.errors import ResultTimeout, RunNotFound, UpdateFailed
 from streammesh.runs.engine.journal_records import update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry import retry_run
@@ -15,9 +17,10 @@ from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
-from streammesh.tasks.results import archived_result
+from streammesh.tasks.results import LOOKUP_TIMEOUT_S, archived_result
 from streammesh.text.printable import logger
 from streammesh.wire.names import check_id, check_run_id, new_id
+from streammesh.wire.option_checks import LONGEST_SPAN, seconds
 
 R = TypeVar("R")
 
@@ -56,15 +59,38 @@ class RunHandle(Generic[R]):
         If the run was started by its function, the result is deserialized by the function's return annotation. Raises
         RunFailed, RunCancelled or RunNotFound. Raises ResultTimeout after ``timeout`` seconds, and the run continues.
         """
+        began = asyncio.get_running_loop().time()
         try:
             result: R = await self._tasks.results.result(f"run {self.id}", timeout)
         except RunNotFound:
-            head = await self.head()
-            if not head.from_archive:
-                raise
-            fields = {**head.fields, "result": await self._journal.values.inline(head.fields.get("result", ""))}
-            result = archived_result(self.id, fields)
+            head = await self._archived_head(began, timeout, result=True)
+            result = archived_result(self.id, dict(head.fields))
         return result if self._call is None else self._call.built(result)
+
+    async def _archived_head(self, began: float, timeout: float | timedelta | None, *, result: bool) -> RunRecord:
+        """Read the run's record from the archive. After ``timeout``, the read continues only while data arrives."""
+        now, timer = asyncio.get_running_loop().time, asyncio.timeout(None)
+        limit = None if timeout is None else seconds(timeout, "timeout", least=-LONGEST_SPAN)
+
+        def extend() -> None:
+            if limit is not None and not timer.expired():
+                timer.reschedule(max(began + limit, now() + LOOKUP_TIMEOUT_S))
+
+        try:
+            async with timer:
+                extend()
+                async with self._journal.archived(self.id, result=result, progress=extend) as run:
+                    fields = dict(run.head.fields)
+                if "result" in fields:
+                    fields["result"] = await self._journal.values.inline(fields["result"])
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            problem = f"Redis has no run {self.id}, and the archive did not answer within {max(limit or 0, 0):g} s"
+            raise ResultTimeout(
+                f"{problem}; check the external storage: streammesh doctor", id=f"run {self.id}"
+            ) from None
+        return RunRecord(self.id, fields)
 
     @overload
     def stream(self, after: str = "", *, idle: None = None) -> AsyncIterator[Chunk | Restarted]: ...
@@ -76,24 +102,33 @@ class RunHandle(Generic[R]):
         """Iterate over the run's chunks until the run finishes. The options are those of `Task.stream`.
 
         Chunks come from `Run.emit` and from tasks called with ``emit_to="run"``. A chunk's ``step`` is the path of its
-        task, or '' for the workflow itself. Raises RunNotFound or StreamGap.
+        task, or '' for the workflow itself. The archive keeps no chunks, so the stream of an archived run is empty.
+        Raises RunNotFound or StreamGap.
         """
-        return self._tasks.chunks.read(f"run {self.id}", after, idle)
+        return self._stream(after, idle)
+
+    async def _stream(self, after: str, idle: float | timedelta | None) -> AsyncIterator[Chunk | Restarted | Idle]:
+        try:
+            async with aclosing(self._tasks.chunks.read(f"run {self.id}", after, idle)) as parts:
+                async for part in parts:
+                    yield part
+        except RunNotFound:
+            await self._journal.archived_head(self.id)
 
     async def head(self) -> RunRecord:
         """Return the run's record, with its current state. Raises RunNotFound."""
-        return await self._journal.head(self.id)
+        return await self._journal.head(self.id, result=True)
 
     async def status(self) -> Mapping[str, Any]:
         """Return the fields set by `Run.set_status`, without waking the run. Raises RunNotFound."""
-        status: Mapping[str, Any] = (await self.head()).status
+        status: Mapping[str, Any] = (await self._journal.head(self.id)).status
         return status
 
     async def history(self) -> list[dict[str, Any]]:
         """Return the journal's records, oldest first. The list is empty if the run does not exist."""
-        records = await self._journal.history(self.id)
-        await self._journal.values.fill(records)
-        return records
+        with suppress(RunNotFound):
+            return (await self._journal.whole(self.id))[1]
+        return []
 
     async def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
         """Send a signal, which the workflow receives with `Run.signal`.
@@ -128,10 +163,11 @@ class RunHandle(Generic[R]):
         caller_chose_id = id is not None
         id = new_id() if id is None else check_id(id, "update id")
         body = {"id": id, "given": codec.fields_of(codec.either(payload, fields))}
+        began = asyncio.get_running_loop().time()
         reply = await self._journal.deliver(
             self.id, "signal", update_signal(name), body, update=id, again=caller_chose_id
         )
-        if reply == "closed":
+        if reply == "closed" or (reply == "missing" and await self._archived_head(began, timeout, result=False)):
             raise UpdateFailed(f"run {self.id} has ended and no longer accepts updates", id=self.id)
         return await self._tasks.results.result(f"update {self.id}/{id}", timeout)
 

@@ -17,6 +17,8 @@ from streammesh.errors import (
     QuestionNotFound,
     RunNotFound,
 )
+from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
@@ -234,7 +236,15 @@ class Inbox:
     async def _closed_error(self, run: str, path: str, reply: str = "") -> QuestionClosed | QuestionNotFound:
         """Return the error that explains why a question is closed, from the script's reply or from the journal."""
         id = f"{run}/{path}"
-        records = [] if reply.startswith(("answered", "expired")) else await self._journal.history(run)
+        records: list[dict[str, Any]] = []
+
+        async def of_question(stored: StreamedRun) -> list[dict[str, Any]]:
+            parsed = (read_record(text) async for text in stored.texts)
+            return [record async for record in parsed if path in (record.get("of"), record.get("path"))]
+
+        if not reply.startswith(("answered", "expired")):
+            with suppress(RunNotFound):
+                records = await self._journal.stream(run, of_question)
         outcome = next((record for record in records if record.get("of") == path), {})
         if reply.startswith("answered") or outcome.get("what") == "done" or outcome.get("state") == "declined":
             by = reply.partition(" ")[2] or outcome.get("by", "")

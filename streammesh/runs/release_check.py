@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from streammesh.errors import MeshError, RunNotFound
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.record import RunRecord
 from streammesh.runs.replay import replay, replay_every_prefix
 from streammesh.runs.run_store import Journal
 from streammesh.runs.workflow import Workflow
@@ -32,15 +32,18 @@ class StoredRun(NamedTuple):
 
 async def read_run(journal: Journal, id: str) -> StoredRun:
     """Read what a replay of the run ``id`` needs. Raises RunNotFound."""
-    head, texts = await journal.copy(id)
-    records = [read_record(text) for text in texts]
+    head, records = await journal.whole(id)
     if not records:
         raise RunNotFound(f"run {id} has no journal: its retention has ended, or it was deleted")
-    await journal.values.fill(records)
+    return stored_run(head, records)
+
+
+def stored_run(head: RunRecord, records: list[dict[str, Any]]) -> StoredRun:
+    """Combine a run's record and its journal for a replay."""
     if head.headers:
         # Earlier releases stored headers only in the run's record.
         records[0]["headers"] = head.headers
-    return StoredRun(id, records, head.fields.get("rested", "") if records[-1]["what"] != "end" else "")
+    return StoredRun(head.id, records, head.fields.get("rested", "") if records[-1]["what"] != "end" else "")
 
 
 def mismatch(run: StoredRun, workflows: Mapping[str, Workflow], *, prefixes: bool) -> tuple[str, str] | None:

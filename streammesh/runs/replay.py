@@ -17,6 +17,8 @@ from typing import Any
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.replay_cursor import IdlePoint
+from streammesh.runs.exported_runs import is_run, json_rows, runs_in
+from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
@@ -56,13 +58,19 @@ class Replay:
 
 
 def journal_of(text: str) -> list[dict[str, Any]]:
-    """Parse a journal from JSON Lines or a JSON array. Raises InvalidPayload with the line number."""
-    if text.lstrip().startswith("["):
-        records = codec.decode(text, what="journal", limit=1 << 30, depth=codec.MAX_DEPTH + codec.DEEPER + 1)
-    else:
-        lines = [(number, line) for number, line in enumerate(text.splitlines(), 1) if line.strip()]
-        records = [codec.decode_record(line, f"line {number} of the journal") for number, line in lines]
-    return _checked(records)
+    """Parse a journal, or an export of one run, from JSON Lines or a JSON array. Raises InvalidPayload."""
+    (_, records), *others = journals_of(text)
+    if others:
+        raise InvalidPayload(f"the export has {len(others) + 1} runs; export one: streammesh run export ID")
+    return records
+
+
+def journals_of(text: str) -> list[tuple[RunRecord | None, list[dict[str, Any]]]]:
+    """Parse a journal, or the runs of an export with their records. Raises InvalidPayload."""
+    rows = [*json_rows(text)]
+    if not rows or not is_run(rows[0]):
+        return [(None, _checked(rows))]
+    return [(head, _checked(records)) for head, records in runs_in(iter(rows))]
 
 
 def _checked(records: Any) -> list[dict[str, Any]]:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from streammesh.errors import (
     HistoryFull,
@@ -21,17 +21,18 @@ from streammesh.errors import (
     Unconfirmed,
 )
 from streammesh.registry.registry import Registry
-from streammesh.runs.archive_format import RunCopy, fetch_run
+from streammesh.runs.archive_format import RunCopy, StreamedRun, life_of, open_run
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
 from streammesh.runs.large_records import record_text
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
-from streammesh.serialization.large_reference import LargeValue
+from streammesh.serialization.large_reference import MARK, VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.checked_references import WithReference, uploading_again
 from streammesh.store.confirmations import UnconfirmedReply
+from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
@@ -52,6 +53,12 @@ _LARGE_RECORD_SUFFIX = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
 PAGE_RECORDS, PAGE_BYTES = 500, 4 * 1024 * 1024
 #: The memory that a parsed record uses in addition to its text.
 RECORD_OVERHEAD_BYTES = 1000
+
+_T = TypeVar("_T")
+
+
+class JournalChanged(Exception):
+    """A run expired, was replaced or continued as new while its journal was streamed."""
 
 
 @dataclass(slots=True)
@@ -183,6 +190,7 @@ class Journal:
         """Deliver a signal or a cancellation, and return 'ok', 'duplicate' or 'closed'.
 
         ``update`` is the ID of the update that the signal carries, and ``again`` means that the caller may reuse it.
+        An update returns 'missing' if Redis has no such run, because its caller reads the archive under a timeout.
         Raises RunNotFound, HistoryFull, or PayloadConflict if the ID belongs to a different update.
         """
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
@@ -219,7 +227,7 @@ class Journal:
                 f"run {id} has {reply[5:]} in its journal and accepts no more signals until the workflow calls "
                 "run.continue_as_new"
             )
-        return "closed" if reply == "missing" and await self._archived(id) else reply
+        return "closed" if reply == "missing" and not update and await self.archived_head(id) else reply
 
     async def act(self, id: str, action: str, *, by: str = "client") -> str:
         """Terminate, pause or resume a run. Return 'ok', 'closed <state>' or 'unchanged <state>'."""
@@ -239,11 +247,17 @@ class Journal:
         path, id = check_text(path, "from_step"), check_run_id(id)
         if input is not None:
             input = codec.fields_of(input)
-        head, texts = await self.copy(of)
+        if stored := await self.in_redis(of):
+            return await self._fork(stored, path, id, input)
+        # The values of an archived run are not kept in memory. If Redis loses one, they are all read again.
+        with suppress(InvalidPayload):
+            return await self._fork(await self._archived_for_fork(of, path, id), path, id, input)
+        return await self._fork(await self._archived_for_fork(of, path, id), path, id, input)
+
+    async def _fork(self, original: RunCopy, path: str, id: str, input: Mapping[str, Any] | None) -> bool:
+        (head, texts), of = original, original.head.id
         if not texts:
             raise self._not_found(of)
-        if id == of and head.from_archive:
-            raise RunConflict(f"run {id} already exists in the archive; give the fork a different ID")
         records = [read_record(text) for text in texts]
         first, inherited = await self._fork_records(records, texts, of, path, input, self._keys.shard_of(id))
         start = records[0]
@@ -265,6 +279,22 @@ class Journal:
         with suppress(MeshError):
             await self._store.run("run_note_fork", [self._keys.prefix(self._keys.shard_of(of))], [of, id])
         return reply == "ok"
+
+    async def _archived_for_fork(self, of: str, path: str, id: str) -> RunCopy:
+        """Read an archived run with only the values that its fork ``id`` inherits. Large values become references."""
+        async with self.archived(of) as run:
+            if id == of:
+                raise RunConflict(f"run {id} already exists in the archive; give the fork a different ID")
+            records = [_without_value(text) async for text in run.texts]
+        places, texts = {0, *taken_over(records, path)[0]}, list[str]()
+        async with self.archived(of, key=run.head.fields["from_archive"]) as run:
+            async for text in run.texts:
+                if len(texts) not in places:
+                    text = codec.encode_record(records[len(texts)]).decode()
+                elif texts and len(text.encode(errors="surrogateescape")) > codec.MAX_BYTES:
+                    text = (await record_text(self.values, read_record(text), self._keys.shard_of(id))).decode()
+                texts.append(text)
+        return RunCopy(run.head, texts)
 
     async def _fork_records(
         self,
@@ -318,7 +348,7 @@ class Journal:
         return await self._closed_if_archived(id, reply)
 
     async def _closed_if_archived(self, id: str, reply: str) -> str:
-        return f"closed {(await self._archived(id)).head.state}" if reply == "missing" else reply
+        return f"closed {(await self.archived_head(id)).state}" if reply == "missing" else reply
 
     def _not_found(self, id: str) -> RunNotFound:
         text = f"there is no run {id}: it was never started in this mesh, or its retention period has expired"
@@ -326,78 +356,156 @@ class Journal:
             return RunNotFound(f"{text}; to open archived runs, set STREAMMESH_STORAGE_URL", id=id)
         return RunNotFound(f"{text}; the archive in {self._store.external.where} does not have it", id=id)
 
-    async def _archived(self, id: str) -> RunCopy:
-        """Read a run that Redis does not have. Raises RunNotFound, StorageUnavailable or InvalidPayload."""
-        storage = self._store.external
-        if storage is None or (run := await fetch_run(storage, id)) is None:
-            raise self._not_found(id)
-        return RunCopy(RunRecord(id, {**run.head.fields, "from_archive": run.key}), run.texts)
+    @property
+    def storage(self) -> ExternalStorage | None:
+        """The storage of the archive, if this process has one."""
+        return self._store.external
 
-    async def copy(self, id: str) -> RunCopy:
-        """Return a run's record and journal, from Redis or else from the archive. Raises RunNotFound."""
+    @asynccontextmanager
+    async def archived(
+        self, id: str, *, key: str = "", result: bool = False, progress: Callable[[], object] | None = None
+    ) -> AsyncIterator[StreamedRun]:
+        """Open a run in the archive. See `open_run`. Raises RunNotFound, StorageUnavailable or InvalidPayload."""
+        if self.storage is None:
+            raise self._not_found(id)
+        async with open_run(self.storage, id, key=key, result=result, progress=progress) as run:
+            if run is None:
+                raise self._not_found(id)
+            yield run
+
+    async def archived_head(self, id: str, *, result: bool = False) -> RunRecord:
+        """Return the record of an archived run. The journal is not read."""
+        async with self.archived(id, result=result) as run:
+            return run.head
+
+    async def in_redis(self, id: str) -> RunCopy | None:
+        """Return a run's record and journal, or None if Redis does not have the run."""
         with suppress(RunNotFound):
             run = RunCopy(await self.head(id, archive=False), await self._texts(id))
             # The run may have expired between the two reads.
             if run.texts or await self._store.command("EXISTS", self._keys.run(id)):
                 return run
-        return await self._archived(id)
+        return None
 
-    async def head(self, id: str, *, archive: bool = True) -> RunRecord:
-        """Return a run's record, from Redis or else from the ``archive``. Raises RunNotFound."""
+    async def copy(self, id: str) -> RunCopy:
+        """Return a run's record and whole journal, from Redis or else from the archive. Raises RunNotFound."""
+        if stored := await self.in_redis(id):
+            return stored
+        async with self.archived(id, result=True) as run:
+            return RunCopy(run.head, [text async for text in run.texts])
+
+    async def fill(self, run: RunCopy, records: Iterable[dict[str, Any]]) -> bool:
+        """Load the large values in the ``records`` of a run. Return False if that journal has left Redis meanwhile."""
+        try:
+            await self.values.fill(records)
+        except InvalidPayload:
+            if run.head.from_archive or await self._starts_with(run.head.id, run.texts[:1]):
+                raise
+            return False
+        return True
+
+    async def whole(self, id: str) -> tuple[RunRecord, list[dict[str, Any]]]:
+        """Return a run's record, and its journal with all large values. Raises RunNotFound."""
+        while True:
+            run = await self.copy(id)
+            if await self.fill(run, records := [*map(read_record, run.texts)]):
+                return run.head, records
+
+    async def stream(self, id: str, consume: Callable[[StreamedRun], Awaitable[_T]], *, result: bool = False) -> _T:
+        """Pass a run from Redis or else from the archive to ``consume``. Raises RunNotFound.
+
+        If the run expires or restarts meanwhile, ``consume`` is interrupted and called again.
+        """
+        while flat := await self._store.command("HGETALL", self._keys.run(known_id(id, "run id"))):
+            run = await self.streamed(RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True))), id)
+            if not run.length and not await self._store.command("EXISTS", self._keys.run(id)):
+                break
+            try:
+                return await consume(run)
+            except JournalChanged:
+                continue
+            except InvalidPayload:
+                # The values of an expired run are deleted.
+                if [life_of(text) async for text in self.read(id, 1)] == [run.life] or not run.length:
+                    raise
+        async with self.archived(id, result=result) as run:
+            return await consume(run)
+
+    async def streamed(self, head: RunRecord, id: str) -> StreamedRun:
+        """Return ``head`` with the journal ``id`` in Redis. The iteration raises JournalChanged if it is incomplete."""
+        first = [text async for text in self.read(id, 1)]
+        length = await self._store.command("LLEN", self._keys.journal(id))
+
+        async def texts() -> AsyncIterator[str]:
+            count, several_reads = 0, length > PAGE_RECORDS
+            async for text in self.read(id, length):
+                several_reads = several_reads or MARK in text or bool(_LARGE_RECORD_SUFFIX.search(text[-48:]))
+                count += 1
+                yield text
+            if count != length or (several_reads and not await self._starts_with(id, first)):
+                raise JournalChanged
+
+        return StreamedRun(head, life_of("".join(first)), length, texts())
+
+    async def head(self, id: str, *, archive: bool = True, result: bool = False) -> RunRecord:
+        """Return a run's record, from Redis or else from the ``archive``. Raises RunNotFound.
+
+        The ``result`` of an archived run can be large, so it is read only on request.
+        """
         flat: list[str] = await self._store.command("HGETALL", self._keys.run(known_id(id, "run id")))
         if not flat:
             if not archive:
                 raise self._not_found(id)
-            return (await self._archived(id)).head
+            return await self.archived_head(id, result=result)
         return RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True)))
 
     async def history(self, id: str) -> list[dict[str, Any]]:
-        """Return a run's journal, oldest record first, from Redis or else from the archive."""
-        with suppress(RunNotFound):
-            return [read_record(text) for text in await self._texts(id) or (await self._archived(id)).texts]
-        return []
+        """Return the journal of a run in Redis, oldest record first. Large values are not loaded."""
+        return [read_record(text) for text in await self._texts(id)]
 
     async def _texts(self, id: str) -> list[str]:
         while True:
             texts = [text async for text in self.read(id)]
-            # Read again if the run continued as new between two pages, which would mix two journals.
-            if len(texts) <= PAGE_RECORDS or [text async for text in self.read(id, 1)] == texts[:1]:
+            one_read = len(texts) <= PAGE_RECORDS and not any(_LARGE_RECORD_SUFFIX.search(text[-48:]) for text in texts)
+            # Read again if the run expired or continued as new between two reads.
+            if one_read or await self._starts_with(id, texts[:1]):
                 return texts
 
+    async def _starts_with(self, id: str, first: list[str]) -> bool:
+        return [text async for text in self.read(id, 1)] == first
+
     async def read(self, id: str, length: int | None = None) -> AsyncIterator[str]:
-        """Yield the first ``length`` records, or all, as JSON. Reading in pages avoids command timeouts."""
+        """Yield the first ``length`` records, or all, as JSON. Reading in pages limits memory and command duration."""
         key = self._keys.journal(known_id(id, "run id"))
         at = 0
         while length is None or at < length:
             last = at + PAGE_RECORDS if length is None else min(at + PAGE_RECORDS, length)
-            texts: list[str] = await self._store.command("LRANGE", key, at, last - 1)
+            page: list[str] = await self._store.command("LRANGE", key, at, last - 1)
             at += PAGE_RECORDS
-            large: list[tuple[int, str]] = []
-            size = 0
-            for number, text in enumerate(texts):
-                found = _LARGE_RECORD_SUFFIX.search(text[-48:])
-                if found is None:
-                    continue
-                large.append((number, found[1]))
-                size += int(found[2])
-                if size > PAGE_BYTES:
+            texts, large, size = list[str](), list[tuple[int, str]](), 0
+            for number, text in enumerate(page, 1):
+                if found := _LARGE_RECORD_SUFFIX.search(text[-48:]):
+                    large.append((len(texts), found[1]))
+                    size += int(found[2])
+                texts.append(text)
+                if size > PAGE_BYTES or number == len(page):
                     await self._load_large(id, texts, large)
-                    large, size = [], 0
-            await self._load_large(id, texts, large)
-            for text in texts:
-                yield text
-            if len(texts) < PAGE_RECORDS:
+                    for loaded in texts:
+                        yield loaded
+                    texts, large, size = [], [], 0
+            if len(page) < PAGE_RECORDS:
                 return
 
-    async def weigh(self, id: str, length: int, limit: int) -> int:
-        """Estimate the memory, in bytes, of the first ``length`` records. Stop counting above ``limit``."""
+    async def weigh(self, id: str, length: int, limit: int, page: int = PAGE_RECORDS) -> int:
+        """Estimate the memory, in bytes, of the first ``length`` records and their values. Stop above ``limit``."""
         key = self._keys.journal(known_id(id, "run id"))
         size = length * RECORD_OVERHEAD_BYTES
-        for at in range(0, length, PAGE_RECORDS):
-            texts: list[str] = await self._store.command("LRANGE", key, at, min(at + PAGE_RECORDS, length) - 1)
+        for at in range(0, length, page):
+            texts: list[str] = await self._store.command("LRANGE", key, at, min(at + page, length) - 1)
             for text in texts:
                 found = _LARGE_RECORD_SUFFIX.search(text[-48:])
                 size += len(text) if found is None else int(found[2])
+            size += value_bytes(texts)
             if size > limit:
                 break
         return size
@@ -495,6 +603,15 @@ class Journal:
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.
         halves = self._store.confirmations.default.name == "primary"
         return Batch(send, limit=200, weight=lambda commit: commit.weight, halves=halves)
+
+
+def value_bytes(texts: Iterable[str]) -> int:
+    """Return the size of the large values that journal records refer to."""
+    return sum(large.size for large in map(reference_in, texts) if large)
+
+
+def _without_value(text: str) -> dict[str, Any]:
+    return {name: value for name, value in read_record(text).items() if name not in VALUE_FIELDS}
 
 
 def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -> None:

@@ -57,15 +57,22 @@ class Workflow:
     mutable_defaults: Mapping[str, Any]
     #: Seconds to keep a finished run.
     retention: float = RUN_RETENTION
+    #: Whether finished runs are written to the archive, if the mesh has one.
+    archive: bool = True
 
     @staticmethod
     def make(
-        name: str, version: int, function: Callable[..., Any], retention: float | timedelta = RUN_RETENTION
+        name: str,
+        version: int,
+        function: Callable[..., Any],
+        retention: float | timedelta = RUN_RETENTION,
+        archive: bool = True,
     ) -> Workflow:
         """Check a workflow when it is declared. Raises ConfigError."""
         name = check_name(name, "workflow")
         version = option_checks.whole(version, f"workflow {name!r}: version", least=1)
         retention = option_checks.seconds(retention, f"workflow {name!r}: retention")
+        archive = option_checks.switch(archive, f"workflow {name!r}: archive")
         check_function(f"workflow {name!r}", function)
         if not inspect.iscoroutinefunction(function):
             raise ConfigError(f"workflow {name!r}: expected an async def whose first parameter is the Run")
@@ -88,7 +95,7 @@ class Workflow:
                     f"workflow {name!r}: {parameter!r} has a {check}; each replay validates the input again, so the "
                     "check would fail later. Annotate it with datetime, date or Path, and check it before the start"
                 )
-        return Workflow(name, version, function, takes, _mutable_defaults(function), retention)
+        return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
         """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""

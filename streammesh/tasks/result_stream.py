@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -121,7 +121,7 @@ class Chunks:
 
     async def read(
         self, id: str, after: str = "", idle: float | timedelta | None = None, *, follow: bool = True
-    ) -> AsyncIterator[Chunk | Restarted | Idle]:
+    ) -> AsyncGenerator[Chunk | Restarted | Idle, None]:
         """Yield the chunks after the cursor ``after`` until the task or run finishes. See `Task.stream`.
 
         Without ``follow``, stop after the chunks that exist now.

@@ -48,8 +48,11 @@ and build the same names.
     {mesh}:started:~<kind>:ids     ZSET    `<id> <time> …` of each run (kind `run`) or task with headers (`task`)
     {mesh}:started:~<kind>:headers ZSET    `<header digest> <time> <id>` for each header of a run or task
     {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which its index entries are next checked for removal
-    {mesh}:started:~archive:state  HASH    exists while the archive is on: its location, last pass and last error
-    {mesh}:started:~archive:queue  ZSET    finished run that is not archived yet -> ms from which an agent may take it
+    {mesh}:started:~archive:state  HASH    exists while the archive is on: location, last pass, errors and attempts
+    {mesh}:started:~archive:queue  ZSET    unarchived run -> ms from which an agent may take it; negative if set aside
+    {mesh}:started:~archive:taken  ZSET    unarchived run that an agent has leased before -> ms at which it was queued
+    {mesh}:started:~archive:cleanups ZSET  archived object that could not be deleted -> ms of the next attempt
+    {mesh}:started:~archive:excluded HASH  workflow with `archive=False` -> ms at which an agent last declared that
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
@@ -341,6 +344,15 @@ class Keys:
 
     def archive_queue(self, shard: int = 0) -> str:
         return self.started("~archive:queue", shard)
+
+    def archive_taken(self, shard: int = 0) -> str:
+        return self.started("~archive:taken", shard)
+
+    def archive_cleanups(self, shard: int = 0) -> str:
+        return self.started("~archive:cleanups", shard)
+
+    def archive_excluded(self, shard: int = 0) -> str:
+        return self.started("~archive:excluded", shard)
 
     @property
     def storage(self) -> str:

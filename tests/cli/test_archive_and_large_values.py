@@ -98,3 +98,73 @@ def test_export_filters_runs_and_reports_a_missing_value(cli: Cli) -> None:
     cli.redis("DEL", *cli.redis("KEYS", f"*{cli.namespace}*:large:~?*"))
     incomplete = cli("run", "export")
     assert (incomplete.code, "is missing" in incomplete.err, incomplete.out.count('"head"')) == (1, True, 3)
+
+
+def archive_runs(cli: Cli, *ids: str) -> None:
+    async def archive() -> None:
+        async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
+            for id in ids:
+                await move_to_archive(mesh, id)
+
+    asyncio.run(archive())
+
+
+def test_the_archive_is_listed_and_exported_with_filters(
+    cli: Cli, directory_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "STREAMMESH_STORAGE_URL" in cli("archive", "ls").err
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
+    assert "the archive is empty" in cli.ok("archive", "ls").err
+    for id, workflow in (("Order:1", "report"), ("order-2", "report@2"), ("order-2", "other"), ("other", "other")):
+        cli.ok("run", "start", workflow, "--id", id, "--header", f"workflow={workflow}")
+        cli.ok("run", "terminate", id)
+        archive_runs(cli, id)
+    cli.ok("run", "start", "report", "--id", "open")
+
+    def listed(*filters: str) -> list[str]:
+        return cli.ok("-q", "archive", "ls", *filters).lines
+
+    assert listed() == listed("--since", "1h", "-s", "cancelled") == ["other", "order-2", "order-2", "Order:1"]
+    assert listed("-n", "1") == listed("--prefix", "ot") == ["other"]
+    assert (
+        listed("--prefix", "Order:") == listed("-w", "report@1") == listed("--header", "workflow=report") == ["Order:1"]
+    )
+    assert listed("--until", "1h") == listed("-s", "failed") == listed("--ended-until", "1h") == []
+    assert [run["version"] for run in cli.ok("archive", "ls", "-w", "report", "--json").objects] == [2, 1]
+    assert cli.ok("archive", "ls", "-w", "report@2").lines[1].split()[:3] == ["order-2", "cancelled", "report@2"]
+    assert "--include-archive" in cli.ok("run", "export").err
+    assert cli.ok("archive", "retry", "--json").json == {"retried": []}
+
+    (file,) = tmp_path.glob("storage/*/runs/other/*.jsonl")
+    file.write_bytes(file.read_bytes()[:-20])
+    export = cli("run", "export", "--include-archive")
+    assert (export.code, "run other was not exported" in export.err) == (1, True)
+    runs = parse_runs(export.out.encode().splitlines(), "the export")
+    assert [run.head.id for run in runs] == ["open", "order-2", "order-2", "Order:1"]
+    named = cli("run", "export", "unknown", "open")
+    assert (named.code, named.objects[0]["run"]) == (4, "open")
+    file.write_bytes(b"damaged")
+    partial = cli("-q", "archive", "ls")
+    assert (partial.code, len(partial.lines), "is damaged" in partial.err) == (1, 3, True)
+
+
+def test_exported_and_archived_runs_are_replayed(reports: Cli) -> None:
+    for id in ("e-1", "e-2"):
+        reports.ok("run", "start", "report", "text=é\u2028", "--id", id, "--wait")
+    export = reports.ok("run", "export", "--prefix", "e-").out
+    replay = ("run", "replay", "--app", APP, "--journal", "-")
+    assert "2 of 2 runs match" in reports.ok(*replay, stdin=export).out
+    reformatted = "\r\n".join(json.dumps(json.loads(line), ensure_ascii=False) for line in export.splitlines())
+    assert "e-2 matches" in reports.ok(*replay, "e-2", stdin=reformatted).out
+    assert reports(*replay, "e-3", stdin=export).code == 4
+    assert reports(*replay, stdin=export.replace('"name":"echo"', '"name":"other"')).code == 1
+    cut = reports(*replay, stdin="".join(export.splitlines(keepends=True)[:-1]))
+    assert (cut.code, "of run e-1 is missing" in cut.err) == (2, True)
+
+
+def test_a_replay_of_many_runs_reports_an_unreadable_run_and_continues(cli: Cli) -> None:
+    cli.ok("run", "start", "report", "text=x", "--id", "small")
+    cli.ok("run", "start", "report", "--id", "big", "-p", "-", stdin=json.dumps({"text": TEXT}))
+    cli.redis("DEL", *cli.redis("KEYS", f"*{cli.namespace}*:large:~?*"))
+    replayed = cli("run", "replay", "--app", APP, "--state", "open", "--json")
+    assert (replayed.code, replayed.json["checked"], [*replayed.json["unreadable"]]) == (1, 1, ["big"])

@@ -1,9 +1,10 @@
-"""The first lines of archived runs are read without their results and journals."""
+"""Runs are written and read in pieces, and first lines are read without their results."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import random
 import re
 from collections.abc import AsyncIterator
 
@@ -11,10 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidPayload
-from streammesh.runs.archive_format import read_head, read_heads
+from streammesh.runs.archive_format import parse_runs, read_head, read_heads
+from streammesh.runs.run_lines import RunLines
+from streammesh.store import value_chunks
 from streammesh.store.line_reader import LineReader
 from streammesh.store.storage_url import open_storage
+from tests.support.serving import Serve
 
 TRICKY = st.lists(st.sampled_from(['"', "\\", ',"result":"', "é", "\n", "x"]), max_size=8).map("".join)
 
@@ -54,3 +59,24 @@ async def test_every_first_line_is_read_and_a_damaged_object_is_reported(storage
     assert await read_head(storage, "runs/unknown/a1-0000.jsonl") is None
     with pytest.raises(InvalidPayload, match="is damaged"):
         [first async for first in read_heads(storage)]
+
+
+@pytest.mark.parametrize("compressible", [True, False])
+async def test_a_value_is_written_whole_wherever_its_chunks_end(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, compressible: bool
+) -> None:
+    monkeypatch.setattr(value_chunks, "CHUNK_BYTES", 4099)
+    characters, agent = '"\\\né€😀\u2028x', Agent("echo")
+    text = characters * 70_000 if compressible else "".join(random.Random(1).choices(characters, k=560_000))
+
+    @agent.workflow("echo")
+    async def echo(run: Run, text: str) -> str:
+        return text
+
+    await serve(agent)
+    await (await mesh.start("echo", id="r", text=text)).result(30)
+    run = await mesh.journal.streamed(await mesh.journal.head("r"), "r")
+    data = b"".join([piece async for piece in RunLines(mesh.store, mesh.keys, None).of(run)])
+    (copy,) = parse_runs(data.split(b"\n"), "the lines")
+    assert json.loads(copy.head.fields["result"]) == text
+    assert [*map(json.loads, copy.texts)] == await mesh.run("r").history()

@@ -5,11 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from streammesh import Mesh, sync
-from streammesh.errors import InvalidPayload, RunCancelled, RunConflict, RunFailed, RunNotFound, StorageUnavailable
+from streammesh.errors import (
+    InvalidPayload,
+    ResultTimeout,
+    RunCancelled,
+    RunConflict,
+    RunFailed,
+    RunNotFound,
+    StorageUnavailable,
+)
+from streammesh.inspection import large_value_sizes
+from streammesh.inspection.large_value_sizes import ArchivedValue, fetched, sized_run
 from tests.support.archived_runs import LARGE, make_agent, move_to_archive
 from tests.support.serving import Serve
 
@@ -79,7 +90,7 @@ async def test_redis_takes_precedence_and_a_storage_outage_is_not_run_not_found(
     (file,) = tmp_path.glob("storage/*/runs/old*/*.jsonl")
     file.write_bytes(file.read_bytes()[:-20])
     with pytest.raises(InvalidPayload, match="damaged"):
-        await mesh.run("old").head()
+        await mesh.run("old").history()
 
     (tmp_path / "storage").rename(tmp_path / "unmounted")
     assert (await mesh.run("reused").history())[0]["input"] == {"text": "second"}
@@ -87,3 +98,60 @@ async def test_redis_takes_precedence_and_a_storage_outage_is_not_run_not_found(
     for read in (old.result, old.head, old.history, lambda: old.fork("echo.0")):
         with pytest.raises(StorageUnavailable):
             await read()
+
+
+async def test_only_the_first_line_is_read_for_a_result_a_signal_or_a_stream(
+    mesh: Mesh, serve: Serve, tmp_path: Path
+) -> None:
+    await serve(make_agent())
+    await (await mesh.start("report", {"text": "x"}, id="old")).result(20)
+    await move_to_archive(mesh, "old")
+    (file,) = tmp_path.glob("storage/*/runs/old/*.jsonl")
+    file.write_bytes(file.read_bytes().partition(b"\n")[0] + b"\ndamaged")
+    run = mesh.run("old")
+    assert (await run.result(0), await run.status(), await run.signal("more")) == ("x!", {}, "closed")
+    assert [part async for part in run.stream()] == []
+    with pytest.raises(RunNotFound):
+        await anext(mesh.run("unknown").stream())
+
+
+async def test_a_silent_storage_does_not_outlast_the_timeout(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def silent(folder: str) -> AsyncIterator[Any]:
+        yield await asyncio.Event().wait()
+
+    monkeypatch.setattr(mesh.store.external, "list", silent)
+    monkeypatch.setattr("streammesh.runs.handle.LOOKUP_TIMEOUT_S", 0.01)
+    for read in (mesh.run("old").result(0.1), mesh.run("old").update("approve", timeout=0.1)):
+        with pytest.raises(ResultTimeout, match="the archive did not answer"):
+            await asyncio.wait_for(read, 30)
+
+
+@pytest.mark.parametrize("archived", [True, False])
+async def test_a_run_that_expires_during_a_read_has_no_missing_value(
+    mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, archived: bool
+) -> None:
+    run = await mesh.start("report", {"text": "x" * LARGE}, id="old")
+    await run.terminate()
+    history, fill = await run.history(), mesh.journal.values.fill
+
+    async def expire_first(records: Any) -> None:
+        monkeypatch.setattr(mesh.journal.values, "fill", fill)
+        await move_to_archive(mesh, "old")
+        for path in tmp_path.glob("storage/*/values/*" if archived else "storage/*/[rv]*/**/*.json*"):
+            path.unlink()
+        await fill(records)
+
+    monkeypatch.setattr(mesh.journal.values, "fill", expire_first)
+    assert await run.history() == (history if archived else [])
+
+
+async def test_a_view_keeps_only_the_first_values_of_a_long_journal(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_value_sizes, "KEPT_BYTES", 5000)
+    payloads = [f"é{n}" * 1000 for n in range(5)]
+    await (await mesh.start("unserved", id="old", signals=[("page", text) for text in payloads])).terminate()
+    await move_to_archive(mesh, "old")
+    shown = [record["payload"] for record in (await sized_run(mesh.journal, "old"))[1][1:-1]]
+    assert [isinstance(value, ArchivedValue) for value in shown] == [False, False, True, True, True]
+    assert [await fetched(mesh.journal.values, value) for value in shown] == payloads

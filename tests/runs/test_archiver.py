@@ -14,25 +14,25 @@ from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Mesh
 from streammesh.errors import InvalidPayload, StorageUnavailable
 from streammesh.inspection import archive_check
-from streammesh.inspection.doctor import examine_mesh
 from streammesh.inspection.index_sweep import sweep_indexes
-from streammesh.inspection.server_checks import Finding
-from streammesh.runs.archive_format import RunCopy, fetch_run, parse_runs
-from streammesh.runs.archiver import Archiver, turn_off
+from streammesh.runs.archive_format import parse_runs
+from streammesh.runs.archive_queue import ArchiveQueue
 from streammesh.runs.engine.journal_records import read_record
-from streammesh.runs.record import RunRecord
-from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.storage_url import open_storage
 from streammesh.testing.leaks import leaked_keys
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.acl_users import Users
+from tests.support.archived_runs import fetch_run
+from tests.support.driven_archive import Archive, archive, archived, finding, make_agent, ttl, waiting
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.serving import Serve, seen_ready, serving
 from tests.support.topologies import Cluster
+
+__all__ = ["archive"]
 
 APP = """
 import sys
@@ -49,78 +49,6 @@ async def double(run, n: int) -> int:
 
 agent.run(sys.argv[1], namespace=sys.argv[2])
 """
-
-
-def make_agent() -> Agent:
-    agent, failed = Agent("shop"), set()
-
-    @agent.capability("charge", retries=0)
-    async def charge(order: str) -> str:
-        if order not in failed:
-            failed.add(order)
-            raise ValueError("declined")
-        return "paid"
-
-    @agent.workflow("echo")
-    async def echo(run: Run, value: Any = None) -> Any:
-        return value
-
-    @agent.workflow("pay")
-    async def pay(run: Run) -> str:
-        return await run.call("charge", order=run.id)
-
-    @agent.workflow("count")
-    async def count(run: Run, n: int) -> int:
-        if n < 2:
-            run.continue_as_new(n=n + 1)
-        return await run.child("echo", value=n)
-
-    return agent
-
-
-class Archive:
-    """An archiver that the test drives. The mesh's clients and agents have no storage setting."""
-
-    def __init__(self, mesh: Mesh, storage: ExternalStorage) -> None:
-        self.mesh, self.storage = mesh, storage
-        self.archiver = Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease=0.05)
-
-    async def write(self) -> list[RunCopy]:
-        """Archive every waiting run, and return all archived runs."""
-
-        async def done() -> bool:
-            for shard in range(self.mesh.keys.shards):
-                await self.archiver.archive(shard)
-            return not await waiting(self.mesh)
-
-        await eventually(done)
-        return await archived(self.storage)
-
-
-async def waiting(mesh: Mesh) -> int:
-    return sum(await mesh.store.commands([("ZCARD", mesh.keys.archive_queue(n)) for n in range(mesh.keys.shards)]))
-
-
-async def archived(storage: ExternalStorage) -> list[RunCopy]:
-    keys = sorted([found.key async for found in storage.list("runs")])
-    return [run for key in keys for run in parse_runs((await storage.get(key) or b"").split(b"\n"), key)]
-
-
-async def ttl(mesh: Mesh, id: str) -> int:
-    return int(await mesh.store.command("PTTL", mesh.keys.run(id)))
-
-
-async def finding(mesh: Mesh) -> Finding | None:
-    return next(
-        (found for found in await examine_mesh(mesh.store, mesh.keys, brief=True) if found.subject == "archive"), None
-    )
-
-
-@pytest.fixture
-async def archive(mesh: Mesh, directory_url: str) -> Archive:
-    archive = Archive(mesh, open_storage(directory_url, mesh.namespace))
-    await archive.archiver.turn_on()
-    return archive
 
 
 @pytest.mark.sharded
@@ -199,7 +127,8 @@ async def test_slow_archive_write_does_not_overwrite_a_retried_run(mesh: Mesh, s
     await reaches(run, "failed")
     slow = Archive(mesh, open_storage(archive.storage.url, mesh.namespace))
 
-    async def late_put(key: str, data: Any) -> None:
+    async def late_put(key: str, pieces: Any) -> None:
+        data = [piece async for piece in pieces]
         await run.retry()
         await run.result(10)
         await archive.write()
@@ -240,7 +169,7 @@ async def test_turning_the_archive_off_restores_run_expiry(
     await (await mesh.start("unserved", id="reused", on_conflict="replace")).terminate()
     monkeypatch.setattr(archive_check, "UNATTENDED_AFTER_MS", -1000)
     assert "no running agent has the storage" in (await finding(mesh)).text
-    assert await turn_off(mesh.store, mesh.keys) == 2
+    assert await ArchiveQueue(mesh.store, mesh.keys).turn_off() == 2
     await (await mesh.start("unserved", id="later")).terminate()
     assert min(await ttl(mesh, "reused"), await ttl(mesh, "later")) > 0
     assert await finding(mesh) is None
@@ -292,9 +221,10 @@ async def test_runs_that_an_earlier_release_finishes_are_archived(
 
 @pytest.mark.parametrize("damage", [lambda data: data[:-5], lambda data: data.partition(b"\n")[2], lambda _: b"[]"])
 def test_a_damaged_file_is_reported(damage: Any) -> None:
-    run = RunCopy(RunRecord("r", {"state": "failed"}), ['{"what":"start"}', '{"what":"end"}'])
+    data = b'{"run":"r","life":"0","records":1,"head":{}}\n{"run":"r","life":"0","seq":0,"record":{"what":"start"}}\n'
+    assert len(list(parse_runs(data.split(b"\n"), "the file"))) == 1
     with pytest.raises(InvalidPayload, match="the file is damaged"):
-        list(parse_runs(damage(b"".join(run.lines())).split(b"\n"), "the file"))
+        list(parse_runs(damage(data).split(b"\n"), "the file"))
 
 
 @asynccontextmanager

@@ -157,6 +157,43 @@ async def test_long_journals_are_loaded_only_within_the_budget(
     assert 2 * MB < max(weights) < 5 * MB
 
 
+@pytest.mark.parametrize("arrives", ["as input", "as a signal"])
+async def test_large_values_are_loaded_only_within_the_budget(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, arrives: str
+) -> None:
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
+    monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", 5 * MB)
+    agent, holding, most, started = Agent("reader"), set(), [0], set()
+
+    async def hold(id: str) -> None:
+        holding.add(id)
+        most[0] = max(most[0], len(holding))
+        await asyncio.sleep(0.1)
+        holding.remove(id)
+
+    async def stay_active(id: str) -> None:
+        started.add(id)
+        await asyncio.Event().wait()
+
+    @agent.workflow("read")
+    async def read(run: Run, text: str = "") -> int:
+        if not text:
+            waiting = asyncio.ensure_future(run.step(stay_active, run.id))
+            text = await run.signal("text")
+            waiting.cancel()
+        await run.step(hold, run.id)
+        return len(text)
+
+    text = "x" * 2 * MB
+    runs = [await mesh.start("read", text=text if arrives == "as input" else "") for _ in range(6)]
+    async with serving(mesh, agent):
+        if arrives == "as a signal":
+            await eventually(lambda: len(started) == 6)
+            await asyncio.gather(*(run.signal("text", text) for run in runs))
+        assert await mesh.results(runs, timeout=60) == [2 * MB] * 6
+    assert most[0] <= 2
+
+
 AGENT = """
 from streammesh import Agent, Run
 

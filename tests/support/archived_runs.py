@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from streammesh import Agent, Mesh, Run
+from streammesh.runs.archive_format import RunCopy, key_of, open_run
+from streammesh.runs.record import RunRecord
+from streammesh.runs.run_lines import RunLines
+from streammesh.store.external_storage import ExternalStorage
 
 #: A string of this length is a large value.
 LARGE = 1_500_000
@@ -32,7 +36,16 @@ agent = make_agent()
 
 async def move_to_archive(mesh: Mesh, id: str) -> None:
     """Archive a finished run, and delete it from Redis as the end of its retention does."""
-    run = await (await mesh.journal.copy(id)).inlined(mesh.journal.values.inline)
-    assert mesh.store.external is not None
-    await mesh.store.external.put(run.key, run.lines())
+    run, storage = await mesh.journal.streamed(await mesh.journal.head(id), id), mesh.store.external
+    assert storage is not None
+    await storage.put(key_of(run.head, run.life), RunLines(mesh.store, mesh.keys, storage).of(run))
     await mesh.store.command("DEL", mesh.keys.run(id), mesh.keys.journal(id), mesh.keys.large(id))
+
+
+async def fetch_run(storage: ExternalStorage, id: str) -> RunCopy | None:
+    """Return the newest archived run with this ID, as its object has it."""
+    async with open_run(storage, id, result=True) as run:
+        if run is None:
+            return None
+        fields = {name: text for name, text in run.head.fields.items() if name != "from_archive"}
+        return RunCopy(RunRecord(id, fields), [text async for text in run.texts])

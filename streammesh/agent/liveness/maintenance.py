@@ -21,6 +21,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.registry.peer_suspicion import SelfHealth
+from streammesh.runs.archive_queue import ArchiveQueue, OptOuts
 from streammesh.runs.archiver import Archiver
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runtime.protected_tasks import unlisted
@@ -71,6 +72,7 @@ class Maintenance:
         self._auditor = LostWaits(mesh.store, mesh.keys)
         storage = mesh.store.external
         self.archiver = storage and Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease)
+        self.opt_outs = OptOuts(ArchiveQueue(mesh.store, mesh.keys), mesh.keys.shards)
         self._storage_watch = (
             StorageWatch(mesh.store, mesh.keys, storage, me) if isinstance(storage, GuardedStorage) else None
         )
@@ -109,6 +111,7 @@ class Maintenance:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
                     await self._on_each_shard("update the indexes", shards, self._sweep_indexes)
+                    await self._on_each_shard("opt out of the archive", self.opt_outs.due(), self.opt_outs.repeat)
                     if self.archiver:
                         await self._on_each_shard(ARCHIVE_JOB, shards, self.archiver.archive)
                     await self._on_each_shard("delete large values", shards, self._mesh.queue.values.sweep)

@@ -31,6 +31,10 @@ class JournalMemory:
                     self._uncounted = self.reserved
             self.reserved += weight
 
+    def grow(self, weight: int) -> None:
+        """Add to a reservation without waiting, because holders that wait for each other would deadlock."""
+        self.reserved += weight
+
     def release(self, weight: int) -> None:
         """Release a reservation."""
         self.reserved -= weight

@@ -42,7 +42,7 @@ from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.large_records import store_large_values
 from streammesh.runs.run import Run
-from streammesh.runs.run_store import Commit
+from streammesh.runs.run_store import Commit, value_bytes
 from streammesh.runs.updates import unread_updates
 from streammesh.runs.workflow import Workflow
 from streammesh.runtime.give_way import LoopBudget, give_way
@@ -194,6 +194,8 @@ class RunActivation:
         self._paused = False
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
         self._reserved_bytes = self._announced_bytes = 0
+        #: Whether the reservation includes large values, so that it must last until the activation ends.
+        self._holds_values = False
 
     async def execute(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
@@ -205,6 +207,8 @@ class RunActivation:
             await self._services.suspects.begin(claim)
             if claim.length:
                 await self._reserve_memory()
+            elif MARK in "".join(claim.journal):
+                await self._reserve_for_values(claim.journal)
             await (self._run_with_middleware() if self._services.around else self._run_until_idle())
         except Raised:
             # The middleware failed, so the run is retried.
@@ -335,7 +339,7 @@ class RunActivation:
             if self._announcements:
                 await self._deliver_announced()
             peek = self._has_missed_record()
-            if peek and self._announced_bytes > UNBUDGETED_BYTES and not self._claim.length:
+            if peek and self._announced_bytes > UNBUDGETED_BYTES and not (self._claim.length or self._holds_values):
                 # Many runs may get large results at once. Release the reservation first, or they could deadlock.
                 self._release_memory()
                 await self._services.journal_memory.reserve(self._announced_bytes)
@@ -399,6 +403,16 @@ class RunActivation:
             weight = await self._mesh.journal.weigh(self._id, self._claim.length, self._services.journal_memory.size)
         await self._services.journal_memory.reserve(weight)
         self._reserved_bytes = weight
+
+    async def _reserve_for_values(self, texts: list[str]) -> None:
+        """Reserve memory for the large values of these records until the activation ends."""
+        weight = value_bytes(texts)
+        if self._reserved_bytes:
+            self._services.journal_memory.grow(weight)
+        else:
+            await self._services.journal_memory.reserve(weight)
+        self._reserved_bytes += weight
+        self._holds_values = True
 
     def _release_memory(self) -> None:
         if self._reserved_bytes:
@@ -523,6 +537,7 @@ class RunActivation:
         if texts:
             records = [*map(read_record, texts)] if MARK in "".join(texts) else []
             if records:
+                await self._reserve_for_values(texts)
                 await self._mesh.journal.values.for_agent.fill(records, self._large_values)
             self._last_suffix = record_suffix(texts[-1])
             await self._services.loop_budget.work(self._execution.telling(records or texts))

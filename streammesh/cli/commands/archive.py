@@ -2,31 +2,94 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from streammesh.cli.exit_codes import Ended
+from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
+from streammesh.cli.run_filters import run_filters
 from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
+    from streammesh.runs.archive_format import ArchivedHead
 
 
 @click.group("archive", cls=Noun)
 def archive_command() -> None:
-    """Turn off the archive of finished runs.
+    """List archived runs, and manage the archive.
 
     An agent that has external storage turns the archive on.
     """
 
 
+@command(
+    archive_command,
+    looks=True,
+    epilog="The archive has no index. The command reads the first line of every archived run, or with --prefix only of "
+    "the runs with that prefix. Example: streammesh archive ls --state failed --since 30d",
+)
+@run_filters(("succeeded", "failed", "cancelled"))
+@limit_option()
+@click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
+async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: Any) -> None:
+    """List archived runs, newest first. Exits with 1 if an object is damaged."""
+    from streammesh.cli.archive_search import archived_runs
+    from streammesh.inspection.run_listing import stream_of
+
+    found, damaged = await archived_runs(mesh, out, filters, None if everything else limit + 1)
+    runs = found if everything else found[:limit]
+    if not out.listed(runs, _listed_json, lambda run: run.head.id):
+        rows = [
+            (
+                head.id,
+                head.state,
+                stream_of(head),
+                *(out.moment(head.fields.get(name)) for name in ("started_at", "finished_at")),
+                head.fields.get("error", ""),
+            )
+            for head in (run.head for run in runs)
+        ]
+        empty = "no archived runs match" if any(filters.values()) else "the archive is empty"
+        out.table(("RUN", "STATE", "WORKFLOW", "STARTED", "FINISHED", ""), rows, empty=empty)
+    if len(runs) < len(found):
+        out.note(f"showing the newest {limit}; use --limit or --all for more")
+    if damaged:
+        raise Ended(f"the list omits {damaged} damaged {'object' if damaged == 1 else 'objects'}", 1)
+
+
+def _listed_json(run: ArchivedHead) -> dict[str, Any]:
+    from streammesh.store.lenient_replies import whole
+
+    head = run.head
+    named = {"id": head.id, "state": head.state, "workflow": head.workflow}
+    fields = {name: head.fields.get(name) for name in ("started_at", "finished_at", "error", "parent")}
+    numbers = {"version": whole(head.fields.get("version", "1")), "records": run.records}
+    return {**named, **fields, **numbers, "headers": head.headers, "life": run.life, "key": run.key}
+
+
+@command(archive_command, epilog="Agents also try each of these runs once a day. `streammesh doctor` names the cause.")
+async def retry(mesh: Mesh, out: Output) -> None:
+    """Try again to archive the runs that were set aside after repeated failures, and print their IDs."""
+    from streammesh.runs.archive_queue import ArchiveQueue
+
+    ids = await ArchiveQueue(mesh.store, mesh.keys).retry()
+    if out.json:
+        out.object({"retried": ids})
+        return
+    for id in ids:
+        out.line(id)
+    out.note("agents will try to archive these runs again" if ids else "no run is set aside")
+
+
 @command(archive_command, epilog="First remove STREAMMESH_STORAGE_URL from every agent, or the archive turns on again.")
 async def off(mesh: Mesh, out: Output) -> None:
     """Let finished runs expire without being archived, including those that wait. Archived runs are not deleted."""
-    from streammesh.runs.archiver import turn_off
+    from streammesh.runs.archive_queue import ArchiveQueue
 
-    count = await turn_off(mesh.store, mesh.keys)
+    count = await ArchiveQueue(mesh.store, mesh.keys).turn_off()
     if out.json:
         out.object({"unarchived": count})
     else:

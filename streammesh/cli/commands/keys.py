@@ -100,6 +100,9 @@ READ_COMMANDS_BY_SUFFIX = {
     "~<kind>:expiry": ["ZRANGE {key} 0 9 WITHSCORES"],
     "~archive:state": ["HGETALL {key}"],
     "~archive:queue": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~archive:taken": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~archive:cleanups": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~archive:excluded": ["HGETALL {key}"],
     "~storage": ["HGETALL {key}"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }

@@ -111,16 +111,21 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 @command(run_command, looks=True, epilog="Example: streammesh run export --state failed --since 1d > failed.jsonl")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @run_filters(STATES)
-async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], **filters: Any) -> None:
+@click.option("--include-archive", is_flag=True, help="Also search the archive for runs that Redis no longer has.")
+async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], include_archive: bool, **filters: Any) -> None:
     """Print runs with their journals as JSON Lines, in the archive's format.
 
-    Without IDs, all runs in Redis that match the filters are printed. An ID also finds an archived run.
+    Without IDs, all runs in Redis that match the filters are printed. An ID also finds an archived run. A run that
+    cannot be read is reported, and the export continues.
     """
-    from streammesh.cli.run_export import export_runs, matching_ids
+    from streammesh.cli.run_export import Export
 
     if ids and any(filters.values()):
         raise click.UsageError("give run IDs or filters, not both")
-    await export_runs(mesh, out, ids or await matching_ids(mesh, **filters), listed=not ids)
+    if ids:
+        await Export(mesh, out).named(ids)
+    else:
+        await Export(mesh, out).matching(filters, include_archive=include_archive)
 
 
 @command(
@@ -137,7 +142,11 @@ async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], **filters: Any) 
     metavar="MODULE[:AGENT]",
     help="Agent that defines the workflow.",
 )
-@click.option("--journal", metavar="FILE|-", help="Read the journal from JSON Lines instead of Redis. ID is optional.")
+@click.option(
+    "--journal",
+    metavar="FILE|-",
+    help="Read the output of `run history --json` or `run export`, or an archived run. ID is optional.",
+)
 @click.option("--prefixes", is_flag=True, help="Also replay every intermediate state of the run.")
 @run_filters(STATES)
 def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool, **filters: Any) -> int:
@@ -147,10 +156,10 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     No steps are executed, and nothing in the mesh is changed.
     """
     from streammesh.cli.app_loader import find_agent
-    from streammesh.cli.replay_matching import replay_matching
+    from streammesh.cli.replay_matching import replay_exported, replay_matching, runs_in_file
     from streammesh.errors import NonDeterminism
     from streammesh.runs.release_check import read_run
-    from streammesh.runs.replay import journal_of, replay, replay_every_prefix
+    from streammesh.runs.replay import replay, replay_every_prefix
 
     if (journal is None and id is None) != any(filters.values()):
         raise click.UsageError("give a run ID or --journal, or else a filter such as --state open")
@@ -160,10 +169,12 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
             lambda mesh: replay_matching(mesh, session.output, agent.workflows, prefixes, **filters), looking=True
         )
         return 0
-    if journal is not None:
-        records, rested = journal_of(read_text(journal, "journal")), ""
-    else:
-        _, records, rested = session.run(lambda mesh: read_run(mesh.journal, str(id)), looking=True)
+    if journal is None:
+        runs = [session.run(lambda mesh: read_run(mesh.journal, str(id)), looking=True)]
+    elif len(runs := runs_in_file(read_text(journal, "journal"), id)) > 1:
+        replay_exported(session.output, runs, agent.workflows, prefixes)
+        return 0
+    id, records, rested = runs[0].id or None, runs[0].records, runs[0].rested
     first = records[0]
     name = first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
     if name not in agent.workflows:

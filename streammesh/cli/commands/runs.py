@@ -310,15 +310,14 @@ async def history(mesh: Mesh, out: Output, id: str) -> None:
 
     The --json output includes large values, so that `run replay --journal` can read it.
     """
+    from streammesh.cli.run_export import print_journal
     from streammesh.cli.views.run import record_row
-    from streammesh.inspection.large_value_sizes import sized_record
-    from streammesh.runs.engine.journal_records import read_record
+    from streammesh.inspection.large_value_sizes import sized_run
 
-    records = [*map(read_record if out.json else sized_record, (await mesh.journal.copy(id)).texts)]
     if out.json:
-        await mesh.journal.values.fill(records)
-        out.lines(records)
+        await print_journal(mesh, id)
     else:
+        _, records, _ = await sized_run(mesh.journal, id)
         rows = [(str(number), *record_row(out, record)) for number, record in enumerate(records)]
         out.table(("", "AT", "WHAT", ""), rows, right=[""])
 

@@ -71,7 +71,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
     steps = [step_json(step) for step in seen.steps[-limit:]]
     return {
         **head_json(seen.head),
-        **({"result": seen.result} if "result" in seen.head.fields else {}),
+        **({"result": seen.result} if seen.head.state == "succeeded" else {}),
         "input": seen.input,
         "headers": seen.head.headers,
         "steps": [

@@ -1,7 +1,8 @@
 -- Keeps finished runs in Redis until an agent has archived them. See runs/archiver.py.
 -- Uses journal, large_values
 --
--- The `archive` field of a finished run is 'done', or else the epoch ms at which its retention ends (-1 for never).
+-- The `archive` field of a finished run is the epoch ms at which its retention ends (-1 for never) while it is queued.
+-- It is 'done' if the run is archived, or if its workflow has opted out.
 -- The key names start with `started:`, and no further commands are used, so that existing ACL rules cover them.
 
 -- This hash exists while the archive is on.
@@ -9,10 +10,18 @@ local function archive_state() return TAG .. 'started:~archive:state' end
 
 local function archive_queue() return TAG .. 'started:~archive:queue' end
 
+-- The workflows that opt out. Agents write this hash even while the archive is off.
+local function archive_excluded() return TAG .. 'started:~archive:excluded' end
+
 local function keys_of_run(id) return {TAG .. 'run:' .. id, TAG .. 'journal:' .. id, TAG .. 'large:' .. id} end
 
--- Queues a finished run whose keys have no expiry. Returns whether that succeeded.
-local function queue_for_archive(id, expires, now)
+-- Queues a finished run whose keys have no expiry. Returns whether it was queued.
+local function queue_for_archive(id, workflow, version, expires, now)
+  local name = (workflow or '') .. ((version or '1') ~= '1' and '@' .. version or '')
+  if soft('HEXISTS', archive_excluded(), name) == 1 then
+    redis.call('HSET', TAG .. 'run:' .. id, 'archive', 'done')
+    return false
+  end
   if not soft('ZADD', archive_queue(), text(now), id) then return false end
   redis.call('HSET', TAG .. 'run:' .. id, 'archive', text(expires))
   return true
@@ -21,10 +30,10 @@ end
 -- Queues a run that finished before the archive was on, or under an earlier release. Does nothing for other runs.
 local function queue_if_missed(id, now)
   local key = TAG .. 'run:' .. id
-  local run = redis.pcall('HMGET', key, 'finished_at', 'archive')
+  local run = redis.pcall('HMGET', key, 'finished_at', 'archive', 'capability', 'version')
   if not run[1] or run[2] then return end
   local ttl = redis.call('PTTL', key)
-  if not queue_for_archive(id, ttl < 0 and -1 or now + ttl, now) then return end
+  if not queue_for_archive(id, run[3], run[4], ttl < 0 and -1 or now + ttl, now) then return end
   for _, kept in ipairs(keys_of_run(id)) do redis.call('PERSIST', kept) end
 end
 

@@ -287,7 +287,8 @@ finish_run = function(id, state, value, retention_ms, now)
   -- Usually neither key exists. Checking both at once spares meshes without an archive an additional command.
   local large = TAG .. 'large:' .. id
   if redis.call('EXISTS', large, archive_state()) > 0 then
-    if redis.call('EXISTS', archive_state()) == 1 and queue_for_archive(id, expires, now) then return true end
+    local archiving = redis.call('EXISTS', archive_state()) == 1
+    if archiving and queue_for_archive(id, head.capability, head.version, expires, now) then return true end
     redis.call('PEXPIRE', large, retention_ms)
   end
   redis.call('PEXPIRE', key, retention_ms)

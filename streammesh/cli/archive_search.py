@@ -1,0 +1,46 @@
+"""Finds archived runs for `archive ls` and `run export`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from streammesh.cli.output import Output
+from streammesh.cli.run_filters import search_of
+from streammesh.client.mesh import Mesh
+from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.inspection.archive_listing import search_archive
+from streammesh.inspection.list_filters import states_of
+from streammesh.runs.archive_format import ArchivedHead
+from streammesh.runs.record import RunRecord, RunState
+
+#: A listing keeps only these fields and the headers, so that it needs little memory for each run.
+_LISTED = frozenset(("state", "capability", "version", "started_at", "finished_at", "error", "parent", "retries"))
+
+
+async def archived_runs(
+    mesh: Mesh, out: Output, filters: Mapping[str, Any], limit: int | None = None
+) -> tuple[list[ArchivedHead], int]:
+    """Return the newest ``limit`` runs that match, and the number of damaged objects, each of which is reported."""
+    if mesh.store.external is None:
+        raise ConfigError("this command reads the archive, but has no external storage; set STREAMMESH_STORAGE_URL")
+    damaged: list[str] = []
+
+    def report(key: str, error: InvalidPayload) -> None:
+        damaged.append(key)
+        out.warn(str(error))
+
+    runs: list[ArchivedHead] = []
+    states = states_of(filters["states"] or None, RunState)
+    async for run in search_archive(mesh.store.external, states, report, **await search_of(mesh, filters)):
+        fields = {name: text for name, text in run.head.fields.items() if name in _LISTED or name.startswith("header.")}
+        runs.append(run._replace(head=RunRecord(run.head.id, fields)))
+        if limit and len(runs) > 2 * limit:
+            runs = _newest_first(runs)[:limit]
+    return _newest_first(runs)[:limit], len(damaged)
+
+
+def _newest_first(runs: list[ArchivedHead]) -> list[ArchivedHead]:
+    """Sort the runs. Of the copies of a retried run, keep the last."""
+    distinct = {(run.head.id, run.life): run for run in sorted(runs, key=lambda run: run.key)}
+    return sorted(distinct.values(), key=lambda run: (run.head.fields.get("started_at", ""), run.key), reverse=True)

@@ -1,0 +1,41 @@
+"""Searches the archive. It has no index, so a search reads the first line of every object that may match."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from datetime import datetime
+
+from streammesh.errors import InvalidPayload
+from streammesh.inspection.list_filters import since_text
+from streammesh.inspection.run_conditions import RunConditions
+from streammesh.runs.archive_format import ArchivedHead, folder_of, read_heads
+from streammesh.store.external_storage import ExternalStorage
+
+
+async def search_archive(
+    storage: ExternalStorage,
+    states: Collection[str],
+    on_damaged: Callable[[str, InvalidPayload], object],
+    *,
+    workflow: str | None,
+    headers: Mapping[str, str] | None,
+    since: datetime | None,
+    until: datetime | None,
+    prefix: str | None,
+    conditions: RunConditions,
+) -> AsyncIterator[ArchivedHead]:
+    """Yield the archived runs that match the filters of `RunListing.runs`, in any order."""
+    first, last = since_text(since), since_text(until, "until")
+    folder = folder_of(prefix).partition("~")[0] if prefix else ""
+    async for found in read_heads(storage, lambda key: key.startswith(folder), on_damaged):
+        head, started = found.head, found.head.fields.get("started_at", "")
+        if (
+            head.fields.get("state") in states
+            and head.id.startswith(prefix or "")
+            and workflow in (None, "", head.workflow, f"{head.workflow}@{head.fields.get('version', '1')}")
+            and (headers or {}).items() <= head.headers.items()
+            and first <= started
+            and (not last or started < last)
+            and conditions.met_by(head.fields)
+        ):
+            yield found
