@@ -285,7 +285,10 @@ class Agent:
 
     def _offered(self) -> OfferedCapabilities:
         if self._serving is None or not self._serving.id:
-            raise ConfigError(f"agent {self.name!r} is not running; declare capabilities with @agent.capability")
+            raise ConfigError(
+                f"announce() and withdraw() need a running agent, but agent {self.name!r} is not running; before it "
+                "starts, use @agent.capability"
+            )
         return self._serving.parts.offered
 
     def can_handle(self, capability: str) -> Callable[[_Function], _Function]:

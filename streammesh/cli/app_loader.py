@@ -30,7 +30,7 @@ def find_agent(app: str, *, verbose: bool = False) -> Agent:
         raise Ended(f"invalid --app {app!r}; expected module:agent, such as workers.reader:agent", 2)
     if name.endswith(".py") or os.sep in name:
         module_name = name.removesuffix(".py").strip("./").replace(os.sep, ".")
-        raise Ended(f"--app takes a module, not a file: --app {module_name}{colon}{attribute}", 2)
+        raise Ended(f"--app takes a module, not a file; use --app {module_name}{colon}{attribute}", 2)
     module = _import(name, verbose)
     # isinstance would evaluate lazy objects, such as Django's settings.
     agents = {candidate: value for candidate, value in vars(module).items() if issubclass(type(value), Agent)}

@@ -26,7 +26,7 @@ from streammesh.declarations.signature import Arguments, for_callers
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, UnknownAgent
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
-from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.serialization.value_errors import ValueMismatch, spelled_out
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_name
@@ -122,9 +122,10 @@ class Declaration:
                 raise InvalidPayload(
                     error_message(
                         "too-many-arguments",
-                        "{name} takes {usage}, but got {count} positional arguments",
+                        "{name} takes {fields}, but got {count} positional arguments",
                         name=self.name,
                         usage=self.takes.usage(),
+                        fields=spelled_out(self.takes.usage()),
                         count=len(args),
                     )
                 )

@@ -29,9 +29,9 @@ from streammesh.serialization.pydantic_models import as_shown, describe_mismatch
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.unions import find_ambiguous_union
 from streammesh.serialization.value_builders import Shape, shape_of
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields, spelled_out
 from streammesh.text.printable import logger
-from streammesh.wire.rewording import error_message
+from streammesh.wire.rewording import current_wording, error_message
 
 #: Maximum entries in each cache of this module.
 _CACHE_SIZE = 1000
@@ -125,8 +125,13 @@ class Arguments:
                 continue
             if type(parameter.default).__name__ in ("FieldInfo", "Field"):
                 raise ConfigError(
-                    f"{where}: the default of {name!r} describes a field, and the function would get that description; "
-                    f"write {name}: Annotated[…, Field(…)] = its default"
+                    error_message(
+                        "field-as-default",
+                        "{where}: Field(…) cannot be the default of the parameter {name!r}; write {name}: "
+                        "Annotated[TYPE, Field(…)] = DEFAULT",
+                        where=where,
+                        name=name,
+                    )
                 )
             allowed.add(name)
             if parameter.default is parameter.empty:
@@ -143,7 +148,17 @@ class Arguments:
         if not self.required <= names or not (self.anything or names <= self.allowed):
             missing = ", ".join(sorted(self.required - names))
             unknown = ", ".join(sorted(map(str, names - self.allowed))) if not self.anything else ""
-            raise InvalidPayload(f"the {what} {describe_fields(missing, unknown)}; {who} takes {self.usage()}")
+            raise InvalidPayload(
+                error_message(
+                    "call-fields",
+                    "the {what} {problem}; {who} takes {fields}",
+                    problem=describe_fields(missing, unknown),
+                    usage=self.usage(),
+                    fields=spelled_out(self.usage()),
+                    what=what,
+                    who=who,
+                )
+            )
 
     def check_classes(self, fields: Mapping[str, Any], who: str) -> None:
         """Raise InvalidPayload if a field would be deserialized as a different class."""
@@ -362,9 +377,9 @@ def written(
         with suppress(ValueMismatch):
             if problem := describe_mismatch(result, shape.build(_decode(body)), custom_serializer, shape.unsure):
                 if strict:
-                    raise InvalidPayload(f"the {what} cannot be built again: {problem}")
+                    raise InvalidPayload(f"the {what} would change when it is deserialized: {problem}")
                 name = getattr(function, "__name__", "a function")
-                _warn_once(f"{name} returns a different class than it declares: {problem}")
+                _warn_once(f"{name} returns a different class than it declares: {current_wording(problem)}")
     return body
 
 
@@ -374,7 +389,7 @@ def _as_shown(function: Callable[..., Any], result: Any, what: str, error: Inval
         body = _encode(as_shown(result), what=what)
     except Exception:
         raise error from None
-    message = str(error).replace(" is not JSON", " is recorded as pydantic shows it", 1)
+    message = current_wording(str(error)).replace(" is not JSON", " is stored as its Pydantic dump", 1)
     _warn_once(f"{getattr(function, '__name__', 'a function')}: {message}")
     return body
 

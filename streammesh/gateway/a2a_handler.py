@@ -222,7 +222,7 @@ class A2aHandler(RequestHandler):
         message, caller = params.message, caller_of(request)
         view = await self._calls.view(caller, message.task_id)
         if message.context_id not in ("", convert.context_of(view)):
-            raise InvalidInput("the message's contextId is not the task's")
+            raise InvalidInput("the message's contextId differs from the task's contextId")
         attached = await self._attachments.read(view.id)
         if attached.has_message(message.message_id):
             return view

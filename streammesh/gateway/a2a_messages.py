@@ -206,5 +206,5 @@ def _restore_integers(value: Any) -> Any:
     if isinstance(value, list):
         return [_restore_integers(item) for item in value]
     if isinstance(value, float) and abs(value) >= _INEXACT:
-        raise InvalidInput("A2A cannot carry numbers from 2^53 on exactly: send the JSON in a text part")
+        raise InvalidInput("A2A cannot represent numbers of 2^53 or more exactly; send the JSON in a text part")
     return int(value) if isinstance(value, float) and value.is_integer() else value

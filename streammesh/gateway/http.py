@@ -88,7 +88,7 @@ class HttpApi:
     async def list(self, request: Request) -> Response:
         limit = request.query_params.get("limit", "50")
         if not re.fullmatch(r"[0-9]{1,3}", limit) or not 1 <= int(limit) <= MAX_PAGE:
-            raise InvalidInput(f"limit must be a whole number from 1 to {MAX_PAGE}")
+            raise InvalidInput(f"limit must be an integer from 1 to {MAX_PAGE}")
         cursor = request.query_params.get("cursor") or None
         page = await self._calls.list(caller_of(request), limit=int(limit), cursor=cursor)
         return _json({"calls": [_shown(view) for view in page], "cursor": page.cursor})

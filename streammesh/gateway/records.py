@@ -71,7 +71,7 @@ class CallRecords:
     ) -> bool:
         """Start a call atomically, and return False if it already existed. Raises PayloadConflict."""
         if not _CALL_ID.fullmatch(id) or id[0] != offer.kind[0]:
-            raise ValueError(f"{id!r} is not the ID of a call of the kind {offer.kind}")
+            raise ValueError(f"invalid call ID {id!r}: expected an ID that the gateway generated for a {offer.kind}")
         kept = max(1, int(seconds(retention, "retention") * 1000))
         pairs = header_fields({**(headers or {}), OWNER_HEADER: owner, CALL_HEADER: owner, OPEN_HEADER: owner})
         pairs["waiters"] = f"{CALL_WAITER}{kept}" + (f" {NOTIFY_WAITER}" if notify else "")

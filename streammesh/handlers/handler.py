@@ -377,9 +377,10 @@ def _check_importable(where: str, isolation: str, function: Callable[..., Any]) 
             f"{where}: with isolation={isolation!r} another process imports the function, so it cannot be defined at "
             f"an interactive prompt; move {name} into a module"
         )
+    target = f"{getattr(function, '__module__', '?')}:{name or type(function).__name__}"
     raise ConfigError(
-        f"{where}: with isolation={isolation!r} another process imports the function, so it must be a def at the top "
-        f"level of a module; {getattr(function, '__module__', '?')}:{name or type(function).__name__} is not"
+        f"{where}: with isolation={isolation!r} another process imports the function, but cannot import "
+        f"{target}; use a def at the top level of a module"
     )
 
 

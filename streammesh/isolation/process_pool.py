@@ -513,10 +513,10 @@ def how_it_ended(code: int | None, handler: Handler) -> str:
         message = f"its process ended with exit code {code} while running this task"
         if handler.memory is not None:
             return (
-                f"{message}: it may have reached the memory limit of {handler.capability}, {handler.memory} bytes: "
-                "raise memory=; otherwise something called os._exit, or exit in native code"
+                f"{message}; if it reached the memory limit of {handler.capability} ({handler.memory} bytes), "
+                "raise memory=. Otherwise the handler called os._exit, or native code called exit"
             )
-        return f"{message}: something called os._exit, or exit in native code; raise an error instead"
+        return f"{message}, because the handler called os._exit or native code called exit; raise an error instead"
     number = -code
     name = signal.Signals(number).name if number in set(signal.Signals) else "a signal"
     message = f"its process was killed by {name} (signal {number}) while running this task"

@@ -88,7 +88,7 @@ class Bridge:
     def __init__(self, url: str | None = None) -> None:
         if url is not None and not is_text(url):
             raise ConfigError(
-                f"url= of RQ is a {type(url).__name__}; expected a string, such as redis://localhost:6379"
+                f"invalid url= for RQ: expected a string such as redis://localhost:6379, got {type(url).__name__}"
             )
         self._url = url
         self._store: Store | None = None

@@ -26,6 +26,7 @@ from streammesh.runs.run import Run
 from streammesh.serialization import codec
 from streammesh.voting.motion import VoteOptions
 from streammesh.voting.scatter_gather import Collected
+from streammesh.wire.rewording import error_message
 
 
 async def solve(
@@ -67,7 +68,11 @@ async def solve(
     answers = await collect("brainstorm", brainstorm, {"problem": problem}, at_least)
     ideas = [{"id": f"idea-{n}", "author": author, "idea": idea} for n, (author, idea) in enumerate(answers, 1)]
     if not ideas:
-        raise VoteError(f"solving {run.id}: all who were asked answered, and none had an idea")
+        raise VoteError(
+            error_message(
+                "solve-ideas", "run {run} has no ideas to vote on: every agent answered without an idea", run=run.id
+            )
+        )
     responses: list[tuple[str, Any]] = []
     if critique is not None:
         responses = await collect("critique", critique, {"problem": problem, "ideas": ideas}, critiques)
@@ -124,7 +129,16 @@ async def _vote_phase(
         }
     )
     if decision.winner is None:
-        raise VoteError(f"solving {run.id}: the vote {decision.id} came to {decision.outcome} ({decision.reason})")
+        raise VoteError(
+            error_message(
+                "solve-vote",
+                "run {run} could not choose an idea: vote {vote} ended with {outcome} ({reason})",
+                run=run.id,
+                vote=decision.id,
+                outcome=decision.outcome,
+                reason=decision.reason,
+            )
+        )
     return next(idea for idea in ideas if idea["id"] == decision.winner)
 
 

@@ -153,15 +153,16 @@ def replay_every_prefix(
         try:
             prefix = replay(workflow, journal[:length], id=id, keys=keys, read=False)
         except NonDeterminism as error:
-            raise NonDeterminism(f"with the first {length} records only: {error}") from None
+            raise NonDeterminism(f"when only the first {length} journal records are replayed, {error}") from None
         unexpected = [path for path in prefix.asks if path not in recorded]
         if any(path.startswith("patched/") for path in unexpected):
             # A run that had stopped here would take the new branch, and issue different commands.
             continue
         if unexpected and journal[-1]["what"] == "end":
             raise NonDeterminism(
-                f"with the first {length} records only, the code issues {', '.join(unexpected)}, which it never does "
-                "with the full journal"
+                f"when only the first {length} journal records are replayed, the code issues "
+                f"{', '.join(unexpected)}, which the full journal does not have; guard the change with "
+                "run.patched(…)"
             )
     return result
 
@@ -182,7 +183,7 @@ def _infer_keys(journal: Sequence[Mapping[str, Any]]) -> Keys:
 
 async def _unreachable(*args: Any, **about: Any) -> Any:
     """Stand in for agent lookups, which are steps and so never run in a replay."""
-    raise AssertionError("no step runs in a replay")
+    raise AssertionError("steps cannot run during a replay")
 
 
 def _infer_id(journal: Sequence[Mapping[str, Any]]) -> str:
@@ -202,7 +203,7 @@ def _remark(last: Mapping[str, Any], ended: str, value: Any) -> str:
         return f"the journal ends as {last['state']}, the code as {ended}"
     actual = codec.decode(value, what="result", limit=codec.MAX_VALUE_BYTES) if ended == "succeeded" else value
     expected = last.get("result") if ended == "succeeded" else last.get("error")
-    if ended == "failed" and isinstance(expected, str):
+    if ended in ("failed", "cancelled") and isinstance(expected, str):
         # The journal has the released or the current text of a reworded error, depending on the agent that wrote it.
         actual, expected = current_wording(actual), current_wording(expected)
     return "" if actual == expected else f"the journal ends with {_brief(expected)}, the code with {_brief(actual)}"

@@ -48,8 +48,8 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             )
         if end_is_final(head.fields):
             raise RunConflict(
-                f"run {id} cannot be retried: it is a gateway call, whose end is final; its caller can start a new "
-                f"call, or you can continue in a new run: streammesh run fork {id} --from STEP"
+                f"run {id} is a gateway call, which cannot be retried after it has ended; its caller can start a "
+                f"new call, or you can continue in a new run: streammesh run fork {id} --from STEP"
             )
         try:
             run = await _reopening(journal, head, await journal.history(id))
@@ -155,7 +155,7 @@ async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, 
     try:
         head = await journal.head(id, archive=False)
     except RunNotFound:
-        problem = f"its child {id} has left Redis, and a new child would repeat the steps that have succeeded"
+        problem = f"its child {id} is no longer in Redis, and a new child would repeat the steps that have succeeded"
         raise rejection(parent.head.id, problem, path if is_live else plan.fork_path) from None
     if head.fields.get("parent") != parent.head.id:
         return

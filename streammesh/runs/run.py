@@ -60,7 +60,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
-from streammesh.wire.rewording import error_message
+from streammesh.wire.rewording import current_wording, error_message
 from streammesh.wire.text_checks import check_text, truncated
 from streammesh.wire.times import moment, scheduled_time
 
@@ -316,12 +316,14 @@ class Run:
 
     async def _resolve_agent(self, to: str) -> str:
         if self._resolve is None:
-            raise ConfigError("this run is not executed by an agent: nobody can be found by name")
+            raise ConfigError(f"cannot look up the agent {to!r}, because this run is not executing on an agent")
         return str((await self._resolve(to)).id)
 
     async def _eligible_agents(self, capability: object, bidders: list[str] | None) -> list[str]:
         if self._eligible is None:
-            raise ConfigError("this run is not executed by an agent: nobody can be asked for bids")
+            raise ConfigError(
+                f"cannot list the agents that offer {capability!r}, because this run is not executing on an agent"
+            )
         return await self._eligible(check_name(capability, "capability"), bidders)
 
     # -- local steps
@@ -543,7 +545,7 @@ class Run:
                     if not commands.cursor.start.typed:
                         # The first release raised the error, and the workflow may have handled it.
                         raise
-                    message = f"skipped a signal {name!r} with an invalid payload: {error}"
+                    message = f"skipped a signal {name!r} with an invalid payload: {current_wording(str(error))}"
                     commands.loop.call_exception_handler({"message": message})
 
     async def ask(
@@ -626,7 +628,7 @@ class Run:
         async def electorate() -> Mapping[str, int]:
             # This function's name is part of a journal path.
             if self._electorate is None:
-                raise ConfigError("this run is not executed by an agent: there is nobody to ask")
+                raise ConfigError("cannot list the agents to ask, because this run is not executing on an agent")
             return await self._electorate(voters, **about)
 
         return dict(await self.step(electorate))

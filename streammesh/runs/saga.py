@@ -34,10 +34,9 @@ from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
-from streammesh.wire.rewording import error_message
+from streammesh.wire.rewording import current_wording, error_message
 from streammesh.wire.text_checks import truncated
 
-_COMPENSATION_FAILED = "what was done could not be undone as a whole"
 _METHOD_AS_STEP = "undo-of-a-module-as-step"
 _STEP_OPTIONS = frozenset(("at_most_once", "retries"))
 
@@ -364,12 +363,12 @@ async def open_saga(
             raise failures[0] from cause
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):
             # Re-raise the same exception, which is how `asyncio.timeout` recognizes its own cancellation.
-            group = BaseExceptionGroup(_COMPENSATION_FAILED, failures)
-            commands.loop.call_exception_handler({"message": _COMPENSATION_FAILED, "exception": group})
+            group = BaseExceptionGroup(_compensation_failed(), failures)
+            commands.loop.call_exception_handler({"message": current_wording(group.message), "exception": group})
             cause.add_note(error_text(group))
             raise cause from group
         if failures:
-            raise BaseExceptionGroup(_COMPENSATION_FAILED, [cause, *failures]) from None
+            raise BaseExceptionGroup(_compensation_failed(), [cause, *failures]) from None
         raise
     finally:
         saga.over, saga.cause = True, None
@@ -489,3 +488,7 @@ def _without_result(function: Callable[..., Any], clients: list[Any], *, unless_
 
 async def _discard(result: Awaitable[Any]) -> None:
     await result
+
+
+def _compensation_failed() -> str:
+    return error_message("compensation-failed", "the saga was not fully undone, because a compensation failed")

@@ -116,13 +116,16 @@ def _words(write: Sequence[Any], prefix: str) -> list[str]:
             )
         )
     if name == "DEL" and len(write) > 2:
-        raise InvalidPayload("run.redis deletes one key with each DEL")
+        raise InvalidPayload(
+            error_message("redis-delete", "DEL takes only one key in run.redis; use a separate DEL for each key")
+        )
     words = [name, key, *(_argument(value) for value in write[2:])]
     if len(words) > MAX_ARGUMENTS:
         raise InvalidPayload(
             error_message(
                 "redis-arguments",
-                "the {name} command has {count} words, but the limit is {limit}; split it into several writes",
+                "the {name} command has {count} arguments including its name, but the limit is {limit}; split it into "
+                "several writes",
                 name=name,
                 count=len(words),
                 limit=MAX_ARGUMENTS,

@@ -40,6 +40,7 @@ from uuid import UUID
 from weakref import getweakrefcount
 
 from streammesh.errors import ConfigError
+from streammesh.wire.rewording import error_message
 
 _Value = TypeVar("_Value")
 #: A function, its arguments, and the IDs of the objects among them that are passed by reference.
@@ -381,16 +382,23 @@ class _Copies:
 
     @staticmethod
     def _refuse(value: Any) -> NoReturn:
-        # Workflows can catch these errors in a replay and pass them to steps, so the texts must not change.
         if isinstance(value, _ASYNCIO_TYPES):
             raise ConfigError(
-                f"a step uses an asyncio object of the workflow ({type(value).__name__}), and a replay, which does not "
-                "run the step, would not see what it does with it: let the step return a value, and go on from that in "
-                "the workflow"
+                error_message(
+                    "step-asyncio-object",
+                    "a step cannot use the workflow's asyncio object ({kind}), because a replay skips the "
+                    "step and would miss its changes; return a value from the step, and update the object in "
+                    "the workflow",
+                    kind=type(value).__name__,
+                )
             )
         raise ConfigError(
-            f"a step uses up an iterator of the workflow ({type(value).__name__}), and a replay, which does not "
-            "run the step, would begin it anew: give the step a list, or let it make the iterator"
+            error_message(
+                "step-iterator",
+                "a step cannot consume the workflow's iterator ({kind}), because a replay skips the step and "
+                "would not advance the iterator; pass a list, or create the iterator in the step",
+                kind=type(value).__name__,
+            )
         )
 
     def whole(self, value: Any) -> Any:

@@ -24,6 +24,7 @@ from typing import Any
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.wire.error_text import error_text
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 #: How long cancelled code gets to finish before it is abandoned.
@@ -32,7 +33,6 @@ CANCEL_TIMEOUT_S = 1.0
 EXHAUSTED_RETRY_S = 10.0
 #: An exception with a longer message is truncated in place.
 _MAX_MESSAGE_CHARS = 1_000_000
-_SELF_CANCELLED_NOTE = "nobody asked for it: the code cancelled itself"
 
 
 class Raised(Exception):
@@ -41,8 +41,10 @@ class Raised(Exception):
     def __init__(self, error: BaseException) -> None:
         super().__init__()
         self.error = error
-        if isinstance(error, asyncio.CancelledError) and _SELF_CANCELLED_NOTE not in getattr(error, "__notes__", ()):
-            error.add_note(_SELF_CANCELLED_NOTE)
+        if isinstance(error, asyncio.CancelledError):
+            note = error_message("self-cancelled", "the code cancelled itself; streammesh did not cancel it")
+            if note not in getattr(error, "__notes__", ()):
+                error.add_note(note)
         _shorten(error)
 
     def __str__(self) -> str:

@@ -233,8 +233,8 @@ def _check_offset(value: datetime | time) -> None:
         raise TypeError(
             error_message(
                 "json-fold",
-                "it has fold=1 but no time zone, so it would be read as the hour before; add a time zone with "
-                ".astimezone()",
+                "it is an ambiguous local time (fold=1 without a time zone) and would arrive one hour early; "
+                "add a time zone with .astimezone()",
             )
         )
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
@@ -271,7 +271,13 @@ def _to_base_type(value: Any) -> Any:
         if any(
             type(item) is list and len(item) > 1 and type(visible.get(key)) is not list for key, item in stored.items()
         ):
-            raise TypeError("it has several values for a key; pass dict(value.lists()), or the values that are meant")
+            raise TypeError(
+                error_message(
+                    "json-multi-dict",
+                    "it has several values for one key; pass dict(value.lists()), or a dict with only the values "
+                    "that you need",
+                )
+            )
         # A dataclass may also be a dict. Some ML model outputs have a key for each field that is not None.
         names = (name for name in _fields_of(cast(Any, type(value))) or () if name not in visible)
         fields = {name: getattr(value, name, None) for name in names}
@@ -301,7 +307,12 @@ def _isoformat(value: Any) -> str:
             same = False
         if not same:
             raise TypeError(
-                f"no {kind.__name__} of Python's stands for {text:.40}; round it to microseconds, or use null"
+                error_message(
+                    "json-time-subclass",
+                    "{text:.40} cannot be represented as a standard {kind}; round it to microseconds, or use None",
+                    kind=kind.__name__,
+                    text=text,
+                )
             )
     return text
 
@@ -455,15 +466,26 @@ def _nan_error(what: str, place: str) -> InvalidPayload:
     return InvalidPayload(
         error_message(
             "json-nan",
-            "the {what} contains NaN or an infinity{at}, which JSON cannot represent; use None or a string",
+            "the {what} contains NaN or an infinity{quoted}, which JSON cannot represent; use None or a string",
             what=what,
             at=at,
+            quoted=f" at {place!r}" if place else "",
         )
     )
 
 
 def _not_json_error(what: str, place: str, value: Any, reason: str) -> InvalidPayload:
-    return InvalidPayload(f"the {what} is not JSON: {place or 'it'} is of type {type(value).__name__}: {reason}")
+    return InvalidPayload(
+        error_message(
+            "not-json",
+            "the {what} is not JSON: {subject} is of type {kind}: {reason}",
+            place=place or "it",
+            kind=type(value).__name__,
+            subject=f"the value at {place!r}" if place else "it",
+            what=what,
+            reason=reason,
+        )
+    )
 
 
 def _has_nan(value: Any, text: bytes) -> bool:

@@ -39,7 +39,7 @@ _PLAIN: dict[type, dict[str, Any]] = {
 }
 _TYPES: dict[str, tuple[tuple[type, ...], str]] = {
     "string": ((str,), "a string"),
-    "integer": ((int,), "a whole number"),
+    "integer": ((int,), "an integer"),
     "number": ((int, float), "a number"),
     "boolean": ((bool,), "true or false"),
     "null": ((type(None),), "null"),
@@ -153,15 +153,15 @@ def _check_any_of(value: Any, schemas: list[Mapping[str, Any]], root: Mapping[st
 
 def _check_fields(value: dict[str, Any], schema: Mapping[str, Any], root: Mapping[str, Any]) -> None:
     known = schema.get("properties", {})
-    accepted = ", ".join(name if name in schema.get("required", ()) else f"{name}?" for name in known)
+    accepted = ", ".join(name if name in schema.get("required", ()) else f"{name} (optional)" for name in known)
     for name in schema.get("required", ()):
         if name not in value:
-            raise ValueMismatch(f"the field {name} is missing; expected {accepted}")
+            raise ValueMismatch(f"the field {name!r} is missing; the fields are {accepted}")
     for name, item in value.items():
         if name in known:
             _check_at(f".{name}", item, known[name], root)
         elif schema.get("additionalProperties") is False:
-            raise ValueMismatch(f"there is no field {name:.40}; expected {accepted}")
+            raise ValueMismatch(f"there is no field {name[:40]!r}; the fields are {accepted}")
 
 
 def _check_at(place: str, value: Any, schema: Any, root: Mapping[str, Any]) -> None:

@@ -15,6 +15,7 @@ from streammesh.serialization.annotations import hints_of, name_of
 from streammesh.serialization.pydantic_models import has_non_finite, is_table
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text, message_of
+from streammesh.wire.rewording import error_message
 
 #: Validators whose result changes over time, keyed by their marker in the repr of a core schema.
 _TIME_DEPENDENT = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
@@ -39,7 +40,7 @@ def is_bare_model(kind: Any) -> bool:
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
-        raise Unbuildable("BaseModel does not say which model it is; name your own subclass")
+        raise Unbuildable(error_message("bare-model", "BaseModel has no fields; use your own subclass of it"))
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:
@@ -57,8 +58,13 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     table = is_table(annotation)
     if not table and (inner := _table_in(adapter.core_schema)):
         raise Unbuildable(
-            f"pydantic would leave the fields of the table {inner.__name__} in {name_of(annotation)} unchecked JSON; "
-            "use a model without table=True there"
+            error_message(
+                "nested-table",
+                "Pydantic does not validate the table model {table} inside {annotation}; use a model without "
+                "table=True there",
+                table=inner.__name__,
+                annotation=name_of(annotation),
+            )
         )
 
     validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_non_init_fields(adapter)
@@ -78,7 +84,12 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             # Pydantic lets some exceptions from validators propagate unchanged.
             raise ValueMismatch(error_text(error), error) from None
         if _has_nan_string(text) and _parsed_nan(adapter, built):
-            raise ValueMismatch("a text in it stands for NaN or an infinity, which no float may be; use null")
+            raise ValueMismatch(
+                error_message(
+                    "nan-string",
+                    "it contains a string that Pydantic parses as NaN or an infinity; use a finite number or null",
+                )
+            )
         return built
 
     return build

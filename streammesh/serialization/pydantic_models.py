@@ -29,6 +29,7 @@ from weakref import WeakSet
 
 from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text
+from streammesh.wire.rewording import current_wording, error_message
 
 #: Serializer options in order of preference: the defaults; without computed fields and with `Json` as a string; and the
 #: same with field names instead of aliases.
@@ -51,16 +52,17 @@ _EMPTY = (None, MISSING, list, dict, set, tuple, frozenset, deque)
 _ANYTHING = re.compile(r"\b(Any|object)\b|~")
 _warned: WeakSet[type] = WeakSet()
 _log = logger("streammesh")
-_LOST_KEY = "a dict in it has a key that JSON would lose, or two that are one there; use strings as keys"
-_MODEL_DUMP_HINT = "or pass .model_dump(mode='json') if what pydantic shows of it is enough"
 
 
 def check_secret(value: Any) -> None:
     """Raise TypeError for a secret outside a model, which would be serialized as asterisks."""
     if hasattr(type(value), "get_secret_value"):
         raise TypeError(
-            "it would arrive as asterisks; pass a reference to the secret, or .get_secret_value() if it may stand in "
-            "the server"
+            error_message(
+                "secret",
+                "it is a secret and would be serialized as asterisks; pass a reference to the secret, or pass "
+                ".get_secret_value() if Redis may store it in plain text",
+            )
         )
 
 
@@ -115,7 +117,12 @@ def round_trip_options(value: Any) -> Mapping[str, bool]:
             else:
                 rebuilt = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
         except Exception as error:
-            lost = lost or f"it could not be read again ({_error_summary(error)}); mend the model, {_MODEL_DUMP_HINT}"
+            lost = lost or error_message(
+                "model-unreadable",
+                "the model rejects its own JSON ({error}); make its validators accept what it serializes, or "
+                "pass value.model_dump(mode='json') instead of the model",
+                error=_error_summary(error),
+            )
             continue
         # Comparing NumPy fields raises. A custom `==` is not trusted, because it may compare only IDs.
         with suppress(Exception):
@@ -141,7 +148,9 @@ def _chosen(kind: Any, options: Mapping[str, bool], reason: str) -> Mapping[str,
     if options.get("round_trip") and kind not in _warned:
         _warned.add(kind)
         if "'computed-field'" in str(getattr(kind, "__pydantic_core_schema__", "")):
-            _log.warning("%s is serialized without its computed fields, because with them %s", kind.__name__, reason)
+            _log.warning(
+                "%s is serialized without its computed fields; with them, %s", kind.__name__, current_wording(reason)
+            )
     return options
 
 
@@ -190,9 +199,12 @@ def describe_mismatch(value: Any, rebuilt: Any, values: bool = False, unsure: fr
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(rebuilt, name, None)) for name in fields)
             return next((problem for old, new in pairs if (problem := describe_mismatch(old, new, values, unsure))), "")
-        return (
-            f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give each "
-            "class of a union a field that no other has, such as kind: Literal[…]"
+        return error_message(
+            "other-class",
+            "this {kind} would be deserialized as {other}; annotate it with only {kind}, or give each class "
+            "of the union a distinguishing field, such as kind: Literal[…]",
+            kind=kind.__name__,
+            other=other.__name__,
         )
     if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
         return next(
@@ -201,9 +213,11 @@ def describe_mismatch(value: Any, rebuilt: Any, values: bool = False, unsure: fr
     if isinstance(value, ARRAYS) and isinstance(rebuilt, ARRAYS):
         return next(filter(None, map(describe_mismatch, value, rebuilt, repeat(values), repeat(unsure))), "")
     if values and kind is other and not same(value, rebuilt):
-        return (
-            f"a {kind.__name__} would arrive changed: the serializer of an Annotated is used in a pydantic model "
-            "alone; put the field into one"
+        return error_message(
+            "annotated-serializer",
+            "this {kind} would be deserialized as a different value, because an Annotated serializer applies "
+            "only inside a Pydantic model; move the field into a model",
+            kind=kind.__name__,
         )
     return ""
 
@@ -213,16 +227,22 @@ def _as_another_value(value: Any, rebuilt: Any) -> str:
     kind, other = type(value), type(rebuilt)
     if issubclass(kind, other) or issubclass(other, kind):
         if kind is other and not isinstance(value, Enum) and _is_changed(value, rebuilt):
-            return (
-                f"a {kind.__name__} would arrive changed: its constructor runs again there, with its JSON alone; "
-                "convert in a classmethod, and use a dataclass for more than one value"
+            return error_message(
+                "scalar-constructor",
+                "this {kind} would be deserialized as a different value, because its constructor runs again "
+                "with only the JSON value; move the conversion to a classmethod, or use a dataclass to "
+                "hold several values",
+                kind=kind.__name__,
             )
         return ""
     if isinstance(value, str) and value == rebuilt:
         return ""
-    return (
-        f"a {kind.__name__} would arrive as {other.__name__}; annotate it with {kind.__name__} alone, or give the "
-        "types of the union values that differ in JSON"
+    return error_message(
+        "other-scalar",
+        "this {kind} would be deserialized as {other}; annotate it with only {kind}, or use a union whose "
+        "members differ in JSON",
+        kind=kind.__name__,
+        other=other.__name__,
     )
 
 
@@ -319,34 +339,10 @@ def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
     kind: Any = type(value)
     names = fields_of(kind)
     if names is not None:
-        if type(rebuilt) is not kind:
-            other = type(rebuilt).__name__
-            return (
-                f"{place or 'it'} would arrive as {other}; annotate its field with {kind.__name__}, {_MODEL_DUMP_HINT}"
-            )
-        for name, field in names.items():
-            item, inner = getattr(value, name, None), f"{place}.{name}".lstrip(".")
-            changed = _describe_change(item, getattr(rebuilt, name, None), inner)
-            if not changed:
-                continue
-            if getattr(field, "exclude", None):
-                return f"{inner} has exclude=True and would be lost; take that away, {_MODEL_DUMP_HINT}"
-            if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(item):
-                # Pydantic does not validate defaults, so this one is converted to the field's type on arrival.
-                continue
-            annotation = str(getattr(field, "annotation", None) or getattr(field, "type", ""))
-            # An array annotation contains Any for its shape.
-            if not _ANYTHING.search(annotation) or hasattr(getattr(rebuilt, name, None), "tolist"):
-                return changed
-            _check_lossless(item)
-        more, others = getattr(value, "__pydantic_extra__", None), getattr(rebuilt, "__pydantic_extra__", None)
-        if (more or {}).keys() != (others or {}).keys():
-            return f"{place or 'it'} would have other fields; mend the model, {_MODEL_DUMP_HINT}"
-        _check_lossless(more)
-        return ""
+        return _describe_field_change(value, rebuilt, names, place)
     if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
         if _loses_a_key(value) and value.keys() != rebuilt.keys():
-            raise TypeError(_LOST_KEY)
+            raise _lost_key_error()
         pairs = zip(value, value.values(), rebuilt.values(), strict=True)
         return next(
             (
@@ -367,11 +363,71 @@ def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
     if same(value, rebuilt):
         return ""
     if hasattr(kind, "get_secret_value"):
-        return (
-            f"{place} would arrive as asterisks; pass a reference to the secret, or, if it may stand in the server, "
-            "give the field a @field_serializer that returns .get_secret_value()"
+        return error_message(
+            "model-secret",
+            "{place} is a secret and would be serialized as asterisks; pass a reference to the secret, or "
+            "add a @field_serializer that returns .get_secret_value() if Redis may store it in plain text",
+            place=place,
         )
-    return f"{place or 'it'} would arrive changed; mend how the model writes it, {_MODEL_DUMP_HINT}"
+    return error_message(
+        "model-changed",
+        "{place} would be deserialized as a different value; make the field's serializer and validators "
+        "preserve it, or pass value.model_dump(mode='json') instead of the model",
+        place=place or "it",
+    )
+
+
+def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], place: str) -> str:
+    """Do the work of `_describe_change` for a model or dataclass with the fields ``names``."""
+    kind = type(value)
+    if type(rebuilt) is not kind:
+        other = type(rebuilt).__name__
+        return error_message(
+            "model-subclass",
+            "{place} would be deserialized as {other}; annotate the field with {kind}, or pass "
+            "value.model_dump(mode='json') instead of the model",
+            place=place or "it",
+            kind=kind.__name__,
+            other=other,
+        )
+    for name, field in names.items():
+        item, inner = getattr(value, name, None), f"{place}.{name}".lstrip(".")
+        changed = _describe_change(item, getattr(rebuilt, name, None), inner)
+        if not changed:
+            continue
+        if getattr(field, "exclude", None):
+            return error_message(
+                "model-excluded",
+                "{field} has exclude=True, so its value would be lost; remove exclude=True, or pass "
+                "value.model_dump(mode='json') instead of the model",
+                field=inner,
+            )
+        if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(item):
+            # Pydantic does not validate defaults, so this one is converted to the field's type on arrival.
+            continue
+        annotation = str(getattr(field, "annotation", None) or getattr(field, "type", ""))
+        # An array annotation contains Any for its shape.
+        if not _ANYTHING.search(annotation) or hasattr(getattr(rebuilt, name, None), "tolist"):
+            return changed
+        _check_lossless(item)
+    more, others = getattr(value, "__pydantic_extra__", None), getattr(rebuilt, "__pydantic_extra__", None)
+    if (more or {}).keys() != (others or {}).keys():
+        return error_message(
+            "model-extra",
+            "{place} would gain or lose extra fields when it is deserialized; make the model serialize "
+            "the same fields that it has, or pass value.model_dump(mode='json') instead of the model",
+            place=place or "it",
+        )
+    _check_lossless(more)
+    return ""
+
+
+def _lost_key_error() -> TypeError:
+    return TypeError(
+        error_message(
+            "model-key", "it contains a dict whose keys would change or collide in JSON; use distinct strings as keys"
+        )
+    )
 
 
 def _is_harmless(default: Any) -> bool:
@@ -387,9 +443,22 @@ def _check_not_iterator(value: Any, place: str) -> None:
 def _check_scalar(value: Any, place: str) -> None:
     """Raise TypeError for a value that Pydantic writes as a string but the codec rejects outside a model."""
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
-        raise TypeError(f"the zone of {place} has an offset only on a given day, and would be lost; use a datetime")
+        raise TypeError(
+            error_message(
+                "model-time-zone",
+                "{place} would lose its time zone, whose UTC offset depends on the date; use a datetime",
+                place=place,
+            )
+        )
     if isinstance(value, Decimal) and not value.is_finite():
-        raise TypeError(f"{place} is {value}, which has no JSON; use null or a string")
+        raise TypeError(
+            error_message(
+                "model-decimal",
+                "{place} is {value}, which JSON cannot represent; use None or a string",
+                place=place,
+                value=value,
+            )
+        )
 
 
 def _check_lossless(value: Any) -> None:
@@ -398,7 +467,7 @@ def _check_lossless(value: Any) -> None:
         round_trip_options(value)
     elif isinstance(value, dict):
         if _loses_a_key(value):
-            raise TypeError(_LOST_KEY)
+            raise _lost_key_error()
         _check_lossless([*value.values()])
     elif isinstance(value, (*ARRAYS, set, frozenset)):
         for item in value:

@@ -21,7 +21,7 @@ KINDS = {
     list: "an array",
     str: "a string",
     bool: "true or false",
-    int: "a whole number",
+    int: "an integer",
     float: "a number",
     type(None): "null",
 }
@@ -30,7 +30,11 @@ KINDS = {
 def expected(what: str, value: Any) -> ValueMismatch:
     """Return the error for a ``value`` that is not the expected ``what``."""
     # Name only the type, because error messages are logged.
-    return ValueMismatch(f"expected {what}, got {KINDS.get(type(value), type(value).__name__)}")
+    return ValueMismatch(
+        error_message(
+            "json-kind", "expected {what}, got {kind}", kind=KINDS.get(type(value), type(value).__name__), what=what
+        )
+    )
 
 
 def exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
@@ -60,7 +64,10 @@ def _decimal(value: Any) -> Decimal:
         raise expected("a number, as a string, for Decimal", value)
     if type(value) is float and float(f"{value:.15g}") != value:
         raise ValueMismatch(
-            "a number with more than 15 digits may have been rounded on its way; give a Decimal as a string"
+            error_message(
+                "decimal-digits",
+                "a JSON number with more than 15 digits may have been rounded; pass the Decimal as a string",
+            )
         )
     return found
 
@@ -92,7 +99,7 @@ def whole_key(name: str) -> int:
     except ValueError:
         number = None
     if number is None or str(number) != name:
-        raise expected("a whole number as key", name)
+        raise expected("an integer as key", name)
     return number
 
 

@@ -89,9 +89,9 @@ def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], An
     def checked(value: Any) -> Any:
         built = build(value)
         if type(value) is str and isinstance(built, UUID | Decimal | PurePath) and str(built) != value:
-            raise ValueMismatch("it would be another text")
+            raise ValueMismatch("the conversion would change the string")
         if type(value) is str and isinstance(built, date | time) and "-" not in value and ":" not in value:
-            raise ValueMismatch("it has neither - nor :")
+            raise ValueMismatch("a date or time must contain '-' or ':'")
         return built
 
     return (

@@ -48,7 +48,7 @@ from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
 from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields, spelled_out
 from streammesh.wire.error_text import error_text
 from streammesh.wire.rewording import error_message
 
@@ -279,7 +279,7 @@ class _ShapeCompiler:
 
         def pack(value: Any) -> Any:
             if type(value) is not list or len(value) != len(shapes):
-                raise expected(f"an array of {len(shapes)}", value)
+                raise _tuple_error(len(shapes), value)
             return tuple(
                 _build_at(item, shape, f"[{n}]") for n, (item, shape) in enumerate(zip(value, shapes, strict=True))
             )
@@ -337,8 +337,8 @@ class _ShapeCompiler:
                 except ValueMismatch as error:
                     if len(known) == 1:
                         raise
-                    errors.append(f"no {name} ({error})")
-            raise ValueMismatch(f"it is {', '.join(errors)}")
+                    errors.append(f"{name} ({error})")
+            raise _union_error(errors)
 
         recursive = len(known) > 1 and self._repeats > before
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
@@ -474,6 +474,27 @@ def _build_items(items: list[Any], build: Build) -> list[Any]:
     return built
 
 
+def _union_error(errors: list[str]) -> ValueMismatch:
+    return ValueMismatch(
+        error_message(
+            "union",
+            "it matches no member of the union: {members}",
+            negated=", no ".join(errors),
+            members=", ".join(errors),
+        )
+    )
+
+
+def _tuple_error(length: int, value: Any) -> ValueMismatch:
+    kind = KINDS.get(type(value), type(value).__name__)
+    got = f"length {len(value)}" if type(value) is list else kind
+    return ValueMismatch(
+        error_message(
+            "tuple-length", "expected an array of length {length}, got {got}", got=got, length=length, kind=kind
+        )
+    )
+
+
 def _object_error(
     kind: Any, value: Any, known: abc.Set[str] | None, required: set[str], accepted: str
 ) -> ValueMismatch:
@@ -482,7 +503,16 @@ def _object_error(
     names = value.keys()
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
-    return ValueMismatch(f"the object for {kind.__name__} {describe_fields(missing, unknown)}; it takes {accepted}")
+    return ValueMismatch(
+        error_message(
+            "object-fields",
+            "the object for {kind} {problem}; it takes {fields}",
+            kind=kind.__name__,
+            problem=describe_fields(missing, unknown),
+            usage=accepted,
+            fields=spelled_out(accepted),
+        )
+    )
 
 
 def _construct(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:

@@ -43,3 +43,8 @@ def describe_fields(missing: str, unknown: str) -> str:
     if unknown:
         parts.append(error_message("fields-unknown", "has unknown fields: {unknown}", unknown=unknown))
     return " and ".join(parts)
+
+
+def spelled_out(usage: str) -> str:
+    """Turn a field list such as `text, n?` into `text, n (optional)`."""
+    return usage.replace("?", " (optional)")

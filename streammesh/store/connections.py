@@ -275,7 +275,7 @@ def _check_files(options: dict[str, Any]) -> None:
     """Raise ValueError if a TLS file is missing. Otherwise the failure would look like an unreachable server."""
     for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
         if options.get(name) and not Path(options[name]).is_file():
-            raise ValueError(f"{name} names {options[name]}, and there is no such file")
+            raise ValueError(f"the file {options[name]} given as {name}= does not exist")
 
 
 def _address_options(to: Address | None) -> dict[str, Any]:

@@ -108,8 +108,8 @@ class Embedded:
         if self.alive():
             if self.port and f"tcp_port:{self.port}\r".encode() not in self._command(b"INFO server\r\n"):
                 raise ConfigError(
-                    f"the embedded server in {self.folder} is running without the port {self.port}; stop the "
-                    "processes that use it, then try again"
+                    f"the embedded server in {self.folder} is already running and does not listen on port "
+                    f"{self.port}; stop the processes that use it, then try again"
                 )
             return
         binary = find_server(self.folder)

@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from streammesh.errors import ConfigError
 from streammesh.runtime.protected_tasks import agent_loop
+from streammesh.wire.rewording import error_message
 
 _FORKED = (
     "this mesh was opened in process {parent} and cannot be used in its forked child {child}; after the fork, call "
@@ -26,10 +27,12 @@ _OTHER_LOOP = (
 
 def uncopied(_: object) -> NoReturn:
     """Raise TypeError. Clients use this as ``__reduce__``, because their connections cannot be copied."""
-    # Do not reword: copying a step's argument can raise this in a workflow, and journals can contain its digest.
     raise TypeError(
-        "a Mesh, or what holds one, cannot be copied or pickled: its connections belong to it and to this process; "
-        "pass on its URL and the ids of tasks and runs, and call Mesh.connect(…) there"
+        error_message(
+            "mesh-copied",
+            "cannot copy or pickle a Mesh, or an object that contains one, because it holds connections; pass "
+            "the URL and the task or run IDs instead, and call Mesh.connect(…) where you need them",
+        )
     )
 
 

@@ -86,7 +86,7 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
         )
     if not plain.startswith(("redis://", "rediss://", "unix://")):
         raise InvalidURL(
-            f"RQ cannot work on {redacted(url)}: expected redis:// rediss:// unix://, or redis+sentinel:// without map="
+            f"RQ cannot use {redacted(url)}: expected redis:// rediss:// unix://, or redis+sentinel:// without map="
             '; pass such a URL as agent.rq(url=…), and use isolation="process" instead of "rq"'
         )
     return Redis.from_url(plain, **options)

@@ -28,6 +28,7 @@ from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
 from streammesh.store.thread_link import ThreadLink
 from streammesh.sync.log_relay import relay_log
+from streammesh.wire.rewording import error_message
 
 _Result = TypeVar("_Result")
 
@@ -355,11 +356,13 @@ class Portal:
             )
         running = running_loop()
         if running is not None and (running is agent_loop.get() or in_workflow()):
-            # Do not reword: this can be raised in a workflow, so journals can contain a digest of the message.
             raise ConfigError(
-                "a call of streammesh.sync waits, and would stop the agent's own loop; in an async handler, a step or "
-                "a workflow use the async client (`await ctx.mesh.enqueue(…)`, or run.call), or write the handler as a "
-                "plain def, which has a thread"
+                error_message(
+                    "sync-on-loop",
+                    "a streammesh.sync call would block the agent's event loop; use `await "
+                    "ctx.mesh.enqueue(…)` in an async handler and run.call(…) in a workflow, or make the "
+                    "handler or step a plain def, which runs in a thread",
+                )
             )
         # An async web route can share its loop with an agent. A call that waits for that agent would deadlock.
         timeout, started_at = (

@@ -185,7 +185,7 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     pending = [f"{length} of {label}" for label, length in zip(streams.values(), lengths, strict=True) if length]
     names = [name for agent in agents for name in agent.handlers if not capabilities.get(name, {}).get("paused")]
     queues = (await mesh.limits.lines(names)).items()
-    pending += [f"{count} of {name} in line for its limits" for name, (count, _) in queues if count]
+    pending += [f"{count} of {name} waiting for its limits" for name, (count, _) in queues if count]
     return pending
 
 

@@ -138,7 +138,12 @@ def collected(result: Mapping[str, Any], at_least: int) -> Collected:
     reason = (
         f"it was {answers.reason}"
         if outcome == "cancelled"
-        else f"{len(answers.responses)} of at least {at_least} answers came"
+        else error_message(
+            "collect-answers",
+            "got {count} of the {at_least} required answers",
+            count=len(answers.responses),
+            at_least=at_least,
+        )
     )
     raise TooFewAnswers(
         f"collection {answers.id}: {reason} ({missing})",

@@ -10,6 +10,7 @@ from enum import Enum
 from types import TracebackType
 from typing import Any
 
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import LONGEST_ERROR, truncated, utf8_safe
 
 #: Maximum characters for one member of an exception group, or for one note.
@@ -30,7 +31,7 @@ def message_of(error: BaseException) -> str:
     try:
         return truncated(str(error))
     except BaseException:
-        return "its text cannot be told"
+        return _unprintable()
 
 
 def error_text(error: BaseException) -> str:
@@ -44,7 +45,11 @@ def error_text(error: BaseException) -> str:
             text = f"{truncated(text, _MAX_PART_CHARS)}: {'; '.join(parts)}"
         return truncated(text)
     except BaseException:
-        return f"{type(error).__name__}: its text cannot be told"
+        return f"{type(error).__name__}: {_unprintable()}"
+
+
+def _unprintable() -> str:
+    return error_message("unprintable", "<unprintable message>")
 
 
 def _describe(error: BaseException) -> str:

@@ -19,8 +19,8 @@ PUSH_CAPABILITY = "streammesh.push"
 HOOK_OWNER = "hook:"
 #: Explains why a task cannot run again.
 FINAL_CALL = (
-    "is a gateway call, whose end is final; "
-    "its caller can start a new call, or you can enqueue its payload as a new task"
+    "is a gateway call, which cannot run again after it has ended; its caller can start a new call, or you can "
+    "enqueue its payload as a new task"
 )
 
 

@@ -54,7 +54,7 @@ def check_id(id: object, what: str = "id") -> str:
     hint = ""
     if isinstance(id, str) and _KNOWN_ID.match(id):
         hint = error_message(
-            "id-hint", "; ~ and / are reserved for generated IDs, so replace them: re.sub('[~/]', '.', id)"
+            "id-hint", " (~ and / are reserved for generated IDs); replace them with re.sub('[~/]', '.', id)"
         )
     raise InvalidName(
         error_message(

@@ -33,9 +33,11 @@ def addressee(to: object) -> str:
         raise InvalidName(
             error_message(
                 "to-option",
-                "{error}; to= is an option that selects an agent. To send a payload field called to, pass a dict, as "
-                'in call("send", {{"to": …}})',
+                "invalid to={value}: expected an agent's ID or name, with 1 to 128 letters, digits or "
+                "characters of '_.:-'; to send a payload field called to, pass a dict, as in call(\"send\", "
+                '{{"to": …}})',
                 error=error,
+                value=shown(to),
             )
         ) from None
 
@@ -74,7 +76,8 @@ def seconds(
         raise error(
             error_message(
                 "seconds-range",
-                "invalid {what}={value}: expected {least} to {most} seconds",
+                "invalid {what}={value}: expected {bounds} {most} seconds",
+                bounds="a finite duration of at most" if least < 0 else f"{figure(least)} to",
                 what=what,
                 value=shown(value),
                 least=figure(least),
@@ -199,7 +202,8 @@ def one_of(value: object, what: str, known: Iterable[str], *, error: type[MeshEr
     raise error(
         error_message(
             "choice",
-            "invalid {what}={value}: expected one of {choices}",
+            "invalid {what}={value}: expected {allowed}",
+            allowed=repr(choices[0]) if len(choices) == 1 else f"one of {', '.join(choices)}",
             what=what,
             value=shown(value),
             choices=", ".join(choices),

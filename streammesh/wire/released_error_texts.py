@@ -201,4 +201,153 @@ RELEASED_TEXTS = {
         "a workflow cannot use a client of its own: it would do so again in each replay; use run.call(…) and the "
         "other verbs of run, or do it in run.step(…)"
     ),
+    # serialization/codec.py
+    "json-multi-dict": "it has several values for a key; pass dict(value.lists()), or the values that are meant",
+    "json-time-subclass": "no {kind} of Python's stands for {text:.40}; round it to microseconds, or use null",
+    "not-json": "the {what} is not JSON: {place} is of type {kind}: {reason}",
+    # serialization/pydantic_models.py
+    "model-key": "a dict in it has a key that JSON would lose, or two that are one there; use strings as keys",
+    "secret": (
+        "it would arrive as asterisks; pass a reference to the secret, or .get_secret_value() if it may stand in the "
+        "server"
+    ),
+    "model-unreadable": (
+        "it could not be read again ({error}); mend the model, or pass .model_dump(mode='json') if what pydantic "
+        "shows of it is enough"
+    ),
+    "other-class": (
+        "a {kind} would arrive as {other}; annotate it with {kind} alone, or give each class of a union a field that "
+        "no other has, such as kind: Literal[…]"
+    ),
+    "annotated-serializer": (
+        "a {kind} would arrive changed: the serializer of an Annotated is used in a pydantic model alone; put the "
+        "field into one"
+    ),
+    "scalar-constructor": (
+        "a {kind} would arrive changed: its constructor runs again there, with its JSON alone; convert in a "
+        "classmethod, and use a dataclass for more than one value"
+    ),
+    "other-scalar": (
+        "a {kind} would arrive as {other}; annotate it with {kind} alone, or give the types of the union values that "
+        "differ in JSON"
+    ),
+    "model-subclass": (
+        "{place} would arrive as {other}; annotate its field with {kind}, or pass .model_dump(mode='json') if what "
+        "pydantic shows of it is enough"
+    ),
+    "model-excluded": (
+        "{field} has exclude=True and would be lost; take that away, or pass .model_dump(mode='json') if what "
+        "pydantic shows of it is enough"
+    ),
+    "model-extra": (
+        "{place} would have other fields; mend the model, or pass .model_dump(mode='json') if what pydantic shows of "
+        "it is enough"
+    ),
+    "model-secret": (
+        "{place} would arrive as asterisks; pass a reference to the secret, or, if it may stand in the server, give "
+        "the field a @field_serializer that returns .get_secret_value()"
+    ),
+    "model-changed": (
+        "{place} would arrive changed; mend how the model writes it, or pass .model_dump(mode='json') if what "
+        "pydantic shows of it is enough"
+    ),
+    "model-time-zone": "the zone of {place} has an offset only on a given day, and would be lost; use a datetime",
+    "model-decimal": "{place} is {value}, which has no JSON; use null or a string",
+    # serialization/pydantic_builder.py
+    "bare-model": "BaseModel does not say which model it is; name your own subclass",
+    "nested-table": (
+        "pydantic would leave the fields of the table {table} in {annotation} unchecked JSON; use a model without "
+        "table=True there"
+    ),
+    "nan-string": "a text in it stands for NaN or an infinity, which no float may be; use null",
+    # serialization/scalar_builders.py
+    "json-kind": "expected {what}, got {kind}",
+    "decimal-digits": "a number with more than 15 digits may have been rounded on its way; give a Decimal as a string",
+    # serialization/value_builders.py
+    "tuple-length": "expected an array of {length}, got {kind}",
+    "union": "it is no {negated}",
+    "object-fields": "the object for {kind} {problem}; it takes {usage}",
+    # declarations/signature.py
+    "call-fields": "the {what} {problem}; {who} takes {usage}",
+    "field-as-default": (
+        "{where}: the default of {name!r} describes a field, and the function would get that description; write "
+        "{name}: Annotated[…, Field(…)] = its default"
+    ),
+    # wire/error_text.py
+    "unprintable": "its text cannot be told",
+    # runs/engine/cpython/refused_calls.py
+    "run-outside": (
+        "a run is used outside of its workflow's own code (in a step's function, a thread or a finalizer), where it "
+        "would not happen again in a replay: do it in the workflow, give the step what it needs as arguments, and use "
+        "what the step returns"
+    ),
+    "forbidden-operation": (
+        "a workflow cannot {what}: it would not happen again in the same way after a crash; do it in run.step(…) or a "
+        "capability"
+    ),
+    # runtime/argument_copies.py
+    "step-asyncio-object": (
+        "a step uses an asyncio object of the workflow ({kind}), and a replay, which does not run the step, would not "
+        "see what it does with it: let the step return a value, and go on from that in the workflow"
+    ),
+    "step-iterator": (
+        "a step uses up an iterator of the workflow ({kind}), and a replay, which does not run the step, would begin "
+        "it anew: give the step a list, or let it make the iterator"
+    ),
+    # runs/engine/execution.py
+    "question-timeout": "nobody has answered in time",
+    # runs/engine/journal_records.py
+    "result-encoding": "its result holds bytes that are no UTF-8",
+    # runtime/guarded_call.py
+    "self-cancelled": "nobody asked for it: the code cancelled itself",
+    # store/fork_and_loop_guard.py
+    "mesh-copied": (
+        "a Mesh, or what holds one, cannot be copied or pickled: its connections belong to it and to this process; "
+        "pass on its URL and the ids of tasks and runs, and call Mesh.connect(…) there"
+    ),
+    # sync/portal.py
+    "sync-on-loop": (
+        "a call of streammesh.sync waits, and would stop the agent's own loop; in an async handler, a step or a "
+        "workflow use the async client (`await ctx.mesh.enqueue(…)`, or run.call), or write the handler as a plain "
+        "def, which has a thread"
+    ),
+    # runs/engine/outbox.py
+    "status-size": "the status has {size} bytes, {limit} are allowed; store it elsewhere and pass a reference",
+    # runs/engine/cpython/event_loop.py
+    "timer-length": "a timer of {delay!r} s is too long for a run: {limit:.0f} s are allowed",
+    "eager-start": "in a workflow, tasks begin in their turn: eager_start=True is not possible",
+    "as-completed": "in a workflow, asyncio.as_completed takes a list of coroutines, or tasks: their order counts",
+    # runs/engine/cpython/stdlib_patches.py
+    "wait-order": (
+        "in a workflow, asyncio.wait cannot take a {kind} that was made by hand together with others: their order "
+        "would be another one in a replay; use asyncio.create_task(…), or get_running_loop().create_future()"
+    ),
+    # runs/engine/lifecycle.py
+    "continue-elsewhere": "only the workflow itself can continue as new: let it wait for what this sets",
+    # runs/ask.py
+    "question-schema": "a question takes options=, or schema=, not both",
+    # runs/saga.py
+    "compensation-failed": "what was done could not be undone as a whole",
+    # runs/brainstorming.py
+    "solve-ideas": "solving {run}: all who were asked answered, and none had an idea",
+    "solve-vote": "solving {run}: the vote {vote} came to {outcome} ({reason})",
+    # voting/scatter_gather.py
+    "collect-answers": "{count} of at least {at_least} answers came",
+    # runs/user_redis_writes.py
+    "redis-delete": "run.redis deletes one key with each DEL",
+}
+
+_JSON_KINDS = {"an integer": "a whole number", "an integer as key": "a whole number as key"}
+
+#: The phrases that callers fill into a text and that were reworded too: ID -> current phrase -> released phrase.
+RELEASED_PHRASES = {
+    "forbidden-operation": {
+        "resolve host names": "ask the network",
+        "handle operating system signals": "handle signals of the process",
+        "run, stop or close its event loop": "run, stop or close its loop",
+        "reconfigure its event loop": "change how its loop works",
+        "change the working directory": "change the folder of the process, in which others work",
+    },
+    "json-kind": _JSON_KINDS,
+    "tuple-length": _JSON_KINDS,
 }

@@ -11,7 +11,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 
-from streammesh.wire.released_error_texts import RELEASED_TEXTS
+from streammesh.wire.released_error_texts import RELEASED_PHRASES, RELEASED_TEXTS
 
 #: The released and the current text of the errors that workflows in this process raised most recently.
 _recent: deque[tuple[str, str]] = deque(maxlen=64)
@@ -22,8 +22,11 @@ def error_message(id: str, template: str, /, **values: object) -> str:
     current = template.format(**values)
     if not _in_workflow():
         return current
+    if phrases := RELEASED_PHRASES.get(id):
+        values = {name: phrases.get(value, value) if type(value) is str else value for name, value in values.items()}
     released = RELEASED_TEXTS[id].format(**values)
-    _recent.append((released, current))
+    if released != current:
+        _recent.append((released, current))
     return released
 
 

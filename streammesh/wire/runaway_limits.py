@@ -49,7 +49,7 @@ def refusal(reply: str, what: str, parent: Lineage | None) -> Exception:
         case "hops":
             hops = parent.hops + 1 if parent else 0
             return HopLimit(
-                f"{what} would be hop {hops} of {flow}, and {limit} are allowed{path}; end the chain, or {hint}"
+                f"{what} would be hop {hops} of {flow}, but the limit is {limit} hops{path}; end the chain, or {hint}"
             )
         case "cycle":
             return Cycle(f"{what} has already visited {limit} ({flow}{path}); forward it to another agent, or reply")
@@ -60,8 +60,8 @@ def refusal(reply: str, what: str, parent: Lineage | None) -> Exception:
             )
         case "fan_out":
             return BudgetExceeded(
-                f"{what} was not sent: one task or message may cause {limit} messages ({flow}{path}); broadcast, or "
-                "publish on a topic"
+                f"{what} was not sent: one task or message may send at most {limit} messages ({flow}{path}); use "
+                "a broadcast or a topic instead"
             )
         case _:
             return BudgetExceeded(

@@ -37,7 +37,7 @@ agent.run()
         ),
         ("tests.cli.task_app:number", "is a int, not an Agent; the module has the agents tests.cli.task_app:agent"),
         ("tests.cli.conftest", "has no Agent (define one: agent = Agent"),
-        ("tests/cli/task_app.py:agent", "--app takes a module, not a file: --app tests.cli.task_app:agent"),
+        ("tests/cli/task_app.py:agent", "--app takes a module, not a file; use --app tests.cli.task_app:agent"),
         (":agent", "invalid --app ':agent'; expected module:agent"),
         ("tests.cli.task_app:silent", "agent 'silent' has no handler"),
     ],
@@ -61,8 +61,8 @@ def test_unusable_app_exits_2(cli: Cli, app: str, says: str) -> None:
         (
             STARTED,
             (
-                "started while its module was being imported for --app or a worker process; "
-                "start it under if __name__ == "
+                "cannot start while --app or a worker process imports its module; "
+                "move the call that starts it under `if __name__ == "
             ),
         ),
         (

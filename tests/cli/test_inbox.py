@@ -100,7 +100,7 @@ def test_invalid_answers_exit_with_the_matching_code(cli: Cli, spawn: Spawner) -
     cli.ok("inbox", "answer", "r7/ask.0", "-p", '"refund"')
     asked(cli, "r7/ask.1")
     invalid = cli("inbox", "answer", "r7/ask.1", "amount=much")
-    assert (invalid.code, "amount: expected a whole number, got a string" in invalid.err) == (2, True)
+    assert (invalid.code, "amount: expected an integer, got a string" in invalid.err) == (2, True)
     cli.ok("run", "terminate", "r7")
     assert cli("inbox", "answer", "r7/ask.1", "amount:=1").code == 6
     assert cli.ok("inbox", "ls", "--json").out == ""

@@ -80,7 +80,7 @@ async def test_with_options_separates_options_from_the_payload(mesh: Mesh) -> No
         InvalidPayload, match=r"has no parameter delay; to set the option, use issue.with_options\(delay=…"
     ):
         await mesh.enqueue(issue, to="ann", delay=5)  # type: ignore[call-overload]
-    with pytest.raises(InvalidName, match=r"~ and / are reserved for generated IDs, so replace them"):
+    with pytest.raises(InvalidName, match=r"~ and / are reserved for generated IDs\); replace them"):
         await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
 
 
@@ -148,7 +148,7 @@ async def test_undeclared_function_raises_config_error(mesh: Mesh) -> None:
 
 
 async def test_field_passed_as_an_option_raises_with_a_hint(mesh: Mesh) -> None:
-    with pytest.raises(InvalidName, match=r"to= is an option that selects an agent. To send a payload field"):
+    with pytest.raises(InvalidName, match=r"expected an agent's ID or name.*; to send a payload field"):
         await mesh.call("issue", to="bob@example.org")
     with pytest.raises(InvalidName, match="id= is an option of the call"):
         await mesh.call("issue", id=17)

@@ -75,12 +75,12 @@ async def test_subclass_that_would_lose_fields_fails_the_run(mesh: Mesh) -> None
         await run.step(load, Document)
 
     async with working(mesh, agent):
-        with pytest.raises(RunFailed, match="Invoice would arrive as Document"):
+        with pytest.raises(RunFailed, match="Invoice would be deserialized as Document"):
             await (await mesh.start(read)).result(10)
 
 
 def test_bare_base_model_parameter_raises_config_error() -> None:
     async def keep(model: BaseModel) -> None: ...
 
-    with pytest.raises(ConfigError, match="BaseModel does not say which model it is"):
+    with pytest.raises(ConfigError, match="BaseModel has no fields"):
         Agent("clerk").capability("keep")(keep)

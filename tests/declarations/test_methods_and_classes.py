@@ -128,14 +128,14 @@ async def test_subclass_that_would_arrive_as_its_base_class_is_rejected(
         assert await mesh.call(draw, [Shape(name="s")], Drawing(Shape(name="s"))) == 1
         circles: list[Shape] = [circle]
         for shapes, drawing in ((circles, None), ([], Drawing(circle))):
-            with pytest.raises(InvalidPayload, match="a Circle would arrive as Shape"):
+            with pytest.raises(InvalidPayload, match="this Circle would be deserialized as Shape"):
                 await mesh.call(draw, shapes, drawing)
-        with pytest.raises(RunFailed, match="a Circle would arrive as Shape"):
+        with pytest.raises(RunFailed, match="this Circle would be deserialized as Shape"):
             await (await mesh.start("step")).result(10)
         # The work is done: callers by name get all of its result, and the log names what the others miss.
         assert await mesh.call("make", timeout=10) == {"name": "c", "radius": 2.5}
         assert await (await mesh.start("build")).result(10) == [{"name": "c", "radius": 2.5}]
-        assert caplog.text.count("returns a different class than it declares: a Circle would arrive as Shape") == 2
+        assert caplog.text.count("returns a different class than it declares: this Circle would be deserialized as Shape") == 2
 
 
 German = Annotated[
@@ -172,10 +172,10 @@ async def test_custom_serializer_writes_results_but_a_lossy_argument_is_rejected
         await run.step(rounded)
 
     async with working(mesh, agent):
-        with pytest.raises(RunFailed, match="a Decimal would arrive changed"):
+        with pytest.raises(RunFailed, match="this Decimal would be deserialized as a different"):
             await (await mesh.start(lose)).result(10)
         assert await mesh.call("pay", amounts=["12,50"], timeout=10) == "12.50"
-        with pytest.raises(InvalidPayload, match="a Decimal would arrive changed"):
+        with pytest.raises(InvalidPayload, match="this Decimal would be deserialized as a different"):
             await mesh.call(pay, [Decimal("12.50")])
         assert await mesh.call("prices", timeout=10) == ["12,50"]
         assert await mesh.call(shown) == Decimal("1.50")
@@ -222,14 +222,14 @@ async def test_lossy_subclass_is_rejected_in_bulk_calls_and_continue_as_new(mesh
     async with working(mesh, agent):
         assert [one async for one in mesh.map(draw, iter([good, good]))] == [1, 1]
         for payloads in (list, iter):
-            with pytest.raises(InvalidPayload, match=r"payload at index 1.*a Circle would arrive as Shape"):
+            with pytest.raises(InvalidPayload, match=r"payload at index 1.*this Circle would be deserialized as Shape"):
                 await mesh.enqueue_many(draw, payloads([good, bad]))
             results = mesh.map(draw, payloads([good, bad]))
             assert await anext(results) == 1
-            with pytest.raises(InvalidPayload, match="a Circle would arrive as Shape"):
+            with pytest.raises(InvalidPayload, match="this Circle would be deserialized as Shape"):
                 await anext(results)
         for name in ("many", "again"):
-            with pytest.raises(RunFailed, match="a Circle would arrive as Shape"):
+            with pytest.raises(RunFailed, match="this Circle would be deserialized as Shape"):
                 await (await mesh.start(name)).result(10)
         # The good ones of the client's calls, and none of the runs.
         assert len(await mesh.tasks(capability="draw")) == 6

@@ -38,7 +38,7 @@ class Refund:
 
 
 BAD: dict[str, dict[str, Any]] = {
-    "a Refund would arrive as Charge": {"op": Refund(5)},
+    "this Refund would be deserialized as Charge": {"op": Refund(5)},
     "unknown fields: opp": {"opp": 1},
 }
 
@@ -94,7 +94,7 @@ async def test_batch_rejects_a_payload_of_another_class(mesh: Mesh) -> None:
     @Agent("bank").batch("charge")
     async def charge(charges: list[Charge]) -> None: ...
 
-    with pytest.raises(InvalidPayload, match="a Refund would arrive as Charge"):
+    with pytest.raises(InvalidPayload, match="this Refund would be deserialized as Charge"):
         await mesh.enqueue(charge, Refund(5))  # type: ignore[call-overload]
 
 
@@ -126,7 +126,7 @@ REFUSED: dict[str, Callable[[Agent], object]] = {
     "unsafe": lambda _: Mesh.connect("memory://", unsafe=cast(Any, "false")),
     "dotted name": lambda agent: agent.rq(cast(Any, returns_bytes)),
     "returns bytes": lambda agent: agent.capability("x")(returns_bytes),
-    "describes a field": lambda agent: agent.capability("x")(takes_a_field),
+    "cannot be the default": lambda agent: agent.capability("x")(takes_a_field),
 }
 
 

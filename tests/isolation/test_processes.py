@@ -184,7 +184,7 @@ def test_workers_run_however_the_script_starts_its_agent(url: str, tmp_path: Pat
 def test_script_without_a_main_guard_fails_the_task_with_a_hint(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("ISOLATION = 'process'" + SCRIPT + "\nagent.run()\n")
     with at_work(url, tmp_path, "library.py") as agent:
-        with pytest.raises(TaskDead, match='start it under if __name__ == "__main__"'):
+        with pytest.raises(TaskDead, match='starts it under `if __name__ == "__main__"'):
             agent.mesh.call("order", {"order": {"item": "book"}, "path": str(tmp_path / "x")}, timeout=30)
         assert len(agent.mesh.agents()) == 1
 

@@ -166,7 +166,7 @@ async def test_spurious_cancelled_error_fails_the_run(
 
     await serve(agent)
     run = await mesh.start("leak")
-    with pytest.raises(RunFailed, match=r"CancelledError.*nobody asked for it"):
+    with pytest.raises(RunFailed, match=r"CancelledError.*the code cancelled itself"):
         await run.result(10)
     (line,) = [one for one in caplog.records if one.levelno >= logging.ERROR and run.id in one.getMessage()]
     assert line.exc_info
@@ -260,7 +260,7 @@ async def test_step_that_cancels_its_own_task_gets_an_outcome(
     if worst in (_returns, _takes_back):
         assert result == 5
     else:
-        assert result.startswith(("CancelledError (note: nobody asked for it", "ValueError: as well"))
+        assert result.startswith(("CancelledError (note: the code cancelled itself", "ValueError: as well"))
 
 
 async def test_step_cancelled_externally_before_it_starts_fails(mesh: Mesh, serve: Serve) -> None:
@@ -280,7 +280,7 @@ async def test_step_cancelled_externally_before_it_starts_fails(mesh: Mesh, serv
 
     await serve(agent)
     said = await (await mesh.start("both")).result(10)
-    assert "nobody asked for it" in said[1]
+    assert "the code cancelled itself" in said[1]
 
 
 async def test_cancelled_step_is_not_retried(mesh: Mesh, serve: Serve) -> None:

@@ -72,7 +72,7 @@ async def test_changing_the_working_directory_fails_the_run(mesh: Mesh, serve: S
             await run.signal("never")
 
     await serve(agent)
-    with pytest.raises(RunFailed, match="cannot change the folder of the process"):
+    with pytest.raises(RunFailed, match="cannot change the working directory"):
         await (await mesh.start("moves")).result(10)
     assert os.getcwd() == here
 

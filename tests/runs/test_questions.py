@@ -138,9 +138,9 @@ async def test_answer_is_validated_and_built_from_the_annotation(mesh: Mesh, ser
     assert question.schema is not None
     assert question.schema["required"] == ["amount"]
     for answer, why in [
-        ({}, "the field amount is missing; expected amount, reason?"),
-        ({"amount": "5"}, "amount: expected a whole number, got a string"),
-        ({"amount": 5, "why": 1}, "there is no field why"),
+        ({}, "the field 'amount' is missing; the fields are amount, reason \\(optional\\)"),
+        ({"amount": "5"}, "amount: expected an integer, got a string"),
+        ({"amount": 5, "why": 1}, "there is no field 'why'"),
         ("5", "expected an object, got a string"),
     ]:
         with pytest.raises(InvalidPayload, match=why.replace("?", r"\?")):

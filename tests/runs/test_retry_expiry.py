@@ -102,7 +102,7 @@ async def test_a_missing_child_rejects_the_retry(mesh, serve, gone):
     await mesh.store.command("DEL", mesh.keys.run(gone), mesh.keys.journal(gone))
     before = await run.history()
     for attempt in (run.retry(), check_retry(mesh.journal, "r")):
-        with pytest.raises(RunConflict, match=f"its child {gone} has left Redis"):
+        with pytest.raises(RunConflict, match=f"its child {gone} is no longer in Redis"):
             await attempt
     assert await run.history() == before
 

@@ -12,6 +12,7 @@ import pytest
 import streammesh
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidName, NonDeterminism, RunFailed, UpdateFailed
+from streammesh.runs.engine import journal_records
 from streammesh.runs.replay import Replay, read, replay
 from streammesh.testing import working
 from streammesh.wire import rewording
@@ -21,8 +22,20 @@ from tests.runs.released_errors import workflows
 
 JOURNALS = Path(workflows.__file__).parent
 CATCHING_WORKFLOWS = ("caught", "caught-more")
-#: Only an invalid update causes these errors in a workflow, and they go to the update's caller.
-NOT_PROVOKED = {"invalid-field", "invalid-fields"}
+NOT_PROVOKED = {
+    # Only an invalid update causes these errors in a workflow, and they go to the update's caller.
+    "invalid-field",
+    "invalid-fields",
+    # These errors end the run.
+    "continue-elsewhere",
+    "self-cancelled",
+    # These errors need a second run, an open sync client or several agents.
+    "run-outside",
+    "sync-on-loop",
+    "solve-vote",
+    # This error needs a damaged journal, and has a separate test.
+    "result-encoding",
+}
 
 
 def replay_released(workflow: str) -> Replay:
@@ -63,6 +76,13 @@ async def test_a_new_run_records_the_same_commands_as_the_release(monkeypatch: p
 def test_a_run_that_failed_with_a_released_text_replays_with_the_same_outcome() -> None:
     result = replay_released("uncaught")
     assert (result.ended, result.remark) == ("failed", "")
+
+
+def test_a_workflow_gets_the_released_text_for_a_damaged_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = journal_records.read_record('{"what":"step","path":"load.0","result":"\udcff"}')
+    assert "not valid UTF-8" in record["error"]
+    monkeypatch.setattr(rewording, "_in_workflow", lambda: True)
+    assert str(journal_records.error_of_step(record)) == RELEASED_TEXTS["result-encoding"]
 
 
 async def test_a_failed_run_reports_the_current_text(mesh: Mesh) -> None:

@@ -531,7 +531,7 @@ async def test_step_result_that_would_change_class_in_a_replay_is_rejected(mesh:
             try:
                 await run.step(function, *args)
             except StepFailed as error:
-                said.append(str(error).partition("built again: ")[2].partition(";")[0])
+                said.append(str(error).partition("is deserialized: ")[2].partition(";")[0])
         return said
 
     await serve(agent)
@@ -539,9 +539,9 @@ async def test_step_result_that_would_change_class_in_a_replay_is_rejected(mesh:
         "Account(id=1)",
         "Paid(order=1)",
         "Account",
-        "a Premium would arrive as Account",
-        "a Premium would arrive as Account",
-        "a Declined would arrive as Paid",
+        "this Premium would be deserialized as Account",
+        "this Premium would be deserialized as Account",
+        "this Declined would be deserialized as Paid",
     ]
 
 

@@ -169,7 +169,7 @@ async def test_ring_of_twenty_agents_stops_at_the_hop_limit(mesh: Mesh, serve: S
             return await message.forward(f"ring-{(n + 1) % 20}")
 
         await serve(agent)
-    with pytest.raises(HopLimit, match=r"hop 17 of flow .*, and 16 are allowed"):
+    with pytest.raises(HopLimit, match=r"hop 17 of flow .*, but the limit is 16 hops"):
         await mesh.request("pass", to="ring-0", timeout=60)
     assert await quiet(mesh, lambda: len(heard)) == 17
     (event,) = await events(mesh, "boundary.reached")
@@ -236,7 +236,7 @@ async def test_one_message_can_cause_at_most_256_messages(mesh: Mesh, serve: Ser
     await serve(agent)
     await mesh.send("shouter", "shout")
     await eventually(lambda: bool(errors))
-    assert "one task or message may cause 256 messages" in str(errors[0])
+    assert "one task or message may send at most 256 messages" in str(errors[0])
 
 
 @pytest.mark.full

@@ -41,5 +41,5 @@ def test_decimal_is_not_built_from_a_possibly_rounded_float() -> None:
     assert shape.build(codec.decode("1234567890123.45")) == Decimal("1234567890123.45")
     for text in ("1.123456789012345678", "12345678901234567.89"):
         assert shape.build(text) == Decimal(text)
-        with pytest.raises(ValueMismatch, match="give a Decimal as a string"):
+        with pytest.raises(ValueMismatch, match="pass the Decimal as a string"):
             shape.build(codec.decode(text))

@@ -89,16 +89,16 @@ class Dated:
 Dated.__annotations__["note"] = "unknown.Note"
 NINE = time(9, tzinfo=ZoneInfo("Europe/Berlin"))
 REFUSED = {
-    "zone-in-a-model": (Opening, Opening(at=NINE), "the zone of at has an offset only on a given day"),
-    "zone-deeper": (Opening, Opening(hours=[Hours(NINE)]), "has an offset only on a given day"),
-    "zone-in-any": (Opening, Opening(extra=[NINE]), "has an offset only on a given day"),
-    "nan-in-any": (Opening, Opening(extra={"a": Decimal("NaN")}), "is NaN, which has no JSON"),
-    "enums": (Tier | Size, Size.SMALL, "a Size would arrive as Tier"),
-    "numbered-enums": (Warn | Fatal, Fatal.DISK, "a Fatal would arrive as Warn"),
-    "named-tuples": (list[Point | Span], [Span(1, 2)], "a Span would arrive as Point"),
-    "url": (Path | HttpUrl, HttpUrl("https://a.example/x"), "would arrive as PosixPath"),
-    "id": (Path | UUID, UUID(int=1), "a UUID would arrive as PosixPath"),
-    "decimal": (date | Decimal, Decimal(20240102), "a Decimal would arrive as date"),
+    "zone-in-a-model": (Opening, Opening(at=NINE), "at would lose its time zone"),
+    "zone-deeper": (Opening, Opening(hours=[Hours(NINE)]), "would lose its time zone"),
+    "zone-in-any": (Opening, Opening(extra=[NINE]), "would lose its time zone"),
+    "nan-in-any": (Opening, Opening(extra={"a": Decimal("NaN")}), "is NaN, which JSON cannot represent"),
+    "enums": (Tier | Size, Size.SMALL, "this Size would be deserialized as Tier"),
+    "numbered-enums": (Warn | Fatal, Fatal.DISK, "this Fatal would be deserialized as Warn"),
+    "named-tuples": (list[Point | Span], [Span(1, 2)], "this Span would be deserialized as Point"),
+    "url": (Path | HttpUrl, HttpUrl("https://a.example/x"), "would be deserialized as PosixPath"),
+    "id": (Path | UUID, UUID(int=1), "this UUID would be deserialized as PosixPath"),
+    "decimal": (date | Decimal, Decimal(20240102), "this Decimal would be deserialized as date"),
     "new-tuple": (Price | None, Price(1, 2), "its constructor runs again"),
     "new-number": (dict[str, Cents], {"a": Cents(1.5)}, "its constructor runs again"),
     "attribute": (Length, Length(2, "km"), "its constructor runs again"),
@@ -225,7 +225,7 @@ async def test_chunk_that_would_arrive_as_another_class_is_logged(mesh: Mesh, ca
 
     async with working(mesh, agent):
         await mesh.call(speak)
-    assert "a Thought would arrive as Said" in caplog.text
+    assert "this Thought would be deserialized as Said" in caplog.text
 
 
 async def test_class_step_returns_its_instance_and_a_question_accepts_combined_flags(mesh: Mesh) -> None:

@@ -139,19 +139,19 @@ SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (SECRET, "password would arrive as asterisks; .*@field_serializer"),
-        (pydantic.SecretStr("hunter2"), r"arrive as asterisks; .*\.get_secret_value"),
-        (pydantic.SecretBytes(b"hunter2"), "arrive as asterisks"),
-        (Bag(of=[SECRET]), "password would arrive as asterisks"),
-        (Bag(of={"a": pydantic.SecretStr("hunter2")}), "arrive as asterisks"),
-        (Account(user="ada", token="t"), "token has exclude=True and would be lost"),
-        (Cage(holds=Lion(name="leo", mane=3)), "holds would arrive as Animal; annotate its field with Lion"),
-        (Cage(holds=Animal(name="a"), others=[Bird(name="b")]), r"others\[0\] would arrive as Animal"),
-        (Zoo(first=Bird(name="b")), "first would arrive as Animal; annotate its field with Bird"),
+        (SECRET, "password is a secret and would be serialized as asterisks; .*@field_serializer"),
+        (pydantic.SecretStr("hunter2"), r"serialized as asterisks; .*\.get_secret_value"),
+        (pydantic.SecretBytes(b"hunter2"), "serialized as asterisks"),
+        (Bag(of=[SECRET]), "password is a secret and would be serialized as asterisks"),
+        (Bag(of={"a": pydantic.SecretStr("hunter2")}), "serialized as asterisks"),
+        (Account(user="ada", token="t"), "token has exclude=True, so its value would be lost"),
+        (Cage(holds=Lion(name="leo", mane=3)), "holds would be deserialized as Animal; annotate the field with Lion"),
+        (Cage(holds=Animal(name="a"), others=[Bird(name="b")]), r"others\[0\] would be deserialized as Animal"),
+        (Zoo(first=Bird(name="b")), "first would be deserialized as Animal; annotate the field with Bird"),
         (Rounded(price=math.nan), "contains NaN or an infinity at .*price"),
         (Metrics.model_validate({"loss": [math.inf]}), "contains NaN or an infinity"),
-        (Dated(on=date(2026, 1, 2)), r"could not be read again \(on: "),
-        (Rounded(price=0.55), "price would arrive changed"),
+        (Dated(on=date(2026, 1, 2)), r"rejects its own JSON \(on: "),
+        (Rounded(price=0.55), "price would be deserialized as a different"),
     ],
     ids=repr,
 )
@@ -232,7 +232,7 @@ def test_sqlmodel_table_is_built_and_validated_or_rejected() -> None:
     assert shape.build(codec.decode(codec.encode(tables))) == tables
     with pytest.raises(ValueMismatch):
         shape.build([{"due": "soon"}])
-    with pytest.raises(Unbuildable, match="the table Table"):
+    with pytest.raises(Unbuildable, match="the table model Table"):
         shape_of(pydantic.create_model("Order", table=(Table, ...)))
 
 
@@ -296,8 +296,8 @@ def test_changed_result_is_recorded_with_a_log_message_unless_data_is_lost(
     def quote() -> Any: ...
 
     assert written(quote, [Quote(price=1.2)]) == b'[{"price":1,"more":null}]'
-    assert "quote: the result is recorded as pydantic shows it: [0] is of type Quote: price would" in caplog.text
-    with pytest.raises(InvalidPayload, match="price would arrive changed"):
+    assert "quote: the result is stored as its Pydantic dump: the value at '[0]' is of type Quote" in caplog.text
+    with pytest.raises(InvalidPayload, match="price would be deserialized as a different"):
         written(quote, Quote(price=1.2), strict=True)
     for lost in (pydantic.SecretStr("s"), [float("nan")], iter([1])):
         with pytest.raises(InvalidPayload):
@@ -316,7 +316,7 @@ def test_nan_in_an_array_with_a_serializer_is_rejected(when: Any) -> None:
 
     assert codec.encode(Series(values=np.array([1.5]))) == b'{"values":[1.5],"note":null}'
     for bad in (np.inf, np.nan) if when == "always" else (np.inf,):
-        with pytest.raises(InvalidPayload, match=r"NaN or an infinity|would arrive changed"):
+        with pytest.raises(InvalidPayload, match=r"NaN or an infinity|would be deserialized as a different"):
             codec.encode(Series(values=np.array([1.5, bad])))
 
 
@@ -340,7 +340,7 @@ def test_array_that_its_validator_would_change_again_is_rejected() -> None:
             pydantic.PlainSerializer(lambda array: array.tolist()),
         ]
 
-    with pytest.raises(InvalidPayload, match="pixels would arrive changed"):
+    with pytest.raises(InvalidPayload, match="pixels would be deserialized as a different"):
         codec.encode(Image(pixels=np.array([255, 51])))
 
 
@@ -511,5 +511,5 @@ def test_a_result_of_the_declared_model_is_validated_once_and_can_still_be_rejec
     assert validated == [3]
     # Pydantic does not validate assignments, so a valid instance says nothing about the next one.
     stock.count = -1
-    with pytest.raises(InvalidPayload, match="could not be read again"):
+    with pytest.raises(InvalidPayload, match="rejects its own JSON"):
         written(count, stock, strict=True, shape=shape_of(Stock))

@@ -42,6 +42,6 @@ def test_deep_recursive_union_is_deserialized() -> None:
 
 
 def test_deep_tree_with_an_invalid_leaf_raises_a_short_error() -> None:
-    with pytest.raises(ValueMismatch, match="it is no And") as refused:
+    with pytest.raises(ValueMismatch, match="no member of the union: And") as refused:
         built(chain(7))
     assert len(str(refused.value)) < 2000

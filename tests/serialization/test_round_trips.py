@@ -384,7 +384,7 @@ async def test_step_with_an_unbuildable_or_violated_return_type_fails_the_run(me
         ),
         (
             {"order": {"id": str(UUID(int=1)), "lines": []}, "n": "one"},
-            ("the field 'n' of the payload is invalid: expected a whole number, got a string"),
+            ("the field 'n' of the payload is invalid: expected an integer, got a string"),
         ),
     ],
 )

@@ -30,7 +30,7 @@ def test_subclass_whose_methods_raise_is_serialized_from_its_stored_data(value: 
 @pytest.mark.parametrize("key", ["form", 1])
 def test_form_with_several_values_for_a_key_is_rejected(form: Any, key: Any) -> None:
     assert codec.decode(codec.encode({key: form({"name": ["Ada"]})})) == {str(key): {"name": "Ada"}}
-    with pytest.raises(InvalidPayload, match="several values for a key"):
+    with pytest.raises(InvalidPayload, match="several values for one key"):
         codec.encode({key: form({"name": ["Ada", "Bob"]})})
 
 

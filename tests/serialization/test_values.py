@@ -287,16 +287,16 @@ def test_sets_round_trip(kind: Any) -> None:
 
 #: Annotation, JSON that does not fit, and what the error says of it.
 MISFITS: list[tuple[Any, Any, str]] = [
-    (int, "one", "expected a whole number, got a string"),
-    (int, "1", "expected a whole number, got a string"),
-    (int, True, "expected a whole number, got true or false"),
-    (int, 1.0, "expected a whole number, got a number"),
+    (int, "one", "expected an integer, got a string"),
+    (int, "1", "expected an integer, got a string"),
+    (int, True, "expected an integer, got true or false"),
+    (int, 1.0, "expected an integer, got a number"),
     (str, None, "expected a string, got null"),
     (float, "1", "expected a number"),
     (bool, 0, "expected true or false"),
-    (list[int], [1, "x"], "[1]: expected a whole number"),
+    (list[int], [1, "x"], "[1]: expected an integer"),
     (dict[str, list[UUID]], {"a": ["x"]}, "a[0]: the string is not a valid UUID"),
-    (dict[int, str], {"x": "y"}, "x: expected a whole number as key"),
+    (dict[int, str], {"x": "y"}, "x: expected an integer as key"),
     (dict[Lane, str], {"x": "y"}, "x: expected one of high, low as key for Lane"),
     (date, "yesterday", "the string is not a valid date"),
     (timedelta, "PT5S", "expected seconds for timedelta"),
@@ -305,19 +305,19 @@ MISFITS: list[tuple[Any, Any, str]] = [
     (Colour, "blue", 'expected one of "red", [1,2], 0.5'),
     (Level, True, "expected one of 1, 2, got true or false"),
     (Literal["a", 1], True, 'expected one of "a", 1'),
-    (tuple[int, str], [1], "expected an array of 2"),
+    (tuple[int, str], [1], "expected an array of length 2"),
     (Point, {"x": 1}, "expected an array of x, y for Point"),
     (
         Order,
         {"id": "0" * 32, "lines": [{"sku": "a", "price": "1"}, {"sku": 1, "price": "1"}]},
         ("lines[1].sku: expected a string"),
     ),
-    (Line, {"price": 1}, "the object for Line is missing sku; it takes sku, price, count?, _hidden?"),
+    (Line, {"price": 1}, "the object for Line is missing sku; it takes sku, price, count (optional), _hidden (optional)"),
     (Line, {"sku": "a", "price": 1, "colour": 1}, "has unknown fields: colour"),
     (Options, {}, "the object for Options is missing lane"),
-    (UUID | int, "x", "it is no UUID (the string is not a valid UUID), no int (expected a whole number, got a string)"),
+    (UUID | int, "x", "member of the union: UUID (the string is not a valid UUID), int (expected an integer"),
     (UUID | None, "x", "the string is not a valid UUID"),
-    (Circle | Square, {"kind": "square", "radius": 1}, 'no Circle (kind: expected one of "circle"'),
+    (Circle | Square, {"kind": "square", "radius": 1}, 'union: Circle (kind: expected one of "circle"'),
     (Person, {"name": 1}, "name: Input should be a valid string"),
     (Person, {"name": "a", "home": {"from": "b"}}, "home.since: Field required"),
     (list[Person], [{"name": "a"}, {}], "[1].name: Field required"),
@@ -479,7 +479,7 @@ def test_null_is_not_mistaken_for_nan(value: Any, where: str) -> None:
 def test_encoding_error_names_the_path_of_the_value() -> None:
     with pytest.raises(
         InvalidPayload,
-        match=re.escape("the result is not JSON: lines[3].price is of type bytes: convert it to a string"),
+        match=re.escape("the result is not JSON: the value at 'lines[3].price' is of type bytes: convert it to a string"),
     ):
         codec.encode({"lines": [1, 2, 3, Price({"price": b""}).value]}, what="result")
 

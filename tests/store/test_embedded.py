@@ -213,7 +213,7 @@ async def test_tcp_port_requires_a_password_that_only_the_owner_can_read(tmp_pat
             assert (await other.task(task.id).record()).capability == "greet"
         async with Mesh.connect(f"redis://:{password}@127.0.0.1:{port}") as other:
             assert (await other.task(task.id).record()).capability == "greet"
-        with pytest.raises(ConfigError, match="is running without the port 1;"):
+        with pytest.raises(ConfigError, match="does not listen on port 1;"):
             await Mesh.connect(f"embedded://{tmp_path}?port=1").open()
     assert not Embedded(tmp_path).alive()
 

@@ -83,7 +83,7 @@ async def test_valid_certificates_connect_and_invalid_certificates_raise_with_a_
     with pytest.raises(ConfigError, match=r"not signed by an authority .* ssl_cert_reqs=none turns the check off"):
         await opened(at(secured), namespace)
     await opened(at(secured, ssl_cert_reqs="none"), namespace)
-    with pytest.raises(InvalidURL, match="ssl_ca_certs names /nowhere, and there is no such file"):
+    with pytest.raises(InvalidURL, match="the file /nowhere given as ssl_ca_certs= does not exist"):
         await opened(at(secured, ssl_ca_certs="/nowhere"), namespace)
     certificates.sign("DNS:redis.test")
     secured.kill()

@@ -494,7 +494,7 @@ def test_foreign_handles_and_copying_raise_with_a_hint() -> None:
         with pytest.raises(errors.ConfigError, match=re.escape(f"use mesh.task('{task.id}')")):
             other.results([task], timeout=1)
         for one in (keeper, task):
-            with pytest.raises(TypeError, match=r"cannot be copied or pickled.*call Mesh\.connect"):
+            with pytest.raises(TypeError, match=r"cannot copy or pickle.*call Mesh\.connect"):
                 copy.deepcopy(one)
 
 

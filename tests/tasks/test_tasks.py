@@ -51,7 +51,7 @@ async def test_mismatched_payload_is_dead_lettered_without_retry(mesh: Mesh) -> 
 
     task = await mesh.enqueue("repeat", words="ha")
     assert (await run_until_idle(mesh, agent)).attempts == 1
-    with pytest.raises(TaskDead, match=r"is missing text and has unknown fields: words; repeat takes text, times\?"):
+    with pytest.raises(TaskDead, match=r"is missing text and has unknown fields: words; repeat takes text, times \(optional\)"):
         await task.result()
 
 

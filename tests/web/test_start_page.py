@@ -62,7 +62,7 @@ async def test_a_run_starts_from_the_form_of_the_newest_version(mesh: Mesh, brow
 
     url, entered = "/start?workflow=order@2", [("field.items", '["lamp"]'), ("field.note", "")]
     rejected = await browser.submit(url, *entered, ("field.count", "many"), id="o-1")
-    assert (rejected.status, "count: expected a whole number" in rejected.words) == (400, True)
+    assert (rejected.status, "count: expected an integer" in rejected.words) == (400, True)
     assert 'value="many"' in rejected.text
     assert "line 1 of the headers" in (await browser.submit(url, *entered, headers="acme")).words
     started = await browser.submit(url, *entered, id="o-1", headers="tenant = acme\r\n")

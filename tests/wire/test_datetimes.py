@@ -43,7 +43,7 @@ def test_datetime_or_duration_round_trips_exactly_or_is_rejected(value: Any) -> 
     assert shape is not None
     for within in (lambda one: one, lambda one: {"a": [Price(one)]}):
         if getattr(value, "fold", 0):
-            with pytest.raises(InvalidPayload, match="it has fold=1 but no time zone"):
+            with pytest.raises(InvalidPayload, match="fold=1 without a time zone"):
                 codec.encode(within(value))
             continue
         plain = codec.decode(codec.encode(within(value)))

@@ -315,7 +315,7 @@ class RunActivation:
             if execution.commands.holds and not self._steps.tasks:
                 path, reason = next(iter(execution.commands.holds.items()))
                 await self._mark_stuck(
-                    f"a compensation failed: {reason}; fix it by hand, then run: streammesh run skip "
+                    f"a compensation failed: {current_wording(reason)}; fix it by hand, then run: streammesh run skip "
                     f"{self._id} {path}, and streammesh run resume {self._id}"
                 )
                 return
@@ -456,7 +456,7 @@ class RunActivation:
         written = records
         if part := bool(execution.outbox.records):
             then, value = "continue", ""
-        if then == "failed":
+        if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
         if then == "again":
             written, value = self._next_generation(value), ""

@@ -82,7 +82,7 @@ def enqueue(session: Session, lines: bool, id_from: str | None, **options: Any) 
         raise click.UsageError("--lines cannot be combined with --id; use --id-from FIELD")
     source = options.pop("payload") or "-"
     if source != "-" and not source.startswith("@"):
-        raise click.UsageError("--lines reads -p @FILE or -p -, not an inline payload")
+        raise click.UsageError("--lines cannot read an inline payload; use -p @FILE for a file, or -p - for stdin")
     if options.pop("unique") is not None or options.pop("debounce") is not None:
         raise click.UsageError("--lines cannot be combined with --unique or --debounce")
     options["headers"] = header_pairs(options["headers"])

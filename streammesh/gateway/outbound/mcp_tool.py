@@ -35,7 +35,7 @@ class TasksExtension(ClientExtension):
 
 
 async def _unresolved(*_: Any) -> NoReturn:
-    raise AssertionError("the workflow polls a task, not the SDK")
+    raise AssertionError("the MCP SDK must not poll this task, because the workflow polls it")
 
 
 async def _refuse_question(*_: Any, **__: Any) -> types.ErrorData:

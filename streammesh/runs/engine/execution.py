@@ -32,6 +32,7 @@ from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.run_fork import stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.serialization import codec
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text
 
 #: Journal records that are read without yielding to the caller.
@@ -205,8 +206,10 @@ class Execution:
                     commands.fired = record["of"], self.cursor.consumed
                     self.loop.fire(timer)
                 else:
-                    # A question has timed out. Workflows pass this text on to steps, so it must not change.
-                    blame(timeout := TimeoutError("nobody has answered in time"), [record["of"]])
+                    timeout = TimeoutError(
+                        error_message("question-timeout", "the question timed out without an answer")
+                    )
+                    blame(timeout, [record["of"]])
                     commands.resolve(record["of"], None, timeout)
             # Signals and cancellations that arrive after the end are carried over by continue-as-new.
             case "signal":

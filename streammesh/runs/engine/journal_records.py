@@ -24,6 +24,7 @@ from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, decode_with_reference
 from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import check_text, is_text
 
 #: The journal length, in commands, at which a run gets a warning, and the limit.
@@ -44,6 +45,9 @@ class UnreadInvalidValue(NonDeterminism):
     """A value failed validation, and no execution has read it before."""
 
 
+_INVALID_UTF8 = "the recorded result is not valid UTF-8, so the journal record is damaged"
+
+
 def is_told(record: Mapping[str, Any]) -> bool:
     """Return whether a record is a notification. A local step's record is both a notification and a command."""
     what = record["what"]
@@ -57,7 +61,7 @@ def named(record: Mapping[str, Any]) -> str:
 
 def error_of(record: Mapping[str, Any]) -> BaseException:
     """The exception that a ``failed`` record raises where its command is awaited."""
-    message = record.get("error") or record["state"]
+    message = _as_raised(record.get("error") or record["state"])
     match record["state"]:
         case "cancelled":
             return TaskCancelled(message, id=record["of"])
@@ -91,9 +95,14 @@ def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
         return StepInDoubt(record["error"])
     if "error" not in record:
         return None
-    message = record["error"]
+    message = _as_raised(record["error"])
     error = StepFailed(message, path=record["path"], error_type=error_type_of(message), **_about(record))
     return _rejected(error, record.get("rejected"))
+
+
+def _as_raised(message: str) -> str:
+    """Records are decoded outside the workflow, so a message from the decoder gets its released text only here."""
+    return error_message("result-encoding", "{message}", message=message) if message == _INVALID_UTF8 else message
 
 
 def _rejected(error: StepFailed, rejection: str | None) -> StepFailed:
@@ -136,7 +145,7 @@ def read_record(text: str) -> dict[str, Any]:
         record = codec.decode_record(text.encode(errors="surrogateescape").decode(errors="replace"))
         if "result" in record:
             del record["result"]
-            record["error"] = "its result holds bytes that are no UTF-8"
+            record["error"] = _INVALID_UTF8
             if record["what"] == "done":
                 record |= {"what": "failed", "state": "failed"}
     return record

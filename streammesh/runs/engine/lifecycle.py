@@ -16,6 +16,7 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text, leaves_of
+from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 _CAUGHT_CONTINUE_AS_NEW = (
@@ -28,7 +29,13 @@ class ContinueAsNew(BaseException):
     """Ends this execution. The run continues with a new input and an empty journal."""
 
     def __init__(self, fields: dict[str, Any]) -> None:
-        super().__init__("only the workflow itself can continue as new: let it wait for what this sets")
+        super().__init__(
+            error_message(
+                "continue-elsewhere",
+                "only the workflow function can call run.continue_as_new(…); set a flag or an asyncio.Event here, "
+                "and let the workflow wait for it",
+            )
+        )
         self.fields = fields
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from streammesh.errors import PayloadTooLarge
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
+from streammesh.wire.rewording import error_message
 
 #: The most arguments of one effect that emits chunks.
 _MAX_EMIT_ARGS = 100
@@ -182,8 +183,13 @@ class Status:
         body = b"{%b}" % b",".join(new.values())
         if len(body) > codec.MAX_BYTES:
             raise PayloadTooLarge(
-                f"the status has {len(body)} bytes, {codec.MAX_BYTES} are allowed; store it elsewhere and pass a "
-                "reference"
+                error_message(
+                    "status-size",
+                    "the status has {size} bytes, but the limit is {limit}; store large values elsewhere and "
+                    "put a reference in the status",
+                    size=len(body),
+                    limit=codec.MAX_BYTES,
+                )
             )
         self._fields = new
         return body

@@ -88,7 +88,7 @@ async def _target(console: Console, request: Request) -> tuple[Kind, str, int]:
     name, at, version = workflow.partition("@")
     check_name(name, "workflow")
     if at and not (version.isdecimal() and len(version) < 10 and int(version) > 0):
-        raise InvalidName(f"the version {version!r:.40} is not a positive whole number; write it as in {name}@2")
+        raise InvalidName(f"invalid version {version!r:.40}: expected a positive integer, as in {name}@2")
     return "workflow", name, int(version) if at else max(await _live_versions(console, name), default=1)
 
 

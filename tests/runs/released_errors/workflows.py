@@ -1,7 +1,8 @@
 """Workflows that provoke the errors in `streammesh.wire.released_error_texts`.
 
 Release 0.3 recorded the journals in this folder, so do not change these workflows. To cover a newly reworded error, add
-a workflow, and record it with the latest release on PYTHONPATH: ``python workflows.py WORKFLOW``.
+a workflow, and record it with the latest release and then the repository on PYTHONPATH:
+``python workflows.py WORKFLOW``.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ from zoneinfo import ZoneInfo
 
 from streammesh import Agent, Debounce, Mesh, Run, injected
 from streammesh.testing import run_until_idle
+from tests.runs.released_errors.more_mistakes import value_mistakes, workflow_mistakes
 
 agent = Agent("errors")
 #: Two shards, so that a unique key can belong to another shard than the run.
@@ -66,6 +68,11 @@ async def first_option(ballot: Any) -> str:
 
 @agent.on("poll")
 async def poll(message: Any) -> None: ...
+
+
+@agent.on("broken")
+async def broken(message: Any) -> None:
+    raise ValueError("no answer")
 
 
 async def report(text: str) -> str:
@@ -206,13 +213,6 @@ def mistakes(run: Run) -> list[Callable[[], Any]]:
     ]
 
 
-def more_mistakes(run: Run) -> list[Callable[[], Any]]:
-    """Return calls that each raise an error that `mistakes` does not cover."""
-    return [
-        lambda: Mesh.connect("memory://").open(),
-    ]
-
-
 @agent.workflow("caught")
 async def caught(run: Run) -> None:
     await report_errors(run, mistakes(run))
@@ -220,7 +220,7 @@ async def caught(run: Run) -> None:
 
 @agent.workflow("caught-more")
 async def caught_more(run: Run) -> None:
-    await report_errors(run, more_mistakes(run))
+    await report_errors(run, [*value_mistakes(run), *workflow_mistakes(run)])
 
 
 async def report_errors(run: Run, calls: list[Callable[[], Any]]) -> None:

@@ -30,6 +30,7 @@ from streammesh.runs.engine.cpython.refused_calls import forbid_methods, refuse,
 from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, take_back
 from streammesh.runs.engine.sections import current_section
 from streammesh.runtime.protected_tasks import unlist
+from streammesh.wire.rewording import error_message
 
 #: The most callbacks that may run between two events.
 MAX_TURNS = 200_000
@@ -302,7 +303,14 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
         if when != math.inf and not when - self.now <= MAX_TIMER_S:
-            raise ValueError(f"a timer of {when - self.now!r} s is too long for a run: {MAX_TIMER_S:.0f} s are allowed")
+            raise ValueError(
+                error_message(
+                    "timer-length",
+                    "invalid delay {delay!r}: a timer in a workflow can last at most {limit:.0f} seconds",
+                    delay=when - self.now,
+                    limit=MAX_TIMER_S,
+                )
+            )
         when = max(when, 0.0)
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         handle._scheduled = True  # type: ignore[attr-defined]
@@ -325,7 +333,9 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, work: Any, *, name: str | None = None, context: Any = None, eager_start: bool | None = None
     ) -> RunTask:
         if eager_start:
-            raise TypeError("in a workflow, tasks begin in their turn: eager_start=True is not possible")
+            raise TypeError(
+                error_message("eager-start", "a workflow cannot create a task with eager_start=True; omit eager_start")
+            )
         if work in self._ahead:
             return self._ahead.pop(work)
         by, awaitables = maker()
@@ -333,7 +343,11 @@ class RunLoop(asyncio.AbstractEventLoop):
             # `as_completed` iterates over a set, and coroutines are hashed by address.
             if not isinstance(awaitables, (list, tuple)):
                 raise TypeError(
-                    "in a workflow, asyncio.as_completed takes a list of coroutines, or tasks: their order counts"
+                    error_message(
+                        "as-completed",
+                        "in a workflow, asyncio.as_completed needs coroutines in a fixed order; pass a list "
+                        "of coroutines, or pass tasks",
+                    )
                 )
             made = {
                 coro: self._make(coro, None, None) for coro in filter(asyncio.iscoroutine, dict.fromkeys(awaitables))

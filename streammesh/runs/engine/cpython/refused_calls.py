@@ -1,4 +1,4 @@
-"""Rejects the operations that a replay could not repeat. Journals may hold digests of these error texts."""
+"""Rejects the operations that a replay could not repeat."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, NoReturn
+
+from streammesh.wire.rewording import error_message
 
 #: Forbidden operations, and the event loop methods that perform them.
 METHODS = {
@@ -27,20 +29,20 @@ METHODS = {
     "listen on a socket": ("create_server", "create_unix_server"),
     "use a pipe": ("connect_read_pipe", "connect_write_pipe"),
     "start a process": ("subprocess_exec", "subprocess_shell"),
-    "ask the network": ("getaddrinfo", "getnameinfo"),
-    "handle signals of the process": ("add_signal_handler",),
-    "run, stop or close its loop": ("run_forever", "run_until_complete", "stop", "close"),
-    "change how its loop works": ("set_task_factory", "set_exception_handler", "set_default_executor"),
+    "resolve host names": ("getaddrinfo", "getnameinfo"),
+    "handle operating system signals": ("add_signal_handler",),
+    "run, stop or close its event loop": ("run_forever", "run_until_complete", "stop", "close"),
+    "reconfigure its event loop": ("set_task_factory", "set_exception_handler", "set_default_executor"),
 }
 
 
 #: The audit events of the same operations.
 WATCHED = {
     "socket.__new__": "open a connection or use a socket",
-    "socket.getaddrinfo": "ask the network",
+    "socket.getaddrinfo": "resolve host names",
     "subprocess.Popen": "start a process",
     "os.system": "start a process",
-    "os.chdir": "change the folder of the process, in which others work",
+    "os.chdir": "change the working directory",
     "os.posix_spawn": "start a process",
     "os.fork": "start a process",
     "os.forkpty": "start a process",
@@ -52,16 +54,21 @@ WATCHED = {
 
 def refuse_outside() -> NoReturn:
     raise RuntimeError(
-        "a run is used outside of its workflow's own code (in a step's function, a thread or a finalizer), where it "
-        "would not happen again in a replay: do it in the workflow, give the step what it needs as arguments, and use "
-        "what the step returns"
+        error_message(
+            "run-outside",
+            "the Run was used in a step, a thread or a finalizer, but only workflow code may use it; pass the "
+            "step what it needs as arguments, and use the step's result in the workflow",
+        )
     )
 
 
 def refuse(what: str) -> NoReturn:
     raise RuntimeError(
-        f"a workflow cannot {what}: it would not happen again in the same way after a crash; do it in run.step(…) or a "
-        "capability"
+        error_message(
+            "forbidden-operation",
+            "a workflow cannot {what}, because a replay could not repeat that; do it in run.step(…) or a capability",
+            what=what,
+        )
     )
 
 

@@ -22,6 +22,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again
 from streammesh.runs.engine.cpython.event_loop import RunLoop, on_garbage_collection
 from streammesh.runs.engine.cpython.refused_calls import install_audit_hook
 from streammesh.runs.engine.sections import current_section
+from streammesh.wire.rewording import error_message
 
 _GatheringFuture: Any = tasks._GatheringFuture  # type: ignore[attr-defined]
 _WAIT_FOR: Any = tasks.wait_for
@@ -117,9 +118,13 @@ def _checking_hashes(wait: Any) -> Any:
             for kind in map(type, futures):
                 if kind.__hash__ is by_address:
                     raise TypeError(
-                        f"in a workflow, asyncio.wait cannot take a {kind.__name__} that was made by hand together "
-                        "with others: their order would be another one in a replay; use asyncio.create_task(…), or "
-                        "get_running_loop().create_future()"
+                        error_message(
+                            "wait-order",
+                            "in a workflow, asyncio.wait cannot order a directly constructed {kind} among "
+                            "other awaitables; create it with asyncio.create_task(…) or "
+                            "get_running_loop().create_future()",
+                            kind=kind.__name__,
+                        )
                     )
         return wait(futures, timeout, return_when, loop)
 
