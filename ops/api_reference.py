@@ -56,7 +56,7 @@ INSTANTIATED = {
     *("Gateway", "MeshDurability"),
 }
 INTERNAL_FIELDS = {"beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
-INTERNAL_METHODS = {"of", "make"}
+INTERNAL_METHODS = {"await_end", "encloses", "make", "of", "through"}
 #: A longer signature gets one line per parameter.
 WIDTH = 100
 

@@ -1,6 +1,7 @@
-"""The run filters that no index serves: end time, error type and top-level runs.
+"""The run filters that have no index: end time, error type and top-level runs.
 
-They read only fields that every release writes. `meets_conditions` in lua/lib/index_search.lua applies the same rules.
+The filters read only fields that every release writes. `meets_conditions` in lua/lib/index_search.lua applies the same
+rules.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from streammesh.wire.error_text import error_type_of
 from streammesh.wire.option_checks import switch
 from streammesh.wire.text_checks import plain
 
-#: A failed step or child adds this in front of its own error.
+#: The prefix of a run's error if the run failed because a step or child run failed.
 _STEP_FAILED = "StepFailed: "
 _MEMBERS = re.compile(r" sub-exceptions?\): (.*)", re.DOTALL)
 
@@ -73,7 +74,7 @@ class RunConditions:
 
 
 def error_types(error: str) -> list[str]:
-    """Return the class name of a run's error. For `StepFailed`, the class names of its causes follow."""
+    """Return the class name of a run's error, followed by the class names of the causes of a `StepFailed`."""
     names = [error_type_of(error)]
     while error.startswith(_STEP_FAILED):
         error = error.removeprefix(_STEP_FAILED)
@@ -82,7 +83,7 @@ def error_types(error: str) -> list[str]:
 
 
 def _has_error_type(error: str, name: str) -> bool:
-    """Return whether the error, or a member that the message of an exception group lists, has the class ``name``."""
+    """Return whether the error has the class ``name``, or is an exception group whose message lists that class."""
     members = _MEMBERS.search(error)
     return any(
         name in error_types(one) for one in (error, *(re.findall("; ([^;]*)", f"; {members[1]}") if members else ()))

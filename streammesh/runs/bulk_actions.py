@@ -14,9 +14,10 @@ BATCH_SIZE = 100
 
 
 def belongs_to_parent(run: RunRecord) -> bool:
-    """Return whether only its parent may retry the run, because the parent may have handled its failure.
+    """Return whether the run is a child that a bulk retry must skip, because its parent may have handled the failure.
 
-    A child is detached only if every command that started it says so. Earlier releases did not record that.
+    Detached children are not skipped. A child counts as detached only if every command that started it was detached.
+    Earlier releases did not record this, so their children are always skipped.
     """
     starts = run.fields.get("path", "").split()
     return "parent" in run.fields and run.fields.get("detached") != str(len(starts))
@@ -33,7 +34,7 @@ async def verdict_of(action: Awaitable[str]) -> str:
 async def apply_to_each(
     runs: Sequence[RunRecord], perform: Callable[[RunRecord], Awaitable[str]]
 ) -> AsyncIterator[tuple[RunRecord, str]]:
-    """Yield each run with the `verdict_of` its action, or with 'missing' if the run has expired."""
+    """Apply ``perform`` to each run, and yield the run with its verdict. An expired run has the verdict 'missing'."""
 
     async def apply(run: RunRecord) -> str:
         try:
@@ -50,14 +51,14 @@ async def apply_to_each(
 async def retry_each(
     runs: Sequence[RunRecord], retry: Callable[[RunRecord], Awaitable[str]]
 ) -> AsyncIterator[tuple[RunRecord, str]]:
-    """Like `apply_to_each`, but a run that `belongs_to_parent` is not retried, and has the verdict 'child'."""
+    """Retry each run, and yield it with its verdict. A skipped child (see `belongs_to_parent`) gets 'child'."""
     levels: dict[int, list[RunRecord]] = {}
     for run in runs:
         if belongs_to_parent(run):
             yield run, "child"
         else:
             levels.setdefault(whole(run.fields.get("hops")), []).append(run)
-    # Descendants go first. An ancestor's retry may reopen them too, and they would then be reported as unchanged.
+    # Retry descendants first. Otherwise an ancestor's retry could reopen them, and they would be reported as unchanged.
     for hops in sorted(levels, reverse=True):
         async for outcome in apply_to_each(levels[hops], retry):
             yield outcome

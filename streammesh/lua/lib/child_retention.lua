@@ -1,21 +1,21 @@
--- Keeps a finished child for as long as a retry of its parent may need it.
+-- Extends the retention of a finished child run while its parent can still be retried.
 -- Uses record_index, archive_queue
 --
--- The parent's head lists such children as `keeps <id>`. The `expires` field of a run has two times in epoch ms: the
--- end of its own retention, and the end of the longer one that its parent needs.
+-- The parent's record has a field `keeps <id>` for each such child. A run's `expires` field holds two times in epoch
+-- ms: its normal expiry, and the extended expiry that its parent needs.
 
--- Returns when a child expires whose own retention ends at `own`, and lists it with its parent.
+-- Registers a child with its parent and returns the child's extended expiry. `own` is its normal expiry.
 local function keep_for_parent(id, parent_id, own, now)
   local key = TAG .. 'run:' .. parent_id
   local parent = soft('HMGET', key, 'state', 'expires') or {}
   if not parent[1] or parent[1] == 'succeeded' then return own end
   redis.call('HSET', key, 'keeps ' .. id, '1')
-  -- The time is limited, because an agent of an earlier release may end the parent and not release the child.
+  -- Extend by at most 7 days, because an agent of an earlier release may end the parent without releasing the child.
   if index_group(parent[1]) == 'open' then return math.max(own, now + 604800000) end
   return math.max(own, finite(string.match(parent[2] or '', '%d+$')) or 0)
 end
 
--- Lets the children that `head` lists expire at `needed_until`, or at the end of their own retention if that is later.
+-- Sets the expiry of each child registered in `head` to `needed_until`, or to its normal expiry if that is later.
 local function retain_children(id, head, needed_until, now)
   for name in pairs(head) do
     local child_id = string.match(name, '^keeps (.+)$')

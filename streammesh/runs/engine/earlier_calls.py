@@ -1,14 +1,15 @@
 """Reads the calls of a journal together with their outcomes, including those that a retry has superseded.
 
-A retry keeps every journal record. It turns the failure, the commands without an outcome and the commands issued after
-the failure into ``superseded`` records, whose ``was`` field holds their former kind, and which a replay does not
-deliver. It then appends:
+A retry keeps every journal record. It marks the failure, the commands without an outcome and the commands issued after
+the failure as ``superseded``. A replay skips such records, and their ``was`` field holds their former kind. The retry
+then appends:
 
     {"what":"patched","path":"retry/2",…}                     makes agents of earlier releases report a mismatch
     {"what":"retry","by":"ada","steps":["summarize.3"],"kept":4,"children":{"doc-7:a":true},…}
 
 ``steps`` are the failed steps that run again. ``kept`` counts the leading notifications that have not changed.
-``children`` are the runs that wait to be asked for again, and whether each has results that a new run would repeat.
+``children`` has the child runs that stay paused until the workflow starts them again. The value is true if the child
+has completed work that a new run would repeat.
 Release 0.3 used the path ``retry/``, wrote neither of these two fields, and left the failed command in place.
 
 A later command that repeats a superseded one has that record's index in ``repeats``. Its ``task`` or ``run`` field has
@@ -29,7 +30,7 @@ Record = Mapping[str, Any]
 
 
 def kind_of(record: Record) -> str:
-    """Return what a record is, or was before a retry. The start of an at-most-once step counts as a step."""
+    """Return a record's original kind, even if it is superseded. The start of an at-most-once step counts as a step."""
     kind = str(record.get("was", record["what"]))
     return "step" if kind == "begin" else kind
 
@@ -45,7 +46,7 @@ def is_task(scope: str) -> bool:
 
 
 def parents_of(scope: str) -> Iterator[str]:
-    """Yield the tasks above ``scope``, up to the workflow's main task."""
+    """Yield the ancestor tasks of ``scope``, up to the workflow's main task."""
     while scope:
         scope = scope.rpartition(".")[0]
         yield scope
@@ -53,23 +54,23 @@ def parents_of(scope: str) -> Iterator[str]:
 
 @dataclass(slots=True, eq=False)
 class RecordedCall:
-    """A command, and what became of it."""
+    """A recorded command and its outcome."""
 
     index: int
     record: Record
     outcome: Record | None = None
     #: Whether the step runs at most once.
     once: bool = False
-    #: Whether a retry has decided that it runs again.
+    #: Whether a retry has selected this call to run again.
     retried: bool = False
-    #: Whether a later command has repeated it.
+    #: Whether a later command has repeated this call.
     repeated: bool = False
-    #: The failed call in whose error handler it ran, and whether a retry has made that handler obsolete.
+    #: The failed call whose error handler issued this call, and whether a retry has made that handler obsolete.
     handles: RecordedCall | None = None
     in_handler: bool = False
-    #: For a superseded call: how many leading notifications the workflow still receives as it did before.
+    #: For a superseded call: the number of notifications at the start of the journal that no retry has changed.
     kept: int = -1
-    #: How many retries preceded it.
+    #: The number of retries before this call.
     attempt: int = 0
     #: The generated fields of its result (see `with_defaults`).
     defaults: Any = None
@@ -84,12 +85,12 @@ class RecordedCall:
         return kind_of(self.record), self.record["name"]
 
     def precedes(self, other: RecordedCall) -> bool:
-        """Return whether it came before ``other``. Calls from different attempts have no known order."""
+        """Return whether this call came before ``other``. Calls from different attempts have no known order."""
         return self.attempt == other.attempt and self.index < other.index
 
     @property
     def is_available(self) -> bool:
-        """Whether it is superseded, and a new command can still repeat it."""
+        """Whether the call is superseded and no new command has repeated it yet."""
         return self.record["what"] == "superseded" and not self.repeated
 
     @property
@@ -98,12 +99,12 @@ class RecordedCall:
 
     @property
     def is_fixed_in_place(self) -> bool:
-        """Whether a replay reaches the point where it was issued, so that its path identifies it."""
+        """Whether a replay issues the call at the same point as before, so that its path identifies it."""
         return self.record["after"] <= self.kept and not self.in_handler
 
 
 def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
-    """Return all commands but the marks, in journal order."""
+    """Return all commands except ``patched`` records, in journal order."""
     inherited = records[0].get("fork", {}).get("records", 0)
     calls: dict[int, RecordedCall] = {}
     latest: dict[str, RecordedCall] = {}
@@ -134,7 +135,7 @@ def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
                 if index >= inherited and record["repeats"] in calls:
                     calls[record["repeats"]].repeated = True
             elif repeats_by_path and former and former.name == call.name and not difference(former.record, record):
-                # Release 0.3 wrote no digest of its own, but copied the record of a step that it reused.
+                # Release 0.3 copied the record of a reused step instead of writing a new digest.
                 former.repeated |= record.get("args") in (None, former.record.get("args"))
             calls[index] = latest[call.path] = call
         elif record.get("of") in latest:
@@ -151,7 +152,7 @@ def _place(calls: list[RecordedCall], retries: list[tuple[int, int]]) -> None:
     """Set ``kept`` and ``in_handler``. ``retries`` has the index and the ``kept`` field of each retry."""
     for call in calls:
         call.kept = min((kept for index, kept in retries if index > call.index), default=-1)
-    # The code's own exception, or a cancellation, was a failure only if its task did not continue afterwards.
+    # A workflow exception or a cancellation counts as the failure only if its task issued no normal command afterwards.
     continued: set[tuple[int, str]] = set()
     enclosing = any(
         call.retried and call.record.get("handling") == "-" and call.record["after"] <= call.kept for call in calls
