@@ -22,7 +22,7 @@ def quick(folder: str) -> str:
 
 
 @pytest.mark.parametrize("way", ["thread", "process", "batch", "can_handle"])
-async def test_timely_result_is_accepted_despite_a_blocked_event_loop(
+async def test_handler_that_finishes_in_time_does_not_time_out_because_the_event_loop_was_blocked(
     url: str, namespace: str, tmp_path: Path, way: Any
 ) -> None:
     agent = Agent("shop", lease=20)

@@ -128,7 +128,7 @@ DRAINING = ABANDONED.replace(
 
 
 @pytest.mark.parametrize("application", [ABANDONED, DRAINING], ids=["at work", "draining"])
-def test_abandoned_agent_leaves_no_pending_asyncio_task(
+def test_agent_whose_mesh_is_closed_under_it_leaves_no_pending_asyncio_task(
     script: Callable[..., subprocess.Popen[str]], application: str
 ) -> None:
     """Its mesh is closed under it, and then the loop: nobody but itself could end what is not listed."""

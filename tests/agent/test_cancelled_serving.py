@@ -63,7 +63,9 @@ async def test_agent_cancelled_during_a_drain_finishes_the_drain(url: str, names
         assert (await mesh.agents(), tasks_of_agents()) == ([], [])
 
 
-async def test_message_of_a_cancelled_reader_goes_to_the_next_reader_immediately(url: str, namespace: str) -> None:
+async def test_topic_message_goes_to_the_next_subscriber_immediately_if_its_subscriber_is_cancelled(
+    url: str, namespace: str
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         opened, got = asyncio.Event(), asyncio.Event()
 
@@ -121,7 +123,7 @@ async def test_closing_the_mesh_under_its_agent_does_not_fail_tasks(
         await serving
 
 
-async def test_run_to_completion_finishes_the_work_and_then_raises_the_cancellation() -> None:
+async def test_run_to_completion_helper_delays_a_cancellation_until_the_work_has_finished() -> None:
     done = []
 
     async def work() -> str:

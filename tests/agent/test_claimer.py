@@ -21,7 +21,7 @@ async def mesh(request: pytest.FixtureRequest, url: str, namespace: str) -> Asyn
         yield mesh
 
 
-async def test_one_slot_serves_any_number_of_shards_without_waiting_between_them(mesh: Mesh) -> None:
+async def test_agent_with_one_slot_takes_tasks_from_all_shards_without_delay(mesh: Mesh) -> None:
     agent = Agent("one-armed", slots=1)
     at_once = []
 
@@ -91,7 +91,7 @@ async def test_agent_without_a_free_slot_leaves_tasks_to_other_agents(mesh: Mesh
                     await long.result(5)
 
 
-async def test_task_that_arrives_with_a_pause_waits_without_busy_polling(mesh: Mesh, url: str) -> None:
+async def test_task_that_arrives_as_its_capability_is_paused_causes_no_busy_polling(mesh: Mesh, url: str) -> None:
     agent = Agent("patient", lease=0.5)
     ran = []
 

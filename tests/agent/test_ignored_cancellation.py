@@ -324,7 +324,7 @@ async def test_cancelled_task_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     assert begun == [1]
 
 
-async def test_result_completed_before_the_stop_is_kept(mesh: Mesh, serve: Serve) -> None:
+async def test_result_is_kept_if_the_handler_finished_before_it_was_asked_to_stop(mesh: Mesh, serve: Serve) -> None:
     agent, stopped = Agent("complete"), []
 
     @agent.around
@@ -344,7 +344,9 @@ async def test_result_completed_before_the_stop_is_kept(mesh: Mesh, serve: Serve
     assert stopped
 
 
-async def test_message_is_undelivered_if_its_handler_swallows_the_stop(mesh: Mesh, serve: Serve) -> None:
+async def test_message_is_dead_lettered_if_its_handler_swallows_the_shutdown_cancellation(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, begun = Agent("listens", lease=1.0, grace=0.1), []
 
     @agent.on("files")
@@ -417,7 +419,7 @@ async def test_explain_reports_a_task_waiting_for_a_child_that_has_no_free_slot(
     assert await mesh.call("child", timeout=20) == "done"
 
 
-async def test_uncancelled_and_reraised_cancellation_is_still_a_timeout(mesh: Mesh, serve: Serve) -> None:
+async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("anyio-like")
 
     @agent.capability("uncancels", timeout=0.05)

@@ -47,7 +47,7 @@ async def test_suspect_tasks_run_one_at_a_time_with_fewest_deaths_first(
     assert said == [f"{id} {turn}" for id in ("first", "second", "bad", "worst") for turn in ("now", "over")]
 
 
-async def test_task_with_two_agent_deaths_is_marked_as_tried_when_it_starts(mesh: Mesh) -> None:
+async def test_task_that_has_lost_two_agents_records_each_further_attempt_before_it_starts(mesh: Mesh) -> None:
     agent, seen = Agent("careful"), dict[str, Any]()
 
     @agent.capability("look")

@@ -55,7 +55,7 @@ async def test_refused_task_goes_to_another_agent(mesh: Mesh, serve: Serve) -> N
     assert (record.fields["refused"], record.fields.get("failures", "0")) == (tired, "0")
 
 
-async def test_task_refused_twice_goes_to_any_agent_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
+async def test_task_that_two_agents_refused_runs_on_another_agent_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     did: list[str] = []
     asked: list[str] = []
     open_again = threading.Event()

@@ -44,7 +44,7 @@ async def test_run_with_many_steps_does_not_starve_other_runs(threads: Threads) 
     assert sorted(did) == sorted(runs)
 
 
-async def test_cancelled_step_passes_its_turn_to_the_next_step(threads: Threads) -> None:
+async def test_cancelling_a_step_that_waits_for_a_thread_does_not_block_the_next_step(threads: Threads) -> None:
     did: list[int] = []
     steps = [asyncio.create_task(threads.call("run", partial(did.append, number))) for number in range(9)]
     await asyncio.sleep(0)
@@ -55,7 +55,7 @@ async def test_cancelled_step_passes_its_turn_to_the_next_step(threads: Threads)
     assert did == [0, 2, 4, 6, 8, 9]
 
 
-async def test_call_is_refused_and_never_runs_if_no_thread_can_be_started() -> None:
+async def test_function_is_rejected_and_never_runs_if_no_thread_can_be_started() -> None:
     class Full(ThreadPoolExecutor):
         queued: Callable[[], Any]
 

@@ -12,7 +12,7 @@ MANY = [f"c{number}" for number in range(2 * MAX_CACHED_NAMES)]
 
 
 @pytest.mark.parametrize("names", [["a"], ["a", "b", "c"], MANY], ids=len)
-def test_each_capability_is_read_first_in_turn(names: list[str]) -> None:
+def test_claim_order_rotates_so_that_no_capability_starves(names: list[str]) -> None:
     lanes = TaskStreams(Keys("mesh"), "reader.1", names)
     lanes.add(0, "high")
     size = len(names) * len(PRIORITY_ROTATION)
@@ -25,7 +25,7 @@ def test_each_capability_is_read_first_in_turn(names: list[str]) -> None:
         assert order.about[::2] == order.capabilities
 
 
-def test_stream_orders_are_built_lazily_for_many_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_orders_are_not_all_built_in_advance_for_many_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:
     """All orders of a round are as many names as the square of the capabilities: nobody waits for them."""
     made = 0
 

@@ -75,7 +75,7 @@ def test_report_is_repeated_until_redis_acknowledges_it() -> None:
     assert counts.report()[0] == first[0] + 1
 
 
-def test_reports_stay_small_and_rotate_through_all_capabilities() -> None:
+def test_task_counter_reports_stay_small_and_eventually_cover_every_capability() -> None:
     counts = counted()
     names = [f"capability-with-a-long-name.{n}" for n in range(200)]
     told: dict[str, int] = dict.fromkeys(names, 0)

@@ -168,7 +168,9 @@ async def test_non_json_result_dead_letters_the_task(mesh: Mesh, returned: Any) 
         await task.result(1)
 
 
-async def test_option_that_shadows_a_payload_field_is_logged_once(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_warning_is_logged_once_if_an_option_has_the_name_of_a_handler_parameter(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent, name = Agent("store"), f"list-{mesh.namespace}"
 
     @agent.capability(name)

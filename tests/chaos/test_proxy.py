@@ -38,7 +38,7 @@ async def test_proxy_forwards_traffic_by_default(port):
         assert await say(proxy.port, "PING") == b"+PONG\r\n"
 
 
-async def test_cut_reply_still_executes_the_command(port, namespace):
+async def test_command_is_executed_although_the_proxy_drops_its_reply(port, namespace):
     async with Proxy(port) as proxy:
         proxy.cut_replies(1)
         assert await say(proxy.port, f"INCR {namespace}") == b""
@@ -55,7 +55,7 @@ async def test_truncated_request_does_not_execute_the_command(port, namespace):
 
 
 @pytest.mark.parametrize(("cut", "answer"), [(True, b""), (False, b"+PONG\r\n")])
-async def test_blackholed_connection_is_closed_or_resumes(port, cut, answer):
+async def test_connection_that_the_proxy_stalls_is_later_closed_or_resumed(port, cut, answer):
     async with Proxy(port) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
         swallowing = asyncio.create_task(proxy.swallow(0.2, cut=cut))

@@ -34,7 +34,7 @@ def _passes(seed: int, **setting: int) -> None:
 
 @pytest.mark.timeout(400)
 @pytest.mark.full
-def test_runs_end_once_with_the_right_result(seed):
+def test_every_run_ends_once_with_the_right_result_despite_faults(seed):
     _passes(seed, runs=100, faults=12)
 
 

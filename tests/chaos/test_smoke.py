@@ -73,7 +73,7 @@ def test_chaos_run_has_no_violations_on_any_server_or_fsync_policy(seed, flavour
 
 @pytest.mark.full
 @pytest.mark.timeout(400)
-async def test_a_short_cluster_run_with_a_failover_loses_nothing(tmp_path):
+async def test_cluster_failover_during_a_short_chaos_run_loses_no_task(tmp_path):
     # This seed's first faults include a failover and killed agents.
     outcome = await cluster.play(tmp_path, 7, tasks=300, faults=5)
     assert outcome.faults.keys() >= {"agent killed", "forced failover"}

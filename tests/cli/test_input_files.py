@@ -94,7 +94,7 @@ def test_lines_option_accepts_a_json_array(cli: Cli, tmp_path: Path, indent: int
         ('{\n "rows": [\n  {"n": 1}\n ]\n}\n', "jq -c"),
     ],
 )
-def test_lines_enqueues_no_fragment_of_a_document(cli: Cli, text: str, cause: str) -> None:
+def test_lines_option_rejects_multiline_json_without_enqueueing_any_part(cli: Cli, text: str, cause: str) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin=text)
     assert (outcome.code, outcome.out) == (2, "")
     assert cause in outcome.err

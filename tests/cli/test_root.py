@@ -312,7 +312,7 @@ def test_time_without_a_zone_warns_that_local_time_is_assumed(cli: Cli) -> None:
     assert "time zone" not in cli.ok("-q", "enqueue", "greet", "--at", "2999-12-01").err
 
 
-def test_empty_result_names_the_available_values(cli: Cli) -> None:
+def test_command_that_finds_nothing_lists_the_available_values(cli: Cli) -> None:
     assert "no events of type bogus; the log has: none" in cli.ok("events", "--type", "bogus").err
     task = cli.ok("enqueue", "greet", "--in", "1h").out.strip()
     cli.ok("task", "cancel", task)

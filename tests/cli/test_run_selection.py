@@ -36,9 +36,7 @@ async def test_a_filter_retries_an_awaited_child_through_its_parent(cli: Cli, ou
     assert outage.charges == ["primary"]
 
 
-async def test_a_filter_retries_only_children_that_are_known_to_be_detached(
-    cli: Cli, mesh: Mesh, outage: Outage
-) -> None:
+async def test_retry_by_filter_skips_child_runs_unless_they_are_detached(cli: Cli, mesh: Mesh, outage: Outage) -> None:
     for id in ("detached", "detached-orphan", "old"):
         await outage.start("detaching", id, "succeeded")
         await outage.reaches(f"{id}:pay", "failed")
@@ -120,7 +118,7 @@ async def test_a_retry_that_reruns_no_step_prints_the_fork_command(
         assert words in retried.err
 
 
-async def test_commands_select_an_incident_by_end_time_and_error(cli: Cli, mesh: Mesh, outage: Outage) -> None:
+async def test_run_commands_filter_by_end_time_and_error(cli: Cli, mesh: Mesh, outage: Outage) -> None:
     for workflow, id in (("order", "long"), ("payment", "earlier"), ("buggy", "bug")):
         await outage.start(workflow, id)
     await mesh.store.command("HSET", mesh.keys.run("earlier"), "finished_at", "2020-01-01T00:00:00.000Z")

@@ -135,7 +135,10 @@ async def test_subclass_that_would_arrive_as_its_base_class_is_rejected(
         # The work is done: callers by name get all of its result, and the log names what the others miss.
         assert await mesh.call("make", timeout=10) == {"name": "c", "radius": 2.5}
         assert await (await mesh.start("build")).result(10) == [{"name": "c", "radius": 2.5}]
-        assert caplog.text.count("returns a different class than it declares: this Circle would be deserialized as Shape") == 2
+        assert (
+            caplog.text.count("returns a different class than it declares: this Circle would be deserialized as Shape")
+            == 2
+        )
 
 
 German = Annotated[

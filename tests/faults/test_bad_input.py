@@ -219,7 +219,11 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "bytes": ({"payload": {"n": b"x"}}, InvalidPayload, "not JSON"),
     "bytes in a set": ({"payload": {"n": {b"x"}}}, InvalidPayload, "not JSON: the value at 'n' is of type bytes"),
     "an object": ({"payload": {"n": object()}}, InvalidPayload, "not JSON"),
-    "a pair as key": ({"payload": {"n": {(1, 2): 3}}}, InvalidPayload, "not JSON: the value at 'n' is of type dict: its key"),
+    "a pair as key": (
+        {"payload": {"n": {(1, 2): 3}}},
+        InvalidPayload,
+        "not JSON: the value at 'n' is of type dict: its key",
+    ),
     "two keys that are one": ({"payload": {"n": {1: 2, "1": 3}}}, InvalidPayload, "two of its keys become '1'"),
     "an integer beyond 64 bits": ({"payload": {"n": 2**64}}, InvalidPayload, "not JSON"),
     "a lone surrogate": ({"payload": {"n": "\ud800"}}, InvalidPayload, "not JSON"),

@@ -123,7 +123,7 @@ async def test_bad_requests_get_protocol_errors_and_enqueue_nothing(gateways: Ga
     assert (await rpc(http, "ListTasks"))["tasks"] == []
 
 
-async def test_call_of_another_caller_looks_like_an_unknown_id(gateways: Gateways) -> None:
+async def test_callers_cannot_tell_that_the_call_of_another_caller_exists(gateways: Gateways) -> None:
     await gateways.agent()
     async with Receiver() as receiver:
         url = await gateways.serve(protocols=["a2a"], push_to=receiver.targets())
@@ -195,7 +195,7 @@ async def test_text_part_is_parsed_as_json_parameters_and_never_ignored(gateways
     assert (await send(http, message("search", text="hats")))["code"] == -32602
 
 
-async def test_a_streamed_reply_has_the_chunks_before_its_question(gateways: Gateways) -> None:
+async def test_stream_sends_all_chunks_before_the_question_that_follows_them(gateways: Gateways) -> None:
     agent = Agent("drafts")
 
     @agent.capability("write")
@@ -220,7 +220,7 @@ async def test_a_streamed_reply_has_the_chunks_before_its_question(gateways: Gat
         assert events[-1]["statusUpdate"]["status"]["state"] == "TASK_STATE_INPUT_REQUIRED"
 
 
-async def test_push_warns_without_an_agent_and_later_delivers_a_large_result(
+async def test_push_notification_waits_for_a_delivery_agent_and_includes_a_large_result(
     gateways: Gateways, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, report = Agent("reports"), "x" * 2**21

@@ -59,7 +59,7 @@ async def test_bad_requests_enqueue_nothing(http, mesh):
 
 
 @on_both
-async def test_call_of_another_caller_looks_like_an_unknown_id(http, gateways):
+async def test_callers_cannot_tell_that_the_call_of_another_caller_exists(http, gateways):
     call, bob = await start(http, "approve", amount=5), gateways.client(str(http.base_url), BOB)
     answer = f"/answers/{call['questions'][0]['key']}"
     for path in ("", "?wait=1", "/stream", "/cancel", answer, f"{answer}/decline", "/signals/go"):
@@ -90,7 +90,7 @@ async def test_the_quota_counts_open_calls(http):
     assert (await start(http, "add", a=1, b=2))["result"] == 3
 
 
-async def test_a_closed_stream_frees_its_place_in_the_quota(gateways):
+async def test_closed_stream_no_longer_counts_toward_the_stream_quota(gateways):
     await gateways.agent()
     http = gateways.client(await gateways.serve(max_streams=1))
     path = f"/v1/calls/{(await start(http, 'gated', wait=0))['id']}/stream"

@@ -108,7 +108,7 @@ async def test_requests_get_503_while_redis_is_down(gateways, tmp_path):
 
 
 @pytest.mark.full
-async def test_sigterm_ends_waits_and_calls_outlast_all_processes(gateways, mesh):
+async def test_sigterm_ends_waiting_requests_and_their_calls_finish_later(gateways, mesh):
     agent = await gateways.agent_process()
     agent.terminate()
     await asyncio.to_thread(agent.process.wait)

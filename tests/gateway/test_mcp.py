@@ -132,14 +132,14 @@ async def test_the_typescript_clients_answer_a_question(shop):
 @pytest.mark.full
 @pytest.mark.every_case
 @pytest.mark.parametrize("mode", ["legacy", "auto"])
-async def test_a_host_answers_a_question_over_stdio(shop, url, namespace, mode):
+async def test_mcp_host_answers_a_question_over_stdio(shop, url, namespace, mode):
     arguments = ["-m", "streammesh", "--url", url, "--namespace", namespace, "mcp", "--expose", "order"]
     host = StdioServerParameters(command=sys.executable, args=arguments)
     async with Client(host, mode=mode, elicitation_callback=choose_large) as mcp:
         assert (await mcp.call_tool("order")).structured_content == {"result": "large"}
 
 
-async def test_an_invalid_form_is_asked_again_and_nested_fields_are_json(shop, gateways):
+async def test_invalid_form_answer_repeats_the_question_and_nested_fields_take_json(shop, gateways):
     state = (await call(shop.http, "ship"))["requestState"]
     again = await call(shop.http, "ship", requestState=state, inputResponses={"parcel": accept(weights="heavy")})
     form = again["inputRequests"]["parcel"]["params"]
@@ -152,7 +152,7 @@ async def test_an_invalid_form_is_asked_again_and_nested_fields_are_json(shop, g
     assert done["structuredContent"] == {"weights": [1, 2], "note": None, "express": False}
 
 
-async def test_a_task_keeps_its_question_after_an_invalid_answer_and_can_be_declined(shop):
+async def test_question_stays_open_after_an_invalid_answer_and_can_be_declined(shop):
     id = (await call(shop.http, "order", TASKS))["taskId"]
     assert (await task_in(shop.http, id, "input_required"))["ttlMs"] is None
     invalid = await rpc(shop.http, "tasks/update", TASKS, taskId=id, inputResponses={"size": accept(answer="huge")})
@@ -179,7 +179,7 @@ async def test_a_client_without_tasks_cancels_a_running_call(shop, monkeypatch):
     assert shop.cancelled.is_set()
 
 
-async def test_a_client_that_leaves_without_an_id_cancels_its_call(shop):
+async def test_call_is_cancelled_if_its_client_disconnects_before_it_gets_the_call_id(shop):
     request = asyncio.create_task(call(shop.http, "hold"))
     await asyncio.wait_for(shop.started.wait(), 30)
     request.cancel()
@@ -194,7 +194,7 @@ async def test_one_idempotency_key_on_two_gateways_starts_one_call(shop, gateway
     assert len(await gateways.last.calls.list(server.Caller("ada"))) == 1
 
 
-async def test_call_of_another_caller_looks_like_an_unknown_id(shop, gateways):
+async def test_callers_cannot_tell_that_the_call_of_another_caller_exists(shop, gateways):
     id = (await call(shop.http, "order", TASKS))["taskId"]
     await task_in(shop.http, id, "input_required")
     bob = gateways.client(shop.url, BOB)
@@ -214,7 +214,7 @@ async def test_call_of_another_caller_looks_like_an_unknown_id(shop, gateways):
     assert (await rpc(shop.http, "tasks/get", TASKS, taskId=id))["status"] == "input_required"
 
 
-async def test_exceptions_and_questions_to_others_are_hidden_from_the_caller(shop, mesh):
+async def test_caller_sees_neither_exception_details_nor_questions_for_other_people(shop, mesh):
     crashed = await call(shop.http, "crash")
     id = (await call(shop.http, "review", TASKS))["taskId"]
     await eventually(mesh.inbox.count)
@@ -249,7 +249,7 @@ async def test_bad_requests_get_protocol_errors_and_start_nothing(shop, gateways
 
 
 @pytest.mark.full
-async def test_calls_that_began_on_a_killed_gateway_end_on_another(shop, gateways):
+async def test_call_started_on_a_killed_gateway_can_be_finished_on_another_gateway(shop, gateways):
     first, second = [await gateways.process("--protocols", "mcp", expose=EXPOSED) for _ in range(2)]
     http = gateways.client(first.url, ADA)
     states = [(await call(http, "order"))["requestState"] for _ in range(100)]

@@ -109,7 +109,7 @@ async def test_cancelling_the_run_cancels_the_remote_task(gateways, mesh, protoc
     await remote_is(gateways, "cancelled")
 
 
-async def test_cancelling_an_mcp_call_without_a_task_cancels_its_form(gateways, mesh):
+async def test_cancelling_a_plain_mcp_call_withdraws_its_question(gateways, mesh):
     await connect(gateways, "mcp", "approve", mode="inline")
     run = await relay(mesh, "approve", amount=5)
     await question(mesh)
@@ -143,7 +143,7 @@ async def test_a_question_is_withdrawn_when_the_remote_task_ends(gateways, mesh,
 
 @pytest.mark.parametrize(("protocol", "state"), [("mcp", "failed"), ("a2a", "cancelled")])
 @pytest.mark.full
-async def test_declining_ends_the_remote_task(gateways, mesh, protocol, state):
+async def test_declining_a_remote_question_ends_the_remote_task(gateways, mesh, protocol, state):
     await connect(gateways, protocol, "approve")
     run = await relay(mesh, "approve", amount=5)
     await mesh.inbox.decline(await question(mesh), by="operator")
@@ -201,7 +201,9 @@ async def test_long_polling_workflow_continues_as_new(gateways, mesh, monkeypatc
 
 @pytest.mark.full
 @both_protocols
-async def test_a_call_survives_sigkill_with_one_remote_task(gateways, mesh, monkeypatch, protocol):
+async def test_outbound_call_survives_sigkill_without_starting_a_second_remote_task(
+    gateways, mesh, monkeypatch, protocol
+):
     await gateways.agent()
     url = await gateways.serve(protocols=[protocol], expose=["approve:task"])
     monkeypatch.setenv("OUTBOUND_TEST_GATEWAY", f"{protocol} {url}")
@@ -294,7 +296,7 @@ async def test_agent_card_cannot_redirect_credentials_to_another_origin(gateways
     assert await remote_states(gateways) == []
 
 
-async def test_only_an_exact_name_exposes_an_outbound_call(gateways):
+async def test_outbound_call_is_exposed_by_its_exact_name_but_not_by_a_wildcard(gateways):
     url = await gateways.serve(protocols=["http"], expose=["*", "outbound.*", "outbound.echo", "streammesh.poll.add"])
     await gateways.agent(calling_agent("mcp", url, "add", "echo"))
     offers = await gateways.last.calls.offers(Caller("ada"))
@@ -305,7 +307,7 @@ async def test_only_an_exact_name_exposes_an_outbound_call(gateways):
 @pytest.mark.parametrize(
     ("url", "headers"), [("ftp://secret@127.0.0.1", None), ("http://127.0.0.1", {"Authorization": "secret\n"})]
 )
-def test_a_bad_declaration_is_rejected_without_quoting_it(declare, url, headers):
+def test_invalid_outbound_declaration_raises_without_revealing_secrets(declare, url, headers):
     with pytest.raises(ConfigError) as rejected:
         declare(Agent("calling"), "search", url, headers=headers)
     assert "secret" not in str(rejected.value)

@@ -20,7 +20,7 @@ async def receiver() -> AsyncIterator[Receiver]:
         yield started
 
 
-async def test_the_request_goes_to_the_checked_address_with_the_name_for_tls_and_host(receiver: Receiver) -> None:
+async def test_push_connects_to_the_validated_ip_and_keeps_the_host_name_for_tls(receiver: Receiver) -> None:
     assert await receiver.targets().post(URL, {}, b"{}") == 204
     [request] = receiver.addressed
     assert str(request.url) == f"https://{PUBLIC}/secret-path"
@@ -55,7 +55,7 @@ async def test_host_is_rejected_if_any_of_its_addresses_is_not_public(receiver: 
     assert receiver.addressed == []
 
 
-async def test_a_public_address_inside_ipv6_is_allowed(receiver: Receiver) -> None:
+async def test_public_ipv4_address_embedded_in_ipv6_is_allowed(receiver: Receiver) -> None:
     receiver.names["hooks.example.test"] = [f"::ffff:{PUBLIC}", f"64:ff9b::{PUBLIC}", "2002:5db8:d822::"]
     assert len(await receiver.targets().check(URL)) == 3
 
@@ -69,7 +69,7 @@ async def test_host_name_is_checked_again_at_each_delivery(receiver: Receiver) -
     assert receiver.addressed == []
 
 
-async def test_a_private_address_needs_a_literal_entry_or_a_listed_network(receiver: Receiver) -> None:
+async def test_private_address_is_allowed_only_if_it_or_its_network_is_listed(receiver: Receiver) -> None:
     own = f"http://127.0.0.1:{receiver.port}"
     assert await receiver.targets(own).post(f"{own}/events", {}, b"{}") == 204
     receiver.names["billing"] = ["10.1.2.3"]

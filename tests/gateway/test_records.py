@@ -119,7 +119,9 @@ async def reached(mesh: Mesh, id: str, condition: Callable[[CallRecord], Any] = 
         return await until(changes, condition)
 
 
-async def test_offers_have_schemas_and_docstrings_and_outlast_their_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_exposed_functions_keep_their_schemas_and_docstrings_after_their_agent_stops(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = shop()
 
     @agent.workflow("confirm", version=2)
@@ -148,7 +150,9 @@ async def test_offers_have_schemas_and_docstrings_and_outlast_their_agent(mesh: 
 
 
 @pytest.mark.parametrize(("kind", "name"), [("task", "add"), ("run", "confirm")])
-async def test_a_repeated_submit_attaches_and_only_the_owner_sees_the_call(mesh: Mesh, kind: Any, name: str) -> None:
+async def test_repeated_submit_returns_the_same_call_which_only_its_owner_can_read(
+    mesh: Mesh, kind: Any, name: str
+) -> None:
     calls, offer = CallRecords(mesh), Offer(kind, name)
     id = await submit(mesh, kind, name, {"a": 1, "b": 2}, retention=7200)
     assert not await calls.submit(offer, {"b": 2, "a": 1}, id=id, owner="ada")
@@ -165,7 +169,7 @@ async def test_a_repeated_submit_attaches_and_only_the_owner_sees_the_call(mesh:
     assert 3600 < await mesh.store.command("TTL", key) <= 7200
 
 
-async def test_a_result_is_kept_for_the_calls_retention(mesh: Mesh, serve: Serve) -> None:
+async def test_result_is_kept_for_the_retention_period_of_its_call(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     record = await reached(mesh, await submit(mesh, "task", "chart"))
     assert contents_of(record.result) == [Content("a chart"), Content(file=b"\x89PNG", media_type="image/png")]
@@ -202,7 +206,7 @@ class Coupon:
             raise FileNotFoundError("/srv/secret/coupons.db")
 
 
-async def test_a_caller_sees_a_validators_verdict_but_not_its_crash(
+async def test_caller_sees_validation_errors_but_not_the_details_of_a_validator_crash(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("coupons")
@@ -267,7 +271,9 @@ async def test_question_key_is_never_reused_and_a_question_can_be_declined(mesh:
     assert (await reached(mesh, id)).result == ["ada", "not now"]
 
 
-async def test_deliveries_are_enqueued_for_the_callers_questions_and_for_every_end(mesh: Mesh, serve: Serve) -> None:
+async def test_push_notifications_are_enqueued_for_caller_questions_and_finished_calls(
+    mesh: Mesh, serve: Serve
+) -> None:
     calls, agent, delivered = CallRecords(mesh), shop(), []
 
     @agent.capability(PUSH_CAPABILITY)
@@ -300,7 +306,7 @@ async def test_deliveries_are_enqueued_for_the_callers_questions_and_for_every_e
         await mesh.dead.remove(letter)
 
 
-async def test_a_list_has_only_the_owners_calls_although_steps_inherit_the_owner(mesh: Mesh, serve: Serve) -> None:
+async def test_call_list_has_only_the_calls_of_its_owner_and_none_of_their_steps(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     calls, ids = CallRecords(mesh), []
     for n in range(3):

@@ -214,7 +214,7 @@ async def test_batches_by_key_fill_up_when_keys_are_interleaved(mesh: Mesh, serv
     assert calls == [(1, 10)] * 30
 
 
-async def test_a_batch_by_key_leaves_the_backlog_of_one_key_to_other_agents(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_that_batches_by_key_leaves_excess_tasks_of_a_key_to_other_agents(mesh: Mesh, serve: Serve) -> None:
     held, release = [], asyncio.Event()
 
     def make(name: str) -> Agent:
@@ -236,7 +236,7 @@ async def test_a_batch_by_key_leaves_the_backlog_of_one_key_to_other_agents(mesh
     await mesh.results(tasks, timeout=20)
 
 
-async def test_a_paused_batch_claims_nothing(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_claims_no_tasks_of_a_paused_batch_capability(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("ann", lease=1.0)
 
     @agent.batch("embed", size=2, wait=0.01)

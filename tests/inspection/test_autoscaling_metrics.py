@@ -77,7 +77,7 @@ async def test_queued_runs_and_overdue_sleeps_are_runnable_without_agents(sharde
     assert await metric(sharded, "runs_runnable", "nap") == await metric(sharded, "wakeup_needed") == 1
 
 
-async def test_a_paused_capability_needs_no_agents(mesh: Mesh) -> None:
+async def test_tasks_of_a_paused_capability_do_not_count_as_runnable(mesh: Mesh) -> None:
     await mesh.enqueue_many("report", [{}] * 3)
     await mesh.enqueue("report", delay=3600)
     await make_overdue(mesh)
@@ -119,7 +119,7 @@ async def test_throttled_tasks_are_not_runnable(mesh: Mesh, each: str | None, op
     assert await metric(mesh, "tasks_runnable", "report") == 0
 
 
-async def test_a_retry_in_strict_order_is_runnable(mesh: Mesh) -> None:
+async def test_task_awaiting_a_retry_under_strict_ordering_counts_as_runnable(mesh: Mesh) -> None:
     """It holds its key's only slot while it waits. Counted as blocked, it would never get an agent."""
     await limit(mesh, each="key", strict=True)
     first, _ = await mesh.enqueue_many("report", [{}] * 2, key="acme")
@@ -128,7 +128,9 @@ async def test_a_retry_in_strict_order_is_runnable(mesh: Mesh) -> None:
     assert await metric(mesh, "tasks_runnable", "report") == 1
 
 
-async def test_keys_beyond_the_sample_count_as_runnable(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_runnable_count_includes_limit_keys_that_were_not_sampled(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(runnable_work, "LOOKED_AT", 20)
     await limit(mesh, each="key", concurrency=1)
     await asyncio.gather(*(mesh.enqueue("report", key=f"k{n % 50}") for n in range(150)))
@@ -206,7 +208,7 @@ async def test_counters_never_decrease(mesh: Mesh) -> None:
     assert before["streammesh_entries_added_total", "report"] > 30
 
 
-async def test_folded_counters_do_not_depend_on_which_capabilities_are_busy(mesh: Mesh) -> None:
+async def test_counters_reported_as_other_do_not_depend_on_which_capabilities_are_busy(mesh: Mesh) -> None:
     await mesh.enqueue("first")
     seen = await mesh.status.overview()
     names = [*(f"c{n:03}" for n in range(LISTED + 5)), "other"]

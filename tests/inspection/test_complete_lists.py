@@ -229,7 +229,7 @@ async def start_like_a_release(mesh: Mesh, ids: list[str], at: int = 0) -> None:
 
 
 @pytest.mark.usefixtures("no_scan")
-async def test_changes_by_an_earlier_release_are_listed_before_and_after_a_sweep(mesh: Mesh) -> None:
+async def test_runs_changed_by_an_earlier_release_are_listed_before_and_after_indexing(mesh: Mesh) -> None:
     await mesh.start("order", id="new", delay=3600)
     await start_like_a_release(mesh, ["old"])
     await mesh.start("order", id="newest", delay=3600)
@@ -244,7 +244,7 @@ async def test_changes_by_an_earlier_release_are_listed_before_and_after_a_sweep
 
 
 @pytest.mark.full
-async def test_runs_that_an_earlier_release_trimmed_off_its_list_are_found(
+async def test_runs_that_an_earlier_release_dropped_from_its_run_list_are_still_listed(
     mesh: Mesh, request: pytest.FixtureRequest
 ) -> None:
     await sweep(mesh)

@@ -60,7 +60,7 @@ async def test_hidden_server_settings_are_reported_as_unknown(server: Server) ->
     assert [one for one in found.values() if one.verdict == "fault" or "CONFIG" in one.cure] == []
 
 
-def test_a_hidden_fsync_policy_is_not_reported_as_good(hosted) -> None:
+def test_doctor_reports_an_unreadable_fsync_policy_as_unknown(hosted) -> None:
     done = cli(hosted(appendfsync="no").url, "doctor", "--json")
     (durability,) = (one for one in json.loads(done.stdout)["findings"] if one["subject"] == "durability")
     assert (done.returncode, done.stderr, durability["verdict"]) == (0, "", "note")

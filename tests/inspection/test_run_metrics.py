@@ -45,7 +45,7 @@ async def ends(mesh: Mesh, workflow: str) -> list[float]:
 
 
 @pytest.mark.sharded
-async def test_runs_that_fail_in_a_local_step_are_counted_over_all_versions(mesh: Mesh, serve: Serve) -> None:
+async def test_local_step_failures_are_counted_across_all_workflow_versions(mesh: Mesh, serve: Serve) -> None:
     await serve(support(set(range(7))))
     assert await ends(mesh, "ticket") == [0, 0, 0], "Prometheus needs a zero before the first failure"
     for number in range(9):
@@ -90,7 +90,7 @@ async def terminate_run_started_at(mesh: Mesh, started_at: str, workflow: str) -
     return (datetime.fromisoformat(finished_at) - datetime.fromisoformat(started_at)).total_seconds()
 
 
-async def test_durations_fill_the_right_buckets(mesh: Mesh) -> None:
+async def test_run_durations_are_counted_in_the_right_histogram_buckets(mesh: Mesh) -> None:
     durations = []
     for age in (0, *(bound * 1.01 for bound in RUN_BOUNDS)):
         durations.append(await terminate_run_started_at(mesh, iso(await mesh.status.now_ms() - age * 1000), "order"))

@@ -146,7 +146,7 @@ async def test_unknown_result_id_raises_does_not_exist(shop: SimpleNamespace, me
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-async def test_run_after_delays_a_task_that_can_then_be_cancelled(
+async def test_run_after_option_delays_a_task_which_can_still_be_cancelled(
     shop: SimpleNamespace, mesh: Mesh, use_tz: bool
 ) -> None:
     from django.test import override_settings
@@ -197,7 +197,7 @@ async def test_bad_settings_are_reported(
     assert "the agent's NAMESPACE differs from TASKS['default']" in caplog.text
 
 
-def test_the_task_of_a_killed_worker_finishes_on_another(shop: SimpleNamespace, tmp_path: Path) -> None:
+def test_task_of_a_killed_worker_finishes_on_another_worker(shop: SimpleNamespace, tmp_path: Path) -> None:
     result = shop.tasks.kill_first_worker.enqueue(str(tmp_path / "killed"))
     command = [sys.executable, "-m", "streammesh", "agent", "--app", "streammesh.integrations.django:agent"]
     root = Path(__file__).parents[2]

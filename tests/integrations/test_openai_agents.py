@@ -61,7 +61,7 @@ async def questions(mesh: Mesh, count: int) -> list[Question]:
     return await eventually(asked, what=f"{count} questions are open")
 
 
-async def test_requests_match_a_plain_run_across_handoffs_approvals_and_a_new_tool(
+async def test_durable_run_sends_the_same_model_requests_as_the_plain_sdk(
     kit: Any, sdk: Any, mesh: Mesh, serve: Serve
 ) -> None:
     plain, durable = kit.Provider(kit.TICKET), kit.Provider(kit.TICKET)
@@ -172,7 +172,7 @@ async def test_the_retry_and_timeout_settings_of_the_sdk_work(kit: Any, sdk: Any
     assert len(provider.requests) == 3
 
 
-async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(
+async def test_run_retry_reuses_a_model_response_only_if_the_prompt_is_unchanged(
     kit: Any, sdk: Any, mesh: Mesh, serve: Serve
 ) -> None:
     host, effects = Agent("host"), []
@@ -211,7 +211,7 @@ async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(
 
 
 @pytest.mark.parametrize("fault", ["invalid answer", "outage"])
-async def test_a_retry_repeats_the_last_request_with_all_its_attempts(
+async def test_run_retry_repeats_the_failed_model_request_with_a_fresh_retry_budget(
     kit: Any, sdk: Any, mesh: Mesh, serve: Serve, fault: str
 ) -> None:
     faults = [[kit.say('{"refunded": ')]] if fault == "invalid answer" else [500, 500]
@@ -233,7 +233,9 @@ async def test_a_retry_repeats_the_last_request_with_all_its_attempts(
     assert (await handle.result(30), kit.ran) == (True, ["none"])
 
 
-async def test_a_retry_tells_agent_runs_apart_by_their_context(kit: Any, sdk: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_run_retry_does_not_mix_up_llm_agents_with_different_contexts(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve
+) -> None:
     bank = Bank("b")
 
     async def refund(context: Any, arguments: str) -> str:
@@ -254,7 +256,7 @@ async def test_a_retry_tells_agent_runs_apart_by_their_context(kit: Any, sdk: An
     assert (await handle.result(), bank.effects) == ([f"receipt for {name}" for name in "abc"], ["a", "c", "b"])
 
 
-async def test_a_retry_tells_equal_tool_calls_of_different_conversations_apart(
+async def test_run_retry_does_not_mix_up_equal_tool_calls_from_different_conversations(
     kit: Any, sdk: Any, mesh: Mesh, serve: Serve
 ) -> None:
     host, outage, sent = Agent("host"), {"a"}, []
@@ -305,7 +307,9 @@ async def test_a_session_is_read_and_written_once(kit: Any, sdk: Any, execute: E
     session.close()
 
 
-async def test_an_agent_as_a_tool_is_one_step(kit: Any, sdk: Any, mesh: Mesh, execute: Execute) -> None:
+async def test_llm_agent_used_as_a_tool_is_journaled_as_one_step(
+    kit: Any, sdk: Any, mesh: Mesh, execute: Execute
+) -> None:
     provider = kit.Provider([[kit.call("expert", "e", input="?")], [kit.say("inner")], [kit.say("outer")]])
     agent = sdk.Agent("a", tools=[sdk.Agent("b").as_tool("expert", "Ask an expert.")])
 

@@ -101,7 +101,7 @@ async def test_no_journaled_call_is_repeated_after_three_kills(
 
 
 @pytest.mark.parametrize(("answer", "result"), [("approve", "refunded 2"), ("deny", "The tool call was denied.")])
-async def test_an_approval_outlives_the_agent_and_a_new_toolset(
+async def test_pending_approval_survives_an_agent_restart_with_a_changed_toolset(
     apps: Any, mesh: Mesh, serve: Serve, answer: str, result: str
 ) -> None:
     handle = await mesh.start("ticket")
@@ -150,7 +150,7 @@ async def test_the_model_gets_the_same_requests_as_without_the_adapter(apps: Any
     assert requests[:3] == requests[3:6] == requests[6:]
 
 
-async def test_tokens_arrive_early_and_a_kill_restarts_them_once(
+async def test_tokens_are_streamed_immediately_and_restart_once_after_a_kill(
     apps: Any, mesh: Mesh, serve: Serve, script: Script
 ) -> None:
     process = script(f"{IMPORTS}apps.serve_forever(apps.writer(asyncio.Event().wait), URL, SPACE)")
@@ -212,7 +212,9 @@ def test_cookies_of_a_model_error_are_not_journaled() -> None:
     assert _decoded(encoded).headers == {"retry-after": "2"}
 
 
-async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_run_retry_reuses_a_model_response_only_if_the_prompt_is_unchanged(
+    apps: Any, mesh: Mesh, serve: Serve
+) -> None:
     from pydantic_ai import RunContext
 
     host, effects = Agent("host"), []
@@ -250,7 +252,7 @@ async def test_a_retried_run_reuses_only_answers_to_the_same_prompt(apps: Any, m
     assert effects == ["audit", "apologize", "confirm"]
 
 
-async def test_a_retry_after_an_outage_has_all_attempts_and_waits_for_permits(
+async def test_run_retry_after_an_outage_has_a_fresh_retry_budget_and_obeys_rate_limits(
     apps: Any, mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from pydantic_ai.exceptions import ModelHTTPError
@@ -274,7 +276,7 @@ async def test_a_retry_after_an_outage_has_all_attempts_and_waits_for_permits(
     assert (await handle.result(30), len(permits)) == ("hello", 6)
 
 
-async def test_a_retry_asks_again_after_invalid_answers_and_keeps_the_tool_results(
+async def test_run_retry_replaces_invalid_model_output_without_repeating_tool_calls(
     apps: Any, mesh: Mesh, serve: Serve
 ) -> None:
     import pydantic_ai
@@ -305,7 +307,7 @@ async def test_a_retry_asks_again_after_invalid_answers_and_keeps_the_tool_resul
 
 
 @pytest.mark.parametrize("concurrent", [False, True], ids=["loop", "gather"])
-async def test_a_retry_repeats_no_request_or_tool_of_the_other_agent_runs(
+async def test_run_retry_repeats_no_request_or_tool_call_of_concurrent_llm_agents(
     apps: Any, mesh: Mesh, serve: Serve, concurrent: bool
 ) -> None:
     from pydantic_ai import RunContext
@@ -350,7 +352,7 @@ async def test_a_retry_repeats_no_request_or_tool_of_the_other_agent_runs(
     assert sorted(requests) == list("001122334455")
 
 
-async def test_a_retry_tells_agent_runs_apart_by_their_deps(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_run_retry_does_not_mix_up_llm_agents_with_different_deps(apps: Any, mesh: Mesh, serve: Serve) -> None:
     from pydantic_ai import RunContext
 
     bank = Bank("b")
@@ -463,7 +465,7 @@ async def test_capability_works_as_a_tool_and_each_model_request_takes_a_permit(
         as_tool(len)
 
 
-async def test_a_resume_token_names_a_run_and_a_signal(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_resume_token_delivers_an_external_event_to_its_run(apps: Any, mesh: Mesh, serve: Serve) -> None:
     from pydantic_ai import Tool
     from pydantic_ai.capabilities import HandleDeferredToolCalls
 

@@ -57,7 +57,7 @@ def test_worker_exits_with_its_agent_even_if_the_agent_has_forked(agent: AtWork,
 
 @pytest.mark.parametrize("forks", [False, True])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_handler_of_a_killed_agent_dies_before_it_sees_its_subprocess_fail(
+def test_handler_does_not_see_its_subprocess_fail_when_their_agent_is_killed(
     agent: AtWork, tmp_path: Path, isolation: str, forks: bool
 ) -> None:
     agent.mesh.enqueue(f"checks-{isolation}")

@@ -91,7 +91,7 @@ def own_job(queue: Queue) -> Job:
 
 
 @pytest.mark.full
-def test_code_attached_to_an_agent_job_by_another_client_is_not_called(
+def test_callbacks_that_another_client_attaches_to_an_rq_job_are_never_called(
     deeds: AtWork, queue: Queue, tmp_path: Path, client: Redis
 ) -> None:
     job, asked = own_job(queue), []

@@ -24,7 +24,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("isolation", "one"), CASES)
-def test_handler_case_has_the_expected_outcome_and_the_next_task_succeeds(
+def test_misbehaving_handler_has_the_expected_outcome_and_the_next_task_succeeds(
     deeds: AtWork, isolation: str, one: Deed, tmp_path: Path
 ) -> None:
     payload = {**one.payload, "path": str(tmp_path / "flag")} if "path" in one.payload else one.payload

@@ -161,7 +161,9 @@ def test_handlers_defined_in_the_main_script_run_in_workers(url: str, tmp_path: 
     ],
     ids=["in a child of multiprocessing", "without stdin, stdout and stderr"],
 )
-def test_workers_run_however_the_script_starts_its_agent(url: str, tmp_path: Path, start: str) -> None:
+def test_worker_processes_start_for_every_way_in_which_a_script_can_start_its_agent(
+    url: str, tmp_path: Path, start: str
+) -> None:
     (tmp_path / "library.py").write_text(
         dedent(f"""
         import multiprocessing, os, subprocess
@@ -412,7 +414,7 @@ async def test_tasks_in_a_worker_share_one_event_loop_and_its_timers(mesh: Mesh)
 
 
 @pytest.mark.parametrize("leaves", ["a task", "a server"])
-async def test_worker_with_leftovers_on_its_event_loop_is_not_reused(mesh: Mesh, leaves: str) -> None:
+async def test_worker_is_not_reused_if_a_task_leaves_work_on_its_event_loop(mesh: Mesh, leaves: str) -> None:
     agent = Agent("here", slots=1)
     agent.capability("counts", isolation="process")(counts_loops)
     tasks = [await mesh.enqueue("counts", leaves=leaves) for _ in range(2)]

@@ -150,7 +150,7 @@ async def test_faults_do_not_exceed_limits_leak_slots_or_reorder_tasks(
 
 
 @pytest.mark.full
-async def test_on_a_cluster_a_limit_outlasts_kills_and_a_failover(
+async def test_limit_holds_on_a_cluster_despite_agent_kills_and_a_failover(
     cluster: Cluster, namespace: str, tmp_path: Path
 ) -> None:
     cluster.settled()

@@ -261,7 +261,7 @@ async def test_invalid_limit_declarations_raise_with_a_fix(mesh: Mesh) -> None:
             await mesh.limits.weigh("ask", "acme", 2)
 
 
-async def test_integers_and_uuids_are_keys(mesh: Mesh) -> None:
+async def test_integers_and_uuids_are_accepted_as_limit_keys(mesh: Mesh) -> None:
     agent, tenant = Agent("ann"), UUID(int=7)
 
     @agent.capability("whose", fair=True)
@@ -283,7 +283,7 @@ async def test_integers_and_uuids_are_keys(mesh: Mesh) -> None:
             await mesh.enqueue("whose", key=bad)
 
 
-async def test_a_changed_limit_reaches_every_waiting_key(mesh: Mesh) -> None:
+async def test_changing_a_limit_unblocks_every_waiting_key(mesh: Mesh) -> None:
     await mesh.limits.declare([Limit.make("tenant", concurrency=1, each="key")], {"sync": "line tenant"})
     await asyncio.gather(*(mesh.enqueue("sync", key=n) for n in range(600)))
     turns = mesh.keys.turns("sync")
@@ -292,7 +292,7 @@ async def test_a_changed_limit_reaches_every_waiting_key(mesh: Mesh) -> None:
     assert await mesh.store.command("ZCOUNT", turns, "inf", "inf") == 0
 
 
-async def test_low_priority_has_its_share_of_an_agent_that_a_limit_keeps_idle(mesh: Mesh) -> None:
+async def test_low_priority_tasks_do_not_starve_under_a_limit(mesh: Mesh) -> None:
     agent, started = Agent("ann"), []
     agent.limit("smtp", concurrency=1)
 
@@ -307,7 +307,7 @@ async def test_low_priority_has_its_share_of_an_agent_that_a_limit_keeps_idle(me
     assert 3 <= started[:60].count("low") < started[:60].count("high")
 
 
-async def test_explain_names_a_pause_and_the_previous_debounced_task(mesh: Mesh) -> None:
+async def test_explain_reports_a_throttled_limit_and_an_unfinished_debounced_task(mesh: Mesh) -> None:
     await mesh.limits.declare([Limit.make("api", rate=(10, 1))], {"ask": "line api"})
     await mesh.limits.close("api", 60)
     first = await mesh.enqueue("ask", debounce=0.001)

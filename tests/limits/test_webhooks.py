@@ -73,7 +73,7 @@ def hosts() -> Iterator[Hosts]:
 
 @pytest.mark.parametrize("count", [160, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
 @pytest.mark.full
-async def test_dead_host_is_throttled_without_slowing_other_hosts(
+async def test_unresponsive_webhook_host_is_throttled_without_slowing_other_hosts(
     url: str, namespace: str, hosts: Hosts, count: int
 ) -> None:
     names = ["ada", "bob", "cid", "dead"]

@@ -180,7 +180,7 @@ def expire(shard: Shard, limit: int = 50) -> tuple[list[str], int, int]:
     return sorted(dead), len(live), int(spared)
 
 
-def test_expire_with_limit_zero_declares_no_agent_dead(shard: Shard) -> None:
+def test_agent_expiry_with_a_batch_size_of_zero_changes_nothing(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.join("bob", "x")
     silence(shard, "ann.1", ago=99 * LEASE)
@@ -190,7 +190,7 @@ def test_expire_with_limit_zero_declares_no_agent_dead(shard: Shard) -> None:
     assert expire(shard) == (["ann.1"], 1, 0)
 
 
-def test_mass_silence_delays_agent_expiry_by_one_lease(shard: Shard) -> None:
+def test_expiry_waits_one_more_lease_if_most_agents_miss_their_heartbeats(shard: Shard) -> None:
     for _ in range(5):
         shard.join("ann", "x")
     silence(shard, "ann.1", "ann.2", "ann.3", ago=LEASE + 1)
@@ -274,7 +274,7 @@ def test_agent_marked_as_vanished_rejoins_with_its_next_heartbeat(shard: Shard) 
     assert shard.vanished == []
 
 
-def test_vanished_mark_lasts_only_until_the_lease_would_have_ended(shard: Shard) -> None:
+def test_disconnected_agent_is_remembered_only_until_its_lease_would_have_ended(shard: Shard) -> None:
     shard.join("ann", "x")
     vanish(shard, ann_1=beat_of(shard, "ann.1"))
     left = shard.redis.zscore(shard.key("vanished"), "ann.1") - shard.now()

@@ -182,7 +182,7 @@ def test_bid_below_the_minimum_score_does_not_win(sale: Sale) -> None:
     assert (sale.state("b"), sale.record("b")["reason"]) == ("no_bids", "no_acceptable_bid")
 
 
-def test_failures_lower_a_bidders_score_and_successes_do_not_exclude_others(sale: Sale) -> None:
+def test_past_failures_lower_a_bid_score_and_past_successes_do_not_exclude_new_bidders(sale: Sale) -> None:
     assert sale.finish(sale.working(), "b1.1") == "ok"
     assert sale.finish(sale.working("b"), "b1.1", "reject", "no") == "ok"
     for id, winner in (("c", "b2.2"), ("d", "b2.2")):
@@ -263,7 +263,7 @@ def test_declined_award_passes_to_the_next_bidder(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "no_bids"), ("queue", "queued")])
-def test_exhausted_ranking_triggers_exactly_one_more_bidding_round(sale: Sale, fallback: str, state: str) -> None:
+def test_auction_has_exactly_one_more_round_if_no_ranked_bidder_confirms(sale: Sale, fallback: str, state: str) -> None:
     sale.open(fallback=fallback)
     sale.all_bid()
     sale.pass_time()

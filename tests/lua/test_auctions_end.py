@@ -113,7 +113,7 @@ def test_task_of_a_dead_winner_is_queued_when_no_bidder_remains(sale: Sale) -> N
     assert [one.id for one in sale.shard.claim("zed.9")] == ["a/work"]
 
 
-def test_task_of_an_unattended_auction_is_queued_by_its_timer(sale: Sale) -> None:
+def test_auction_timer_queues_the_task_if_no_agent_advances_the_auction(sale: Sale) -> None:
     sale.working()
     sale.shard.drain("b1.1", "x")
     sale.shard.redis.zadd(sale.shard.key("due"), {"task:a/work": 1})
@@ -133,7 +133,9 @@ def test_auctioned_task_that_kills_its_agents_fails_as_poison(sale: Sale) -> Non
 
 
 @pytest.mark.parametrize("tried", ["0", "3"])
-def test_auctioned_task_is_not_poison_until_it_ran_alone_twice(sale: Sale, tried: str) -> None:
+def test_auctioned_task_is_dead_lettered_as_poison_only_after_two_crashes_while_running_alone(
+    sale: Sale, tried: str
+) -> None:
     """It waited for its turn, or had it for the first time: another task may kill these agents."""
     sale.working()
     sale.shard.redis.hset(sale.shard.key("task:a/work"), mapping={"deaths": "2", "attempt": "3", "tried": tried})
@@ -153,7 +155,7 @@ def test_auction_calls_to_dead_agents_create_no_dead_letters(sale: Sale) -> None
     assert sale.shard.entries("dead:inbox") == {}
 
 
-def test_due_fire_reports_a_due_auction_and_the_auction_script_clears_the_timer(sale: Sale) -> None:
+def test_due_auction_is_reported_by_the_timer_script_and_cleared_by_the_auction_script(sale: Sale) -> None:
     sale.open()
     sale.pass_time()
     sale.shard.redis.zadd(sale.shard.key("due"), {"auction a": 1})

@@ -72,7 +72,7 @@ def test_claim_starts_an_entry_that_the_agent_already_read(shard: Shard) -> None
     assert shard.state("a") == "running"
 
 
-def test_claim_ignores_given_entries_owned_by_another_agent(shard: Shard) -> None:
+def test_claim_ignores_prefetched_entries_that_another_agent_owns(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("bob.2")
@@ -81,7 +81,7 @@ def test_claim_ignores_given_entries_owned_by_another_agent(shard: Shard) -> Non
     assert shard.dump() == before
 
 
-def test_claim_ignores_given_entries_that_are_already_settled_or_cancelled(shard: Shard) -> None:
+def test_claim_ignores_prefetched_entries_that_are_already_settled_or_cancelled(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read()
@@ -91,7 +91,7 @@ def test_claim_ignores_given_entries_that_are_already_settled_or_cancelled(shard
     assert shard.dump() == before
 
 
-def test_given_entries_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
+def test_prefetched_entries_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read()
@@ -100,7 +100,7 @@ def test_given_entries_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -
     assert "stream.group_recreated" in {event["type"] for event in shard.events()}
 
 
-def test_claim_repeated_after_a_lost_reply_keeps_the_entry(shard: Shard) -> None:
+def test_claim_repeated_after_a_lost_reply_does_not_delete_the_stream_entry(shard: Shard) -> None:
     """The same call again meets the task that it has started itself: the entry must stay."""
     entry = shard.new("a")
     shard.open()

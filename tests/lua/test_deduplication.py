@@ -44,7 +44,7 @@ def test_unique_until_started_frees_the_key_when_the_task_starts(shard: Shard) -
     assert shard.deduplicate("c", "finished 0 keep k") == "unique b"
 
 
-def test_unique_window_applies_only_after_success(shard: Shard) -> None:
+def test_unique_key_is_held_for_the_within_period_only_if_the_task_succeeded(shard: Shard) -> None:
     shard.deduplicate("a", f"finished {HOUR} keep k")
     shard.settle("ann.1", reject(shard.take()))
     assert shard.deduplicate("b", f"finished {HOUR} keep k") == "ok"
@@ -119,7 +119,7 @@ def test_debounce_merges_list_fields_without_duplicates(shard: Shard) -> None:
     assert json.loads(shard.record("a")["payload"]) == {"docs": ["x", "y", "]}", "z"]}
 
 
-def test_full_debounce_collection_starts_and_the_next_call_opens_a_new_task(shard: Shard) -> None:
+def test_debounced_task_starts_when_its_collected_payload_is_full_and_later_calls_get_a_new_task(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     assert shard.deduplicate("a", "50000 0 1 k", "debounce", payload=large) == "ok"
     assert shard.deduplicate("b", "50000 0 1 k", "debounce", payload=large) == "ok"
@@ -173,7 +173,7 @@ def test_debounced_task_waits_until_the_previous_task_has_ended(shard: Shard) ->
     assert shard.ttl("debounce:x:k") == -2
 
 
-def test_debounce_order_holds_if_the_task_in_between_is_cancelled(shard: Shard) -> None:
+def test_debounced_tasks_stay_in_order_if_a_task_between_them_is_cancelled(shard: Shard) -> None:
     debounce(shard, "a")
     (first,) = started(shard)
     debounce(shard, "b")
@@ -184,7 +184,7 @@ def test_debounce_order_holds_if_the_task_in_between_is_cancelled(shard: Shard) 
     assert [one.id for one in started(shard, 10)] == ["c"]
 
 
-def test_full_debounce_collections_run_in_order(shard: Shard) -> None:
+def test_debounced_tasks_with_full_collected_payloads_run_in_order(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     for id in "abc":
         assert shard.deduplicate(id, "1 0 1 k", "debounce", payload=large) == "ok"

@@ -72,7 +72,7 @@ def test_task_that_is_not_due_stays_delayed(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_fire_returns_zero_wait_if_another_timer_is_overdue(shard: Shard) -> None:
+def test_firing_timers_reports_no_wait_if_another_timer_is_overdue(shard: Shard) -> None:
     shard.enqueue(New("a", when="1"), New("b", when="2"))
     assert shard.fire(limit=1) == (1, "0")
     assert shard.fire(limit=1) == (1, "")
@@ -119,7 +119,7 @@ def test_stream_of_the_wrong_type_does_not_block_other_timers(shard: Shard) -> N
     shard.redis.delete(shard.key("tasks:y"))
 
 
-def test_fire_creates_and_registers_the_stream_with_its_group(shard: Shard) -> None:
+def test_firing_a_delayed_task_creates_its_missing_stream_and_consumer_group(shard: Shard) -> None:
     shard.new("a", when="1")
     shard.redis.delete(shard.key("caps"))
     shard.fire()
@@ -139,7 +139,7 @@ def test_a_retry_past_its_deadline_expires_when_it_is_claimed(shard: Shard) -> N
 @pytest.mark.parametrize(
     ("score", "wait"), [("-inf", "0"), ("-1e300", "0"), ("-1e15", "0"), ("inf", ""), ("1e300", "")]
 )
-def test_extreme_timer_scores_are_due_immediately_or_never(shard: Shard, score: str, wait: str) -> None:
+def test_timer_with_an_extreme_due_time_fires_immediately_or_never(shard: Shard, score: str, wait: str) -> None:
     """Agents that have nothing else to do look again when something is due."""
     shard.redis.zadd(shard.key("due"), {"strange": score})
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, FAR, streams=["tasks:x"])[2] == wait

@@ -24,7 +24,7 @@ def set_ahead(shard: Shard, by: int = HOUR) -> None:
         shard.redis.zincrby(shard.key("due"), by, member)
 
 
-def test_delay_and_retry_timers_are_reset_to_their_requested_duration(shard: Shard) -> None:
+def test_clock_correction_resets_delay_and_retry_timers_to_their_requested_duration(shard: Shard) -> None:
     shard.settle("ann.1", fail(shard.running("retry"), wait=7000))
     shard.new("later", when="+5000")
     set_ahead(shard)
@@ -36,7 +36,7 @@ def test_delay_and_retry_timers_are_reset_to_their_requested_duration(shard: Sha
     assert check(shard) == 0
 
 
-def test_delayed_run_start_keeps_its_delay_after_correction(shard: Shard) -> None:
+def test_clock_correction_keeps_the_delay_of_a_delayed_run(shard: Shard) -> None:
     runs = Runs(shard)
     runs.start("soon", begins="+5000")
     set_ahead(shard)
@@ -44,7 +44,7 @@ def test_delayed_run_start_keeps_its_delay_after_correction(shard: Shard) -> Non
     assert 2000 < shard.due()["wake soon"] - shard.now() <= 5000
 
 
-def test_absolute_due_time_is_not_corrected(shard: Shard) -> None:
+def test_clock_correction_leaves_absolute_due_times_unchanged(shard: Shard) -> None:
     shard.new("at", when=str(shard.now() + 48 * HOUR))
     shard.new("right", when="+5000")
     Runs(shard).start("run", begins=str(shard.now() + 48 * HOUR))
@@ -54,7 +54,7 @@ def test_absolute_due_time_is_not_corrected(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_timers_are_corrected_in_pages(shard: Shard) -> None:
+def test_clock_correction_processes_many_timers_in_pages(shard: Shard) -> None:
     for n in range(300):
         shard.new(f"t{n}", when="+5000")
     set_ahead(shard)
@@ -62,7 +62,7 @@ def test_timers_are_corrected_in_pages(shard: Shard) -> None:
     assert max(shard.due().values()) <= shard.now() + 5000
 
 
-def test_malformed_timers_do_not_block_correction(shard: Shard) -> None:
+def test_malformed_timers_do_not_block_clock_correction(shard: Shard) -> None:
     shard.new("later", when="+5000")
     shard.redis.set(shard.key("task:odd"), "mine")
     shard.redis.zadd(

@@ -41,7 +41,7 @@ def test_drain_moves_a_queued_task_to_the_shared_queue(shard: Shard) -> None:
     assert (one.attempt, one.deaths) == (1, 0)
 
 
-def test_drain_moves_a_running_task_counts_the_death_and_fences_the_owner(shard: Shard) -> None:
+def test_drain_requeues_a_running_task_and_rejects_the_outcome_from_its_dead_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
     assert shard.drain("ann.1", "x") == ("ok", 1, 0)
@@ -58,7 +58,7 @@ def test_drain_dead_letters_a_task_that_no_other_agent_offers(shard: Shard) -> N
     assert [reply["state"] for reply in shard.replies("cli")] == ["dead"]
 
 
-def test_drain_answers_requests_with_died_and_dead_letters_messages(shard: Shard) -> None:
+def test_drain_fails_pending_requests_and_dead_letters_other_messages(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m1", type="ask", payload="1", reply_to="cli")
     shard.send(ann, id="m2", type="tell", payload="2")
@@ -161,7 +161,7 @@ def test_message_resent_after_a_lost_reply_is_delivered_once(shard: Shard) -> No
     assert 0 < shard.ttl("sent:m-1") <= 60_000
 
 
-def test_the_third_death_of_a_task_from_an_inbox_makes_it_a_dead_letter(shard: Shard) -> None:
+def test_directed_task_is_dead_lettered_when_its_third_agent_dies(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
     one = shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), "deaths", "2")
@@ -172,7 +172,7 @@ def test_the_third_death_of_a_task_from_an_inbox_makes_it_a_dead_letter(shard: S
     assert shard.settle("ann.1", complete(one)) == ["stale"]
 
 
-def test_long_running_inbox_task_is_requeued_after_its_third_death(shard: Shard) -> None:
+def test_long_running_directed_task_is_requeued_when_its_third_agent_dies(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), mapping={"deaths": "2", "started_at": "2024-01-01T00:00:00.000Z"})

@@ -65,7 +65,7 @@ def test_costly_task_is_not_overtaken_by_cheap_tasks(shard: Shard, each: str | N
 
 
 @pytest.mark.parametrize("reason", ["cancelled", "paused", "no agent"])
-def test_a_task_that_cannot_use_its_turn_does_not_block_the_limit(shard: Shard, reason: str) -> None:
+def test_next_task_in_line_does_not_block_the_limit_if_it_cannot_start(shard: Shard, reason: str) -> None:
     share_tokens(shard)
     assert run_minutes(shard, 3) == ["c0"]
     if reason == "cancelled":
@@ -102,7 +102,7 @@ def test_a_task_with_two_busy_limits_gets_both(shard: Shard) -> None:
 
 
 @EACH
-def test_a_pause_survives_refunds_and_a_changed_rate(shard: Shard, each: str | None) -> None:
+def test_throttled_limit_stays_paused_after_a_token_refund_or_a_rate_change(shard: Shard, each: str | None) -> None:
     declare(shard, Limit.make("tokens", rate=(1000, 60), burst=1000, each=each))
     first = shard.running("first", extra={"cost": "1000"})
     shard.run("limit_act", "close", "tokens", "", 30_000)
@@ -136,7 +136,7 @@ def test_a_raised_rate_applies_immediately(shard: Shard, each: str | None, how: 
     assert run(shard) == ["t1"]
 
 
-def test_many_waiting_keys_are_visited_in_pages_and_only_after_a_change(shard: Shard) -> None:
+def test_blocked_keys_are_rechecked_in_pages_and_only_after_the_limit_changes(shard: Shard) -> None:
     limit = Limit.make("tenant", concurrency=1, each="key")
     declare(shard, limit)
     shard.run("limit_act", "set", "tenant", "ada", "concurrency", 0)
@@ -158,7 +158,7 @@ def test_many_waiting_keys_are_visited_in_pages_and_only_after_a_change(shard: S
 STRICT = Limit.make("account", each="key", strict=True)
 
 
-def test_strict_order_includes_tasks_from_before_the_limit(shard: Shard) -> None:
+def test_strict_order_includes_tasks_enqueued_before_the_limit_existed(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}", extra={"key": "a"}) for n in range(1100)))
     declare(shard, STRICT)
     started = run(shard)
@@ -177,7 +177,7 @@ def test_strict_order_holds_between_xadd_and_enqueue(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("second", ["xadd", "xadd and read", "enqueue", "enqueue after a start"])
-def test_an_entry_that_another_agent_has_only_read_is_not_overtaken(shard: Shard, second: str) -> None:
+def test_strict_order_holds_while_another_agent_has_prefetched_an_earlier_task(shard: Shard, second: str) -> None:
     declare(shard, STRICT)
     shard.open()
     if second == "enqueue after a start":

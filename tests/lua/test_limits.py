@@ -125,7 +125,7 @@ def test_tasks_start_in_arrival_order_without_fairness(shard: Shard) -> None:
     assert ids(shard.claim("ann.1")) == [f"t{n}" for n in range(9)]
 
 
-def test_strict_order_lasts_through_retries(shard: Shard) -> None:
+def test_strict_order_holds_while_a_task_waits_for_its_retry(shard: Shard) -> None:
     declare(shard, Limit.make("order", each="key", strict=True))
     shard.enqueue(*(New(f"{key}{n}", extra={"key": key}) for key in "ab" for n in range(2)))
     one, two = shard.claim("ann.1")
@@ -233,7 +233,7 @@ def test_slot_of_a_deleted_task_record_is_reclaimed(shard: Shard) -> None:
     assert ids(shard.claim("bob.2")) == ["b"]
 
 
-def test_a_takeover_keeps_the_slot(shard: Shard) -> None:
+def test_task_keeps_its_limit_slot_when_another_agent_takes_it_over(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1))
     shard.running("a")
     shard.new("b")
@@ -243,7 +243,7 @@ def test_a_takeover_keeps_the_slot(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("size", [600_000])
-def test_tasks_over_the_reply_budget_keep_their_slots_until_the_next_claim(shard: Shard, size: int) -> None:
+def test_tasks_that_exceed_the_reply_size_keep_their_limit_slots_until_the_next_claim(shard: Shard, size: int) -> None:
     declare(shard, Limit.make("api", concurrency=50))
     shard.enqueue(*(New(f"t{n:02}", payload='"' + "x" * size + '"') for n in range(20)))
     found = shard.claim("ann.1", count=20)

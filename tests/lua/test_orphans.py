@@ -7,7 +7,7 @@ import pytest
 from tests.lua.shard import LEASE, New, Shard, complete, dead
 
 
-def test_orphan_that_was_read_but_never_started_counts_no_death(shard: Shard) -> None:
+def test_task_is_not_charged_with_an_agent_death_if_it_had_not_started(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -44,7 +44,7 @@ def test_no_takeover_during_the_grace_period_after_a_stall(shard: Shard) -> None
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "a"
 
 
-def test_task_is_poison_after_four_deaths_with_two_while_running_alone(shard: Shard) -> None:
+def test_task_is_poison_after_four_agent_deaths_if_it_ran_alone_for_two_of_them(shard: Shard) -> None:
     shard.new("a", payload='{"n":1}', extra={"waiters": "cli"})
     last = shard.take("a.1")
     for number in (1, 2, 3):
@@ -130,7 +130,7 @@ def test_orphans_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "b"
 
 
-def test_orphans_are_claimed_first_up_to_count(shard: Shard) -> None:
+def test_tasks_of_dead_agents_are_claimed_before_new_tasks_and_within_the_count(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(5)))
     shard.claim("ann.1", count=3)
     shard.crash("ann.1")
@@ -156,7 +156,7 @@ def test_one_claim_deletes_thousands_of_obsolete_orphan_entries(shard: Shard) ->
     assert len(shard.entries()) <= 1
 
 
-def test_zombie_outcome_for_a_cancelled_task_is_stale(shard: Shard) -> None:
+def test_late_outcome_from_an_agent_declared_dead_is_ignored_for_a_cancelled_task(shard: Shard) -> None:
     """The task was cancelled when its agent seemed dead: nothing of what the agent brings then is recorded."""
     one = shard.running("a", "ann.1")
     shard.cancel("a")
@@ -168,13 +168,13 @@ def test_zombie_outcome_for_a_cancelled_task_is_stale(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_tasks_of_a_vanished_agent_are_taken_over_without_idle_time(shard: Shard) -> None:
+def test_tasks_of_a_disconnected_agent_are_taken_over_without_waiting_for_the_lease(shard: Shard) -> None:
     shard.running("a", "ann.1")
     assert shard.claim("bob.2", orphans=[("tasks:x", "ann.1")]) == []
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")], vanished=["ann.1"]).attempt == 2
 
 
-def test_task_tried_alone_is_charged_only_for_deaths_during_its_turn(shard: Shard) -> None:
+def test_suspect_task_is_charged_only_with_agent_deaths_while_it_was_running(shard: Shard) -> None:
     """As batches do after a death: the others wait, and are not to blame for the next one."""
     taken = before = shard.running("a", "ann.1")
     for turn, agent, deaths in (

@@ -23,14 +23,14 @@ def test_renew_resets_idle_time_without_counting_a_delivery(shard: Shard) -> Non
     assert pending["times_delivered"] == 1
 
 
-def test_recently_delivered_entry_is_not_a_stray(shard: Shard) -> None:
+def test_renew_does_not_requeue_a_recently_delivered_entry(shard: Shard) -> None:
     shard.running("a")
     before = shard.dump()
     assert shard.renew("ann.1", []) == ([], [], 0)
     assert shard.dump() == before
 
 
-def test_entry_claimed_after_the_agent_listed_its_tasks_is_not_a_stray(shard: Shard) -> None:
+def test_renew_does_not_requeue_an_entry_claimed_after_the_agent_listed_its_tasks(shard: Shard) -> None:
     """A claim and then a beat reach a server that stands still in between: the beat knows nothing of that claim."""
     shard.running("a")
     shard.age("ann.1")
@@ -146,7 +146,7 @@ def test_message_is_redelivered_after_a_lost_delivery(shard: Shard) -> None:
     assert shard.take(ann).fields["id"] == "m"
 
 
-def test_a_held_message_is_renewed(shard: Shard) -> None:
+def test_renew_extends_the_lease_of_a_message_in_progress(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
     one = shard.take(ann)
@@ -183,7 +183,7 @@ def test_record_of_the_wrong_type_does_not_block_other_renewals(shard: Shard) ->
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_stray_with_thousands_of_fields_is_dead_lettered(shard: Shard) -> None:
+def test_renew_dead_letters_an_untracked_entry_with_thousands_of_fields(shard: Shard) -> None:
     shard.open()
     shard.redis.xadd(shard.key("tasks:x"), {f"f{n}": "1" for n in range(5000)})
     shard.read("ann.1")
@@ -207,7 +207,7 @@ def test_renew_handles_many_held_tasks_in_one_call(shard: Shard) -> None:
     assert max(idle(shard)[:100]) < LEASE
 
 
-def test_renew_requeues_at_most_100_strays_per_call(shard: Shard) -> None:
+def test_renew_requeues_at_most_100_untracked_entries_per_call(shard: Shard) -> None:
     for n in range(120):
         shard.running(f"t{n}")
     shard.age("ann.1")

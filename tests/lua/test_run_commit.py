@@ -50,7 +50,7 @@ def test_commit_returns_unread_records_instead_of_dropping_them(runs: Runs, then
     assert runs.do(one, then, "1", records=[ANEW]) == "ok"
 
 
-def test_claim_reports_how_much_of_the_journal_may_have_been_read(runs: Runs) -> None:
+def test_claim_reports_how_many_journal_records_an_earlier_execution_may_have_read(runs: Runs) -> None:
     one = runs.running()
     assert one.read == 0
     assert runs.do(one, "park", records=[CALL]) == "ok"
@@ -228,7 +228,7 @@ def test_equal_timers_fire_in_the_order_in_which_they_were_set(runs: Runs) -> No
     assert runs.told() == [("fired", path) for path in paths]
 
 
-def test_a_dropped_timer_never_fires(runs: Runs) -> None:
+def test_cancelled_timer_never_fires(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[timer(5)])
     runs.do(one, effects=[("drop", "timer.0", "timer")], number="2")
@@ -238,7 +238,7 @@ def test_a_dropped_timer_never_fires(runs: Runs) -> None:
     assert runs.told() == []
 
 
-def test_dropped_step_is_cancelled_without_a_journal_record(runs: Runs) -> None:
+def test_step_abandoned_by_the_workflow_is_cancelled_without_a_journal_record(runs: Runs) -> None:
     one = runs.running()
     runs.do(one, effects=[task()])
     runs.do(one, effects=[("drop", "x.0", "task r:x.0")], number="2")
@@ -270,7 +270,7 @@ def _kid(runs: Runs) -> Any:
     return runs.take(stream="runs:k")
 
 
-def test_child_awaited_from_two_paths_answers_both(runs: Runs) -> None:
+def test_child_awaited_by_two_steps_delivers_its_result_to_both(runs: Runs) -> None:
     runs.parked("r", child(path="k.0"), child(path="k.1"))
     assert runs.do(runs.take(stream="runs:k"), "succeeded", "1") == "ok"
     assert sorted(runs.told()) == [("done", "k.0"), ("done", "k.1")]
@@ -366,7 +366,7 @@ def test_step_result_notifies_the_agent_that_still_runs_the_workflow(runs: Runs)
 # -- what a workflow gives out
 
 
-def test_chunks_after_an_event_are_emitted_once_despite_changed_code(runs: Runs) -> None:
+def test_run_emits_each_chunk_once_even_if_its_code_has_changed(runs: Runs) -> None:
     one, later = runs.running(), 1 << 20
     first = ("emit", "emit", "a.0", 0, "1", "2"), ("emit", "emit", "a.0", 2, "3")
     runs.commit(Doing(one, effects=[*first]))

@@ -48,7 +48,7 @@ def test_start_with_an_existing_id_attaches_or_conflicts_by_policy(runs: Runs) -
     assert runs.start(policy="fail") == "conflict succeeded"
 
 
-def test_replacing_ends_the_old_run_and_its_executor_is_fenced(runs: Runs) -> None:
+def test_replacing_a_run_rejects_commits_from_its_old_executor(runs: Runs) -> None:
     one = runs.parked("r", task(), timer(runs.shard.now() + 99_999), child())
     runs.signal()
     one = runs.take("bob.2")
@@ -88,7 +88,7 @@ def test_replacing_a_finished_run_clears_its_ttl_and_error(runs: Runs) -> None:
 # -- claim
 
 
-def test_a_wake_up_is_claimed_with_its_journal(runs: Runs) -> None:
+def test_claiming_a_run_returns_its_journal_and_blocks_other_claims(runs: Runs) -> None:
     runs.start(signals=["go"])
     one = runs.take()
     assert (one.id, one.attempt, one.deaths) == ("r", 1, 0)
@@ -110,7 +110,7 @@ def test_orphaned_run_is_taken_over_with_a_new_attempt(runs: Runs) -> None:
     assert "deaths" not in runs.head(), "whoever comes forward is no reason to give up"
 
 
-def test_a_run_that_kills_every_agent_is_stuck(runs: Runs) -> None:
+def test_run_that_repeatedly_crashes_its_agents_becomes_stuck(runs: Runs) -> None:
     runs.running()
     agents = [f"agent.{n}" for n in range(2 * POISON + 1)]
     before = "ann.1"
@@ -129,7 +129,7 @@ def test_a_run_that_kills_every_agent_is_stuck(runs: Runs) -> None:
     assert runs.take().deaths == 0
 
 
-def test_run_that_survived_one_agent_death_waits_until_its_next_agent_is_known_gone(runs: Runs) -> None:
+def test_run_that_has_lost_an_agent_is_not_taken_from_a_second_agent_that_is_only_silent(runs: Runs) -> None:
     """Were it taken from one that is merely silent, the next one would be lost while that one has not ended yet."""
     runs.running()
     runs.shard.crash("ann.1", "runs:w")
@@ -141,7 +141,7 @@ def test_run_that_survived_one_agent_death_waits_until_its_next_agent_is_known_g
     assert (runs.state(), "bob.2 until it was declared dead [app.py:7]" in runs.head()["error"]) == ("stuck", True)
 
 
-def test_run_is_not_charged_for_deaths_while_waiting_to_be_tried_alone(runs: Runs) -> None:
+def test_run_is_not_charged_with_agent_deaths_while_it_waits_to_run_in_isolation(runs: Runs) -> None:
     taken, before, counted = runs.running(), "ann.1", []
     for number in range(10):
         runs.shard.crash(before, "runs:w")
@@ -181,7 +181,7 @@ def test_raw_xadd_starts_a_run(runs: Runs) -> None:
     assert runs.do(one, "succeeded", "1") == "ok"
 
 
-def test_given_wake_up_is_claimed_only_by_the_agent_that_read_it(runs: Runs) -> None:
+def test_prefetched_wake_up_is_claimed_only_by_the_agent_that_read_it(runs: Runs) -> None:
     runs.start()
     (entry,) = runs.wakes()
     runs.shard.read("ann.1", "runs:w")
@@ -222,7 +222,7 @@ def test_signal_notifies_the_executing_agent(runs: Runs) -> None:
     assert len(runs.wakes()) == 1
 
 
-def test_notification_for_a_long_record_carries_only_its_length(runs: Runs) -> None:
+def test_agent_notification_omits_the_content_of_a_long_journal_record(runs: Runs) -> None:
     runs.running()
     assert runs.signal("go", payload=json.dumps("x" * 5000)) == "ok"
     (nudge,) = runs.shard.replies(CLIENT)
@@ -375,7 +375,7 @@ def test_a_released_run_is_queued_again(runs: Runs) -> None:
     assert runs.state() == "parked"
 
 
-def test_renew_keeps_held_runs_and_requeues_strays(runs: Runs) -> None:
+def test_renew_keeps_executing_runs_and_requeues_untracked_runs(runs: Runs) -> None:
     one = runs.running()
     runs.shard.age("ann.1", "runs:w")
     assert runs.renew(one) == ([], 0)
@@ -406,7 +406,7 @@ def test_fenced_item_does_not_affect_the_rest_of_a_commit_batch(runs: Runs) -> N
 # -- run_give_up
 
 
-def test_run_give_up_with_backoff_parks_the_run(runs: Runs) -> None:
+def test_failed_activation_with_a_backoff_parks_the_run_until_it_is_due(runs: Runs) -> None:
     one, began = runs.running(), runs.shard.now()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "parked"
     assert runs.state() == "parked"
@@ -418,7 +418,7 @@ def test_run_give_up_with_backoff_parks_the_run(runs: Runs) -> None:
     assert runs.state() == "queued"
 
 
-def test_run_give_up_requeues_until_the_limit_and_then_marks_the_run_stuck(runs: Runs) -> None:
+def test_repeatedly_failed_activations_make_the_run_stuck_at_the_limit(runs: Runs) -> None:
     for number in range(1, 4):
         one = runs.running() if number == 1 else runs.take()
         said = runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3)
@@ -433,7 +433,7 @@ def test_run_give_up_requeues_until_the_limit_and_then_marks_the_run_stuck(runs:
     assert "tries" not in runs.head()
 
 
-def test_commit_with_records_resets_the_try_count(runs: Runs) -> None:
+def test_commit_with_new_records_resets_the_count_of_failed_activations(runs: Runs) -> None:
     one = runs.running()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it does not fit", "misfit", 9) == "queued"
     assert runs.head()["misfits"] == "ann.1"
@@ -451,7 +451,7 @@ def test_only_the_owner_can_give_up_a_run(runs: Runs) -> None:
 # -- signals with a start, and the bound of a journal
 
 
-def test_start_signals_reach_an_existing_run_once(runs: Runs) -> None:
+def test_signals_sent_with_a_start_reach_an_existing_run_once(runs: Runs) -> None:
     assert runs.start(signals=["a"], mark="one") == "ok"
     # Its reply was lost.
     assert runs.start(signals=["a"], mark="one") == "attached queued"
@@ -487,7 +487,7 @@ def test_run_that_blocked_its_agent_becomes_stuck_instead_of_being_taken_over(ru
     assert "wedged" not in runs.head()
 
 
-def test_commit_clears_the_blocking_mark_of_a_run(runs: Runs) -> None:
+def test_run_that_blocked_its_agent_can_be_taken_over_again_after_a_commit(runs: Runs) -> None:
     one = runs.running()
     runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3")
     assert runs.do(one, records=[{"what": "patched", "path": "patched.0", "name": "p", "after": 0}]) == "ok"

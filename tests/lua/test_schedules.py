@@ -48,7 +48,7 @@ def due(shard: Shard) -> dict[str, float]:
     return dict(shard.redis.zrange(shard.key("due"), 0, -1, withscores=True))
 
 
-def test_an_agent_replaces_only_the_declaration_that_it_has_seen(shard: Shard) -> None:
+def test_agent_replaces_a_declared_schedule_only_if_its_owner_is_unchanged(shard: Shard) -> None:
     assert put(shard, RUN) == "created"
     assert put(shard, {**RUN, "declared": "billing"}) == "changed"
     before = shard.dump()
@@ -60,7 +60,7 @@ def test_an_agent_replaces_only_the_declaration_that_it_has_seen(shard: Shard) -
     assert put(shard, RUN) == "changed"
 
 
-def test_put_reports_created_changed_or_unchanged(shard: Shard) -> None:
+def test_storing_a_schedule_reports_created_changed_or_unchanged(shard: Shard) -> None:
     assert put(shard, RUN) == "created"
     before = shard.dump()
     # Also when it is a repetition of a call whose reply was lost.
@@ -73,7 +73,7 @@ def test_put_reports_created_changed_or_unchanged(shard: Shard) -> None:
     assert shard.redis.smembers(shard.key("schedules")) == {"s"}
 
 
-def test_fire_starts_a_run_once_and_sets_the_next_time(shard: Shard) -> None:
+def test_due_schedule_starts_one_run_and_sets_its_next_time(shard: Shard) -> None:
     put(shard, RUN)
     assert fire(shard, "s:1") == "ok"
     head = shard.redis.hgetall(shard.key("run:s:1"))
@@ -85,7 +85,7 @@ def test_fire_starts_a_run_once_and_sets_the_next_time(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_fire_enqueues_a_task_once(shard: Shard) -> None:
+def test_due_schedule_enqueues_one_task(shard: Shard) -> None:
     put(shard, TASK)
     assert fire(shard, "s:1") == "ok"
     assert fire(shard, "s:1") == "stale"
@@ -94,7 +94,9 @@ def test_fire_enqueues_a_task_once(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("definition", [RUN, TASK], ids=["run", "task"])
-def test_fire_does_not_restart_an_existing_occurrence_id(shard: Shard, definition: dict[str, str]) -> None:
+def test_due_schedule_does_not_restart_an_occurrence_that_already_exists(
+    shard: Shard, definition: dict[str, str]
+) -> None:
     put(shard, definition)
     fire(shard, "s:1")
     act(shard, "remove")
@@ -104,7 +106,7 @@ def test_fire_does_not_restart_an_existing_occurrence_id(shard: Shard, definitio
     assert shard.redis.xlen(shard.key("runs:digest")) + shard.redis.xlen(shard.key("tasks:x")) == length
 
 
-def test_fire_with_a_stale_revision_or_time_changes_nothing(shard: Shard) -> None:
+def test_firing_a_schedule_with_a_stale_revision_or_time_changes_nothing(shard: Shard) -> None:
     put(shard, RUN)
     put(shard, {**RUN, "every": "90"})
     before = shard.dump()
@@ -177,7 +179,7 @@ def test_remove_deletes_the_schedule_and_its_timer(shard: Shard) -> None:
     assert due(shard) == {}
 
 
-def test_fire_into_a_stream_of_the_wrong_type_changes_nothing(shard: Shard) -> None:
+def test_firing_a_schedule_changes_nothing_if_its_stream_has_the_wrong_type(shard: Shard) -> None:
     put(shard, TASK)
     shard.redis.set(shard.key("tasks:x"), "?")
     before = record(shard)

@@ -55,7 +55,7 @@ def test_settle_ends_the_attempt_and_sets_the_final_state(
 
 
 @arrows
-def test_the_same_outcome_again_is_ok_and_changes_nothing(
+def test_settlement_repeated_after_a_lost_reply_changes_nothing(
     shard: Shard, verb: Callable[..., Outcome], state: str
 ) -> None:
     """The reply was lost, so the agent asks again."""
@@ -188,7 +188,7 @@ def test_reject_fails_the_task_and_notifies_waiters(shard: Shard) -> None:
     assert shard.replies("cli") == [{"id": "a", "state": "failed", "value": "not mine"}]
 
 
-def test_fail_delays_the_task_and_counts_a_failure(shard: Shard) -> None:
+def test_failed_attempt_delays_the_task_and_counts_a_failure(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", fail(one, "boom", wait=5000, detail="Traceback"))
     record = shard.record("a")
@@ -203,7 +203,7 @@ def test_fail_delays_the_task_and_counts_a_failure(shard: Shard) -> None:
     assert shard.state("a") == "succeeded"
 
 
-def test_again_outcome_delays_the_task_without_counting_a_failure(shard: Shard) -> None:
+def test_requested_retry_delays_the_task_without_counting_a_failure(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", again(one, wait=0))
     assert "failures" not in shard.record("a")
@@ -317,7 +317,7 @@ def test_failed_message_becomes_a_dead_letter(shard: Shard) -> None:
     assert "inbox" in shard.redis.smembers(shard.key("caps"))
 
 
-def test_a_message_of_a_drained_inbox_is_stale_and_the_others_are_settled(shard: Shard) -> None:
+def test_stale_message_from_a_drained_inbox_does_not_affect_other_settlements(shard: Shard) -> None:
     """The agent was frozen, its inbox was drained; it comes back with one message and one task in its hands."""
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
@@ -330,7 +330,7 @@ def test_a_message_of_a_drained_inbox_is_stale_and_the_others_are_settled(shard:
 
 
 @pytest.mark.parametrize("verb", [fail, again, release, delegate], ids=lambda verb: verb.__name__)
-def test_the_outcome_of_a_cancelled_task_may_be_repeated(shard: Shard, verb: Callable[..., Outcome]) -> None:
+def test_settling_a_cancelled_task_twice_changes_nothing(shard: Shard, verb: Callable[..., Outcome]) -> None:
     one = shard.running("a")
     shard.cancel("a")
     shard.settle("ann.1", verb(one))
@@ -371,7 +371,7 @@ def test_delegated_task_moves_to_the_other_agent_with_all_its_fields(shard: Shar
     assert "failures" not in shard.record("a")
 
 
-def test_a_delegation_may_be_repeated_when_its_reply_was_lost(shard: Shard) -> None:
+def test_forwarding_a_task_again_after_a_lost_reply_changes_nothing(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", delegate(one, "bob.2"))
     before = shard.dump()

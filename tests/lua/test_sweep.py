@@ -30,7 +30,7 @@ def test_sweep_changes_only_its_own_timestamp(shard: Shard) -> None:
     assert after == before
 
 
-def test_sweep_reports_no_orphans_for_one_lease_after_a_gap(shard: Shard) -> None:
+def test_sweep_reports_no_dead_agent_tasks_for_one_lease_after_an_outage(shard: Shard) -> None:
     """The server stood still, or nobody was there: live agents had no chance to beat either."""
     orphaned(shard)
     tick(shard, LEASE)
@@ -60,7 +60,7 @@ def test_regular_sweeps_start_no_grace_period(shard: Shard) -> None:
     assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]
 
 
-def test_an_agent_with_a_short_lease_does_not_shorten_the_grace_of_others(shard: Shard) -> None:
+def test_sweep_by_an_agent_with_a_short_lease_does_not_shorten_the_grace_period(shard: Shard) -> None:
     far = str(shard.now() + 10 * LEASE)
     shard.redis.hset(shard.key("sweep"), mapping={"grace": far, "span": str(10 * LEASE)})
     tick(shard, LEASE)
@@ -105,7 +105,7 @@ def test_sweep_skips_missing_streams(shard: Shard) -> None:
     shard.redis.delete(shard.key("tasks:y"))
 
 
-def test_sweep_reports_inboxes_that_outlived_their_agent_by_a_lease(shard: Shard) -> None:
+def test_sweep_reports_the_inbox_of_an_agent_that_has_been_gone_for_a_lease(shard: Shard) -> None:
     for agent, age in (("ann.1", 2 * LEASE), ("bob.2", 2 * LEASE), ("new.3", 0)):
         shard.open(agent)
         shard.redis.zadd(shard.key("inboxes"), {agent: shard.now() - age})

@@ -178,7 +178,7 @@ def test_ballots_are_classified_as_valid_or_invalid(
     assert vote.cast("ann.1", "1") == ("ok" if ballot == "1" or not valid else "duplicate", "open")
 
 
-def test_changeable_ballots_count_the_last_choice_and_prevent_early_closing(shard: Shard) -> None:
+def test_vote_with_changeable_ballots_counts_the_last_choice_and_does_not_close_early(shard: Shard) -> None:
     vote = Vote(shard, change="last")
     for ballot in ("1", "2"):
         assert vote.cast("ann.1", ballot) == ("ok", "open")
@@ -212,7 +212,7 @@ def test_vote_closes_only_after_its_deadline_and_only_once(shard: Shard) -> None
     assert shard.run("vote_close", "gone", "me", "") == ["missing", "", 0]
 
 
-def test_due_fire_reports_a_due_vote_without_closing_it(shard: Shard) -> None:
+def test_timer_script_reports_a_due_vote_without_closing_it(shard: Shard) -> None:
     vote = Vote(shard)
     shard.redis.zadd(shard.key("due"), {"vote v": 1})
     assert shard.run("due_fire", 100, 0)[2:] == ["vote v"]
@@ -269,7 +269,7 @@ def test_tie_triggers_one_runoff_between_the_leaders(shard: Shard) -> None:
     assert (vote.head["state"], vote.result["round"], vote.result["tally"]) == ("tie", 2, [1, 1, None])
 
 
-def test_collection_gathers_answers_and_closes_by_its_rules(shard: Shard) -> None:
+def test_answer_collection_stores_valid_answers_and_closes_on_each_end_condition(shard: Shard) -> None:
     def collect(id: str, **limits: Any) -> Vote:
         vote = Vote.__new__(Vote)
         vote.shard, vote.id, vote.voters = shard, id, VOTERS

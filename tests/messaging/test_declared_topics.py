@@ -36,7 +36,7 @@ def shop(name: str, done: list[str]) -> Agent:
     return agent
 
 
-async def test_each_message_starts_each_function_once_among_many_agents(mesh: Mesh, serve: Serve) -> None:
+async def test_each_topic_message_starts_each_subscribed_function_once_across_agents(mesh: Mesh, serve: Serve) -> None:
     done: list[str] = []
     for name in ("a", "b", "c"):
         await serve(shop(name, done))
@@ -134,7 +134,7 @@ def test_topic_decorator_without_a_name_raises_config_error() -> None:
         Agent("a").topic(bill)  # type: ignore[arg-type]
 
 
-def test_two_functions_of_one_name_cannot_share_a_topic() -> None:
+def test_two_functions_with_the_same_name_cannot_subscribe_to_one_topic() -> None:
     agent = Agent("shop")
 
     async def bill(n: int) -> None: ...

@@ -47,7 +47,7 @@ def gossip(heard: list[Message], **options: float) -> Agent:
     return agent
 
 
-async def test_a_message_goes_to_one_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_directed_message_reaches_only_its_addressee(mesh: Mesh, serve: Serve) -> None:
     heard: list[Message] = []
     id = await serve(gossip(heard))
     sent = [await mesh.send(id, "news", {"n": 1}), await mesh.send("gossip", "news", [2])]

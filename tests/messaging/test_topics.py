@@ -141,7 +141,7 @@ async def test_prefetched_messages_are_released_on_exit(mesh: Mesh) -> None:
     assert sorted(message.id for message in found) == sorted(sent[1:])
 
 
-async def test_a_member_that_is_silent_for_a_lease_is_replaced(mesh: Mesh) -> None:
+async def test_message_is_redelivered_if_its_group_member_is_silent_for_a_lease(mesh: Mesh) -> None:
     sent = await mesh.publish("news", 1)
     silent = mesh.subscribe("news", "desk", "head", lease=0.3)
     await silent.__aenter__()
@@ -160,7 +160,7 @@ async def test_a_member_that_is_silent_for_a_lease_is_replaced(mesh: Mesh) -> No
     await silent.__aexit__(None, None, None)
 
 
-async def test_message_that_fails_three_members_is_dead_lettered(mesh: Mesh) -> None:
+async def test_message_is_dead_lettered_after_three_group_members_fail_to_handle_it(mesh: Mesh) -> None:
     poison, good = await mesh.publish("news", "poison"), await mesh.publish("news", "good")
     heard = []
     for _ in range(10):

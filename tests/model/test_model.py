@@ -74,14 +74,14 @@ def test_poison_task_ends_as_a_dead_letter() -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.mistake.__name__)
-def test_mutant_gets_its_expected_verdict(mutant: Mutant) -> None:
+def test_model_checker_gives_the_expected_verdict_for_each_injected_bug(mutant: Mutant) -> None:
     report = explore(mutant.moves(), first_state(1, mutant.faults), rounds=5)
     assert report.verdict == mutant.verdict, str(report)
     # to be called safe, a mutant has to be searched to the end
     assert report.complete or report.verdict & HARM.keys()
 
 
-def test_every_flaw_is_shown_by_some_mutant() -> None:
+def test_every_kind_of_violation_is_triggered_by_an_injected_bug() -> None:
     shown = frozenset().union(*(mutant.verdict for mutant in MUTANTS))
     assert shown >= HARM.keys()
     assert shown | {"REMAINS"} >= UNTIDY.keys()  # what remains at rest is always the trace of a greater harm

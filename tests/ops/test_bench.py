@@ -38,7 +38,7 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str) -> None:
 
 
 @pytest.mark.slow
-def test_against_option_measures_another_commit_and_names_the_machine(
+def test_comparison_benchmarks_another_commit_and_reports_the_machine(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if not has_commit("HEAD"):
@@ -53,7 +53,7 @@ def test_against_option_measures_another_commit_and_names_the_machine(
 
 
 @pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
-def test_against_option_rejects_an_unknown_commit_and_other_groups(
+def test_comparison_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
@@ -68,7 +68,7 @@ def test_benchmark_with_a_missing_package_is_skipped_with_an_install_hint(monkey
     assert "pip install '/path/to/streammesh[bench]'" in said[0]
 
 
-def test_missing_peers_are_named_with_the_command_that_installs_them(monkeypatch, tmp_path):
+def test_missing_competitor_libraries_are_reported_with_their_install_command(monkeypatch, tmp_path):
     said = []
     monkeypatch.setattr("ops.bench.peers.ENVIRONMENTS", tmp_path)
     assert GROUPS["peers"](TINY, said.append) == []

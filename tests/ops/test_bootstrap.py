@@ -80,7 +80,7 @@ def test_explicitly_chosen_interpreter_has_no_fallback(checkout: Path) -> None:
     assert "PYTHON=/nowhere/python3 is not Python 3.11 or newer" in words
 
 
-def test_current_install_is_silent_and_needs_no_python_on_the_path(checkout: Path) -> None:
+def test_up_to_date_environment_prints_nothing_and_needs_no_python_on_the_path(checkout: Path) -> None:
     ready(checkout)
     assert bootstrap(checkout) == (0, "")
 
@@ -90,7 +90,7 @@ def test_full_install_satisfies_the_demo_extras(checkout: Path) -> None:
     assert bootstrap(checkout, "cli,embedded") == (0, "")
 
 
-def test_the_demo_installs_its_extras_and_the_tests_add_the_rest(checkout: Path) -> None:
+def test_demo_installs_only_its_extras_and_the_test_script_installs_the_rest(checkout: Path) -> None:
     ready(checkout, "outdated")
     calls = checkout.parent / "calls"
     (checkout / ".venv" / "bin" / "python").write_text(f'#!/bin/sh\necho "$@" >> "{calls}"\n')

@@ -417,7 +417,7 @@ def test_the_gateway_runs_as_a_plain_process(gateway: dict[str, Any], compose_se
 
 
 @pytest.mark.full
-def test_the_commands_run_as_plain_processes(
+def test_compose_service_commands_work_without_containers(
     agents: dict[str, dict[str, Any]], compose_server: Server, tmp_path: Path
 ) -> None:
     """The steps of `docker compose up`, a task of each kind of agent and `docker compose stop`, without containers."""

@@ -107,7 +107,7 @@ def project(tmp_path: Path, image: str) -> Iterator[Project]:
         project("down", "--volumes", "--timeout", "5", good=(0, 1))
 
 
-def test_digest_survives_a_killed_container_and_compose_down_drains(project: Project) -> None:
+def test_example_workflow_survives_a_killed_container_and_compose_down_drains_the_agents(project: Project) -> None:
     project("up", "-d", "--wait", "--wait-timeout", "300", "--scale", "summarizer=5")
     agents = project.streammesh("agents", "ls", "--json").splitlines()
     assert sorted(json.loads(one)["name"] for one in agents).count("summarizer") == 5
@@ -169,7 +169,7 @@ def test_a_call_through_the_gateway_appears_in_the_console(project: Project) -> 
 
 
 @pytest.mark.parametrize(("profile", "primary"), [("ha", "valkey"), ("cluster", "node-1")])
-def test_digest_survives_a_killed_primary(project: Project, profile: str, primary: str) -> None:
+def test_example_workflow_survives_a_killed_redis_primary(project: Project, profile: str, primary: str) -> None:
     """Another one takes over; when the first one is back, it is a replica."""
     project.choose(profile)
     project("up", "-d", "--wait", "--wait-timeout", "300")

@@ -110,7 +110,7 @@ def test_an_output_path_in_a_missing_folder_fails_before_the_run(tmp_path: Path)
 
 
 @pytest.mark.full
-def test_a_small_folder_succeeds_without_all_kills(tmp_path: Path) -> None:
+def test_demo_succeeds_if_the_run_ends_before_all_planned_kills(tmp_path: Path) -> None:
     folder, digest = tmp_path / "notes", tmp_path / "digest.md"
     folder.mkdir()
     for number in range(4):
@@ -121,7 +121,7 @@ def test_a_small_folder_succeeds_without_all_kills(tmp_path: Path) -> None:
     assert all(f"note-{number}" in digest.read_text() for number in range(4))
 
 
-def test_the_audit_reports_lost_and_doubled_steps() -> None:
+def test_demo_audit_reports_lost_and_duplicated_steps() -> None:
     audit = Audit()
     calls = [{"what": "call", "path": path} for path in ("read.0", "read.1")]
     audit.check("digest", [*calls, *[{"what": "done", "of": "read.1"}] * 2])
@@ -130,7 +130,7 @@ def test_the_audit_reports_lost_and_doubled_steps() -> None:
 
 
 @pytest.mark.full
-def test_printed_answer_command_chooses_the_summary(tmp_path: Path) -> None:
+def test_answer_command_that_the_demo_prints_selects_the_summary(tmp_path: Path) -> None:
     folder, digest = tmp_path / "library", tmp_path / "digest.md"
     folder.mkdir()
     (folder / "tides.md").write_text(" ".join(SENTENCES))

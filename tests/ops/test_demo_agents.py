@@ -26,7 +26,7 @@ def demo(*arguments: str | Path, typed: str = "", **environment: str) -> subproc
 
 
 @pytest.mark.full
-def test_a_kill_repeats_no_recorded_call_and_a_typed_choice_breaks_the_tie(tmp_path: Path) -> None:
+def test_demo_repeats_no_journaled_call_after_a_kill_and_accepts_a_typed_tie_break(tmp_path: Path) -> None:
     write(tmp_path, TIED)
     done = demo(tmp_path, typed="nonsense\nprecise\n")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -40,7 +40,7 @@ def test_a_kill_repeats_no_recorded_call_and_a_typed_choice_breaks_the_tie(tmp_p
 
 
 @pytest.mark.full
-def test_the_printed_command_breaks_the_tie(tmp_path: Path) -> None:
+def test_answer_command_that_the_demo_prints_breaks_the_tie(tmp_path: Path) -> None:
     write(tmp_path, TIED)
     command = [*COMMAND, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, cwd=ROOT) as running:
@@ -81,7 +81,7 @@ def mock_url() -> Iterator[str]:
 
 
 @pytest.mark.full
-def test_a_named_model_is_called_over_http(tmp_path: Path, mock_url: str) -> None:
+def test_demo_calls_the_configured_model_over_http(tmp_path: Path, mock_url: str) -> None:
     write(tmp_path, TIED)
     done = demo(tmp_path, "--model", "openai-chat:mock", OPENAI_BASE_URL=mock_url, OPENAI_API_KEY="mock", no_proxy="*")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -106,7 +106,7 @@ def test_invalid_arguments_exit_with_code_2_and_a_message(arguments: list[str], 
 @pytest.mark.parametrize(
     ("recorded", "passes"), [({"second"}, True), ({"first"}, False), ({"first", "second"}, False), (set(), False)]
 )
-def test_the_audit_allows_only_an_unrecorded_call_to_be_repeated(recorded: set[str], passes: bool) -> None:
+def test_demo_audit_fails_if_a_journaled_call_was_repeated(recorded: set[str], passes: bool) -> None:
     calls = [Call(id, "same request", "concise", 1, 1) for id in ("first", "second")]
     result = {
         "answers": {"concise": "Yes."},

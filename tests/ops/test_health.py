@@ -20,19 +20,19 @@ def probe(*arguments: str) -> tuple[int, str]:
     return done.returncode, done.stdout + done.stderr
 
 
-def test_recent_heartbeat_is_ready(tmp_path: Path) -> None:
+def test_probe_reports_ready_after_a_recent_heartbeat(tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     ready.write_text(f'{{"state":"ready","at":{time.time()}}}\n')
     assert probe(str(ready)) == (0, "ready\n")
 
 
-def test_a_missing_file_is_not_ready(tmp_path: Path) -> None:
+def test_probe_reports_not_ready_if_the_ready_file_is_missing(tmp_path: Path) -> None:
     code, words = probe(str(tmp_path / "ready"))
     assert code == 1
     assert "no ready file" in words
 
 
-def test_a_call_without_a_file_is_a_usage_error() -> None:
+def test_probe_exits_2_for_missing_or_invalid_arguments() -> None:
     assert probe()[0] == 2
     assert probe("/tmp/ready", "soon")[0] == 2
 

@@ -18,7 +18,7 @@ def punctual(count: int, until: float) -> FailureDetector:
     return suspicion
 
 
-def test_a_late_peer_is_suspect_until_it_is_heard_again() -> None:
+def test_peer_with_a_late_heartbeat_is_suspected_until_its_next_heartbeat() -> None:
     suspicion = punctual(5, 2.0)
     for peer in range(1, 5):
         suspicion.heard(f"p.{peer}", 2.5)
@@ -50,7 +50,7 @@ def test_open_breaker_marks_a_peer_suspect_and_closing_clears_it() -> None:
     assert suspicion.judge(1.0).cleared == ("p.1",)
 
 
-def test_secondhand_suspicion_needs_two_peers() -> None:
+def test_agent_adopts_a_suspicion_only_if_two_peers_report_it() -> None:
     suspicion = punctual(4, 1.0)
     suspicion.reported("p.1", ["p.3"])
     suspicion.reported("p.3", ["p.3"])
@@ -73,7 +73,7 @@ def test_no_peer_is_suspected_as_late_if_most_look_late() -> None:
     assert set(suspicion.judge(30.2).suspected) == {"p.6", "p.7", "p.8"}
 
 
-def test_stalled_observer_needs_three_timely_ticks_to_be_healthy() -> None:
+def test_agent_trusts_its_failure_detector_again_three_timely_ticks_after_a_stall() -> None:
     health = SelfHealth(BEAT, BEAT)
     seen = []
     for at in (0.0, 0.2, 0.4, 10.0, 10.2, 10.4, 10.6):

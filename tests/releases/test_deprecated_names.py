@@ -91,7 +91,9 @@ async def test_agents_members_accepts_the_deprecated_since_flag(mesh: Mesh) -> N
     assert "Use --after" in warning
 
 
-async def test_schedule_next_reads_its_former_variable(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_schedule_next_command_accepts_its_deprecated_environment_variable(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     schedule = await mesh.schedule("nightly", task="resize", every=3600)
     monkeypatch.setenv("STREAMMESH_SCHEDULE_NEXT_COUNT", "2")
     assert len(command(mesh, "schedule", "next", "nightly")[0]) == 2

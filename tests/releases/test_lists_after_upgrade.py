@@ -32,7 +32,7 @@ def _no_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Query, "batches", lambda *_: pytest.fail("the list scanned the records"))
 
 
-async def test_a_recorded_mesh_is_listed_before_and_after_a_sweep(url: str) -> None:
+async def test_runs_recorded_by_a_release_are_listed_before_and_after_indexing(url: str) -> None:
     restore("53baeb4f-3", url)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
         await check_lists(mesh)
@@ -41,7 +41,7 @@ async def test_a_recorded_mesh_is_listed_before_and_after_a_sweep(url: str) -> N
 
 
 @pytest.mark.parametrize("recording", ["02012eb2-1", "53baeb4f-3", "a1d1212c-3"])
-async def test_incident_filters_find_the_runs_that_a_release_ended(url: str, recording: str) -> None:
+async def test_end_time_and_error_filters_find_runs_ended_by_an_earlier_release(url: str, recording: str) -> None:
     recorded_at = datetime.fromtimestamp(restore(recording, url) / 1000 + 1, UTC)
     if recording.startswith("02012eb2"):
         await asyncio.to_thread(Cli(url, NAMESPACE).ok, "migrate", "--yes")
@@ -60,7 +60,7 @@ async def test_incident_filters_find_the_runs_that_a_release_ended(url: str, rec
 
 
 @pytest.mark.full
-async def test_lists_follow_a_running_agent_of_53baeb4f(url: str, tmp_path: Path) -> None:
+async def test_run_lists_include_changes_made_by_a_running_0_2_agent(url: str, tmp_path: Path) -> None:
     async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
         with released_agent("53baeb4f", tmp_path / "release", url):
             for batch in range(3):

@@ -46,7 +46,7 @@ def test_released_python_names_and_arguments_still_exist(release: str) -> None:
 @pytest.mark.parametrize(
     "method", ["Mesh.enqueue", "Mesh.call", "Mesh.start", "Run.call", "Run.child", "Run.auction", "Run.step"]
 )
-def test_no_new_option_takes_a_keyword_from_the_payload(method: str) -> None:
+def test_no_method_gains_an_option_that_could_shadow_a_payload_field(method: str) -> None:
     """These methods pass unknown keywords to user code, so a new option breaks every handler with such a parameter."""
     path = f"streammesh:{method}"
     options = public_surface.signature(public_surface.resolve(path))["keywords"]

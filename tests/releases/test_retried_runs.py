@@ -40,7 +40,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 
 @pytest.mark.full
 @pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c"])
-async def test_an_old_agent_leaves_a_retried_run_to_a_new_one(
+async def test_agent_of_an_earlier_release_leaves_a_retried_run_to_a_current_agent(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, release: str
 ) -> None:
     agent = Agent("new")
@@ -96,7 +96,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.leaves_work
-async def test_runs_that_failed_under_0_3_are_retried_correctly_or_rejected(
+async def test_runs_that_failed_under_release_0_3_are_retried_correctly_or_rejected(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     count = request.config.option.programs or 60
@@ -151,7 +151,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.parametrize("state", ["queued", "parked"])
-async def test_a_run_that_0_3_has_retried_continues_and_reuses_each_result_once(
+async def test_run_retried_by_release_0_3_continues_and_reuses_each_result_once(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, state: str
 ) -> None:
     environment = unpack_release("a1d1212c", tmp_path / "release")

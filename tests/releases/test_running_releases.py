@@ -104,7 +104,7 @@ def test_layout_1_agent_blocks_the_migration_and_cannot_rejoin(url: str, tmp_pat
         assert client.execute_command("ZCARD", "{shop}:agents") == 0
 
 
-async def test_an_agent_that_reports_no_version_is_named(url: str, tmp_path: Path) -> None:
+async def test_doctor_reports_an_agent_of_a_release_without_version_reporting(url: str, tmp_path: Path) -> None:
     cli = Cli(url, NAMESPACE)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
         with released_agent("a1d1212c", tmp_path / "release", url):
@@ -115,7 +115,7 @@ async def test_an_agent_that_reports_no_version_is_named(url: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c"])
-async def test_agents_of_a_release_and_main_serve_one_mesh(release: str, url: str, tmp_path: Path) -> None:
+async def test_released_and_current_agents_serve_one_mesh_together(release: str, url: str, tmp_path: Path) -> None:
     waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
     workflows = (*waiting, "decisions", "saga", "parent", "busy")
     expected = RUNS | {"parked-parent": [1, 4]}

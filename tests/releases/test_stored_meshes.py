@@ -22,7 +22,7 @@ RECORDED = sorted(path.stem for path in (HERE / "meshes").glob("*.json"))
 
 
 @pytest.mark.parametrize("name", RECORDED)
-async def test_main_finishes_the_work_of_a_release(name: str, url: str) -> None:
+async def test_current_code_finishes_work_stored_by_each_release(name: str, url: str) -> None:
     recorded_at = restore(name, url)
     await asyncio.to_thread(Cli(url, NAMESPACE).ok, "migrate", "--yes")
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:

@@ -105,7 +105,7 @@ def test_pull_has_low_mean_latency_and_is_fair() -> None:
     assert fairness >= 0.95
 
 
-def test_least_loaded_herds_on_stale_counters_and_two_choices_does_not() -> None:
+def test_two_choices_balances_better_than_least_loaded_if_load_counters_are_stale() -> None:
     two, _ = simulate(by_two_choices, age=5.0)
     least, _ = simulate(by_least_loaded, age=5.0)
     assert two <= 3.6, f"two choices on counters up to 5 service times old: {two:.2f}"

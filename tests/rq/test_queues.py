@@ -130,7 +130,7 @@ def test_cron_files_become_schedules(cli: Cli) -> None:
 
 
 @pytest.mark.full
-def test_the_bridge_serves_functions_of_rq(cli: Cli, url: str, namespace: str, tmp_path: Path) -> None:
+def test_bridge_command_serves_rq_functions_as_capabilities(cli: Cli, url: str, namespace: str, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     worker = subprocess.Popen(
         [sys.executable, "-m", "rq.cli", "worker", "-S", "json", "--quiet", "--url", url, namespace],

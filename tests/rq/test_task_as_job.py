@@ -175,7 +175,7 @@ async def test_cancelling_the_task_stops_the_job(mesh: Mesh, namespace: str, wor
         assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=20) == "next"
 
 
-async def test_a_job_that_begins_while_it_is_cancelled_is_stopped(
+async def test_rq_job_is_stopped_if_it_starts_while_its_task_is_being_cancelled(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cancel, log = Job.cancel, tmp_path / "log"
@@ -210,7 +210,9 @@ async def test_cancelling_before_a_worker_starts_removes_the_job(
 
 
 @pytest.mark.full
-async def test_a_deadline_ends_the_job_too(mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path) -> None:
+async def test_task_deadline_also_stops_the_rq_job(
+    mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
+) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", "note")):
         task = await mesh.enqueue("endless", {"path": str(tmp_path / "log")}, deadline=3)

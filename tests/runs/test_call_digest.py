@@ -97,7 +97,7 @@ def distinct_values():
     ]
 
 
-def test_different_values_are_proven_different():
+def test_different_arguments_never_compare_as_equal():
     digests = [digest(pay, value) for value in distinct_values()]
     same = [
         (first, second)
@@ -107,7 +107,7 @@ def test_different_values_are_proven_different():
     assert same == []
 
 
-def test_values_that_are_built_again_are_proven_equal():
+def test_equal_arguments_that_are_built_again_compare_as_equal():
     for number, (one, other) in enumerate(zip(distinct_values(), distinct_values(), strict=True)):
         assert compare(digest(pay, one), digest(pay, other)) is Match.EQUAL, number
 
@@ -153,7 +153,7 @@ def test_the_fast_path_for_scalars_gives_the_same_digest(args):
         assert digest(pay, *args) == fast
 
 
-def test_captured_values_owners_and_lambda_bodies_count_as_arguments():
+def test_digest_includes_closure_values_bound_objects_and_lambda_bodies():
     def capturing(payee):
         return lambda: pay(payee)
 
@@ -184,12 +184,12 @@ def test_a_shared_object_is_identified_by_its_name_and_not_by_its_state():
 @pytest.mark.parametrize(
     "value", [threading.Lock(), Plain(threading.Lock()), iter([1])], ids=["lock", "client", "iterator"]
 )
-def test_a_value_that_cannot_be_read_is_equal_to_nothing(value):
+def test_unreadable_argument_never_compares_as_equal(value):
     assert compare(digest(pay, value, 1), digest(pay, value, 1)) is Match.UNKNOWN
     assert compare(digest(pay, value, 1), digest(pay, value, 2)) is Match.DIFFERENT
 
 
-def test_a_new_default_or_a_generated_field_does_not_prove_a_difference():
+def test_changed_default_or_generated_field_compares_as_unknown():
     extended = make_dataclass("Payee", [("name", str), ("bank", str, field(default="none"))])
     stamped = make_dataclass("Payee", [("name", str), ("id", UUID, field(default_factory=uuid4))])
     assert compare(digest(pay, Payee("a")), digest(pay, extended("a"))) is Match.UNKNOWN
@@ -199,12 +199,12 @@ def test_a_new_default_or_a_generated_field_does_not_prove_a_difference():
     assert compare(old, new) is Match.UNKNOWN
 
 
-def test_a_library_step_without_a_description_is_equal_to_nothing():
+def test_library_step_without_a_retry_key_never_compares_as_equal():
     blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 
 
-def test_a_record_of_an_earlier_release_is_equal_only_by_its_whole_payload():
+def test_call_from_an_earlier_release_compares_as_equal_only_if_its_payload_is_identical():
     now = {"payload": {"n": 1}, "digest": "abc123", **payload_digest({"n": 1})}
     assert compare({"payload": {"n": 1}}, now) is Match.EQUAL
     assert compare({"payload": {"n": 2}}, now) is Match.DIFFERENT
@@ -213,7 +213,7 @@ def test_a_record_of_an_earlier_release_is_equal_only_by_its_whole_payload():
     assert compare({"payload": {"n": 1}}, now | payload_digest({"n": 1}, to="other")) is Match.UNKNOWN
 
 
-def test_a_table_that_steps_share_is_read_once(monkeypatch):
+def test_large_list_shared_by_steps_is_digested_only_once(monkeypatch):
     tables, table, reads = Tables(), [Payee(str(number)) for number in range(100)], []
     tables.keep(table, {id(table): (table, table)})
     digests = StepDigests(tables)

@@ -88,7 +88,9 @@ def record(workflow: Function) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize(("recorded", "replayed_with"), [(1_001, 1_001), (1_000, 1_001), (1_001, 1_000), (5_000, 1)])
-def test_collection_size_changes_neither_the_first_execution_nor_a_replay(recorded: int, replayed_with: int) -> None:
+def test_compensation_on_a_shared_object_runs_once_whatever_the_size_of_its_collection(
+    recorded: int, replayed_with: int
+) -> None:
     fill(recorded)
     journal = record(refunds)
     fill(replayed_with)
@@ -106,7 +108,7 @@ async def refunds_through_any_gateway(run: Run) -> bool:
     return await run.call("echo", v=True)
 
 
-def test_replay_follows_the_journal_if_the_object_is_no_longer_shared() -> None:
+def test_journaled_compensation_replays_although_its_object_is_no_longer_shared() -> None:
     fill(1)
     journal = record(refunds_through_any_gateway)
     fill(0)
@@ -114,13 +116,15 @@ def test_replay_follows_the_journal_if_the_object_is_no_longer_shared() -> None:
     assert REFUNDS == ["p1"]
 
 
-def test_inconclusive_search_journals_the_compensation(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compensation_is_journaled_if_the_owner_of_its_object_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(named_objects, "MAX_OBJECTS", 1)
     replayed(refunds_through_any_gateway, record(refunds_through_any_gateway))
     assert REFUNDS == ["p1"]
 
 
-def test_run_parked_by_53baeb4f_continues_after_the_collection_has_shrunk(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_parked_by_release_0_2_continues_after_a_shared_collection_has_shrunk(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(released, "MANY_GATEWAYS", {7: released.Gateway()})
     journal = read(Path(released.__file__).with_name("53baeb4f") / "saga-large-dict.waiting.jsonl")
     result = replay(released.agent.workflows["saga-large-dict"], journal, id="saga-large-dict", rested="1 1")

@@ -28,7 +28,7 @@ def shape_of(journal: Path) -> str:
     return journal.stem.partition("-")[0]
 
 
-def test_every_shape_has_a_recorded_journal() -> None:
+def test_every_sample_workflow_has_a_recorded_journal() -> None:
     assert {shape_of(journal) for journal in JOURNALS} >= set(SHAPES)
 
 

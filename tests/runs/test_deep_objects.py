@@ -195,7 +195,7 @@ class Proxy:
         return self.__getattr__("__dict__")
 
 
-def test_ownership_search_does_not_read_the_dict_of_a_proxy() -> None:
+def test_passing_a_proxy_to_a_step_does_not_read_its_dict() -> None:
     space.state.db = proxy = Proxy()
 
     async def passes(run: Run) -> None:

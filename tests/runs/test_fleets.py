@@ -109,7 +109,7 @@ async def test_run_gets_stuck_when_no_agent_matches_its_journal(url: str, namesp
 
 
 @pytest.mark.full
-async def test_always_failing_activation_gets_stuck_without_affecting_other_runs(
+async def test_run_whose_activation_always_fails_gets_stuck_without_affecting_other_runs(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     former = Journal.commit
@@ -233,7 +233,7 @@ async def test_long_replay_yields_to_the_event_loop(url: str, namespace: str, mo
     execution.close()
 
 
-async def test_rejected_run_reports_the_underlying_error(url: str, namespace: str) -> None:
+async def test_exception_group_in_a_run_is_reported_with_its_inner_error(url: str, namespace: str) -> None:
     agent = Agent("clerk", lease=3.0)
 
     @agent.workflow("asks")

@@ -146,7 +146,7 @@ def test_fork_clock_continues_from_the_time_of_the_fork() -> None:
     assert datetime.fromisoformat(fork.journal[-1]["at"]).timestamp() >= now
 
 
-def test_fork_of_a_fork_keeps_both_clocks_and_the_original_random_seed() -> None:
+def test_fork_of_a_fork_replays_with_the_same_times_and_random_numbers() -> None:
     world = World(SHAPES["chance"], 3)
     world.run()
     fork = World(SHAPES["chance"], 3).forked(world.journal, "echo.0")
@@ -188,7 +188,7 @@ async def torn(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_fork_waits_for_the_calls_that_a_saga_has_cancelled(seed: int) -> None:
+def test_fork_waits_for_calls_that_a_saga_cancelled_before_the_fork_point(seed: int) -> None:
     shape = Shape("torn", torn)
     world = World(shape, seed, crash=0.5)
     assert world.run() == ("succeeded", [-1, 4])

@@ -70,7 +70,9 @@ async def test_cancelled_waiter_takes_no_budget() -> None:
     assert space.reserved == 10
 
 
-async def test_waiter_is_admitted_over_budget_after_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_run_is_loaded_over_budget_if_no_memory_is_released_in_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.reserve(10)
@@ -78,7 +80,9 @@ async def test_waiter_is_admitted_over_budget_after_a_stall(monkeypatch: pytest.
     assert space.reserved == 20
 
 
-async def test_long_running_holder_delays_other_runs_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_run_that_holds_the_memory_budget_delays_other_runs_only_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.reserve(10)

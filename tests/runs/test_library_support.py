@@ -36,7 +36,7 @@ async def one() -> int:
     return 1
 
 
-async def test_a_library_step_copies_nothing_and_runs_once(mesh: Mesh, serve: Serve) -> None:
+async def test_library_step_runs_once_and_does_not_copy_its_arguments(mesh: Mesh, serve: Serve) -> None:
     calls: list[Any] = []
 
     async def job(run: Run) -> Any:
@@ -65,7 +65,9 @@ async def test_a_library_step_copies_nothing_and_runs_once(mesh: Mesh, serve: Se
 @pytest.mark.parametrize(
     ("error_data", "data"), [(lambda error: {"status": error.args[0]}, {"status": 503}), (lambda _: object(), None)]
 )
-async def test_error_data_reaches_a_replay(mesh: Mesh, serve: Serve, error_data: Any, data: Any) -> None:
+async def test_error_data_of_a_library_step_is_the_same_in_a_replay(
+    mesh: Mesh, serve: Serve, error_data: Any, data: Any
+) -> None:
     seen = []
 
     async def fail() -> None:
@@ -86,7 +88,9 @@ async def test_error_data_reaches_a_replay(mesh: Mesh, serve: Serve, error_data:
     assert seen == [("OSError", data)] * 2
 
 
-async def test_section_tolerates_extra_tasks_but_not_a_changed_fingerprint(mesh: Mesh, serve: Serve) -> None:
+async def test_section_replays_with_extra_asyncio_tasks_but_not_with_changed_dependencies(
+    mesh: Mesh, serve: Serve
+) -> None:
     def version(extra_tasks: int, model: str) -> Agent:
         async def job(run: Run) -> None:
             with run.section("support"):
@@ -160,7 +164,7 @@ async def test_a_saga_waits_for_a_cancelled_call_in_a_section(mesh: Mesh, serve:
     assert "patched/undo-after-calls" in [record.get("path") for record in await handle.history()]
 
 
-async def test_threads_are_inlined_only_on_request(mesh: Mesh, serve: Serve) -> None:
+async def test_section_runs_executor_calls_inline_only_with_inline_threads(mesh: Mesh, serve: Serve) -> None:
     async def job(run: Run) -> bool:
         with run.section("graph"), pytest.raises(RuntimeError, match="cannot use threads or executors"):
             await asyncio.to_thread(int)
@@ -173,7 +177,7 @@ async def test_threads_are_inlined_only_on_request(mesh: Mesh, serve: Serve) -> 
     assert await (await mesh.start("job")).result(20)
 
 
-async def test_in_a_section_wait_accepts_eager_tasks_in_a_fixed_order(mesh: Mesh, serve: Serve) -> None:
+async def test_asyncio_wait_in_a_section_orders_eager_tasks_deterministically(mesh: Mesh, serve: Serve) -> None:
     eager = {"eager_start": True} if sys.version_info >= (3, 12) else {}
 
     async def job(run: Run) -> list[int]:
@@ -234,7 +238,7 @@ async def test_chunks_arrive_while_the_step_runs_and_a_retry_restarts_them(mesh:
     ]
 
 
-async def test_the_same_path_after_continue_as_new_is_not_a_restart(mesh: Mesh, serve: Serve) -> None:
+async def test_step_after_continue_as_new_emits_no_stream_restart_marker(mesh: Mesh, serve: Serve) -> None:
     async def job(run: Run, left: int) -> None:
         async def write() -> None:
             run.emit(left)

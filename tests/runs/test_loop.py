@@ -52,7 +52,7 @@ async def test_driver_task_is_not_current_while_workflow_code_runs() -> None:
     assert asyncio.current_task() is mine
 
 
-async def test_every_shape_executes_inside_a_running_asyncio_task() -> None:
+async def test_every_sample_workflow_can_execute_inside_a_running_asyncio_task() -> None:
     mine = asyncio.current_task()
     for shape in SHAPES.values():
         assert World(shape, 1).run()[0] in ("succeeded", "cancelled")

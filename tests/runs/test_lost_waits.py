@@ -197,7 +197,7 @@ async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespa
 
 
 @pytest.mark.parametrize("lost", ["entry", "time"])
-async def test_task_with_only_its_record_left_is_detected_as_lost(mesh: Mesh, lost: str) -> None:
+async def test_step_fails_if_the_stream_entry_of_its_task_was_lost(mesh: Mesh, lost: str) -> None:
     run, agent = await mesh.start("waits", id="task", what="task"), waiter()
     async with working(mesh, agent):
         (target,) = await eventually(lambda: open_ones(mesh))

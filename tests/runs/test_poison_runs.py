@@ -78,7 +78,7 @@ async def test_single_agent_death_does_not_make_a_run_suspect(
 
 
 @pytest.mark.parametrize(("seconds", "deaths"), [(600, "1"), (0, None)])
-async def test_timer_alongside_a_crashing_step_does_not_reset_the_death_count_immediately(
+async def test_timer_does_not_immediately_reset_the_crash_count_of_a_run_with_a_crashing_step(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED_S", seconds)

@@ -61,7 +61,7 @@ class Shop:
 
 
 @pytest.mark.parametrize("limit", [0, 1, 4])
-async def test_a_map_continues_with_its_failed_and_cancelled_steps(mesh: Mesh, serve: Serve, limit: int) -> None:
+async def test_retry_of_a_map_reruns_only_its_failed_and_cancelled_steps(mesh: Mesh, serve: Serve, limit: int) -> None:
     async def flow(run: Run) -> Any:
         return await run.map("work", [{"n": n} for n in range(12)], limit=limit)
 
@@ -101,7 +101,9 @@ async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(m
     await mesh.store.command("DEL", mesh.keys.user("count", mesh.keys.shard_of("r")))
 
 
-async def test_retry_keeps_a_handled_failure_and_discards_the_error_handler_steps(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_keeps_earlier_handled_failures_and_discards_the_steps_of_the_final_error_handler(
+    mesh: Mesh, serve: Serve
+) -> None:
     async def flow(run: Run) -> Any:
         try:
             paid = await run.call("work", n="card")
@@ -172,7 +174,7 @@ async def test_a_question_that_timed_out_is_asked_again(mesh: Mesh, serve: Serve
     assert (await run.result(WAIT), shop.done) == ("yes", {1: 1})
 
 
-async def test_a_new_question_at_the_path_of_an_answered_one_can_be_answered(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_can_ask_a_new_question_in_place_of_an_answered_question(mesh: Mesh, serve: Serve) -> None:
     shop = Shop(1)
 
     @shop.agent.workflow("flow")
@@ -198,7 +200,7 @@ async def test_a_new_question_at_the_path_of_an_answered_one_can_be_answered(mes
     assert await run.result(WAIT) == "ship"
 
 
-async def test_a_pause_in_an_error_handler_does_not_end_a_later_sleep(mesh: Mesh, serve: Serve) -> None:
+async def test_timer_from_an_error_handler_does_not_end_a_sleep_after_the_retry(mesh: Mesh, serve: Serve) -> None:
     async def flow(run: Run) -> None:
         try:
             await run.call("work", n=1)
@@ -218,7 +220,7 @@ async def test_a_pause_in_an_error_handler_does_not_end_a_later_sleep(mesh: Mesh
     await run.terminate()
 
 
-async def test_waiting_ignores_an_unread_reply_from_before_the_retry(mesh: Mesh, serve: Serve) -> None:
+async def test_result_wait_ignores_the_failure_from_before_the_retry(mesh: Mesh, serve: Serve) -> None:
     async def flow(run: Run) -> Any:
         await run.call("work", n=1)
         return await run.signal("go")

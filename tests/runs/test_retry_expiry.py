@@ -53,7 +53,9 @@ async def test_failed_descendants_are_kept_as_long_as_the_failed_run(mesh, serve
 
 
 @pytest.mark.parametrize("continues_as_new", [False, True], ids=["succeeds", "continues as new"])
-async def test_a_failed_child_gets_its_own_retention_back_when_no_retry_can_need_it(mesh, serve, continues_as_new):
+async def test_failed_child_returns_to_its_own_retention_once_its_parent_cannot_be_retried(
+    mesh, serve, continues_as_new
+):
     bank = Bank("a")
     add_orders(bank)
 
@@ -91,7 +93,7 @@ async def test_a_child_that_the_failure_cancelled_is_kept_as_long_as_the_failed_
 
 
 @pytest.mark.parametrize("gone", ["r:7", "r:7:s"])
-async def test_a_missing_child_rejects_the_retry(mesh, serve, gone):
+async def test_retry_is_rejected_if_a_child_run_is_missing(mesh, serve, gone):
     bank = Bank("a")
     add_orders(bank)
 
@@ -145,7 +147,7 @@ async def test_a_task_that_succeeded_after_the_failure_keeps_its_result_after_it
 
 
 @pytest.mark.parametrize("mesh", [1], indirect=True)
-async def test_a_task_whose_outcome_is_unknown_rejects_the_retry(mesh, serve):
+async def test_retry_is_rejected_if_the_outcome_of_a_task_is_unknown(mesh, serve):
     bank = Bank("a")
     run = await fail_before_a_task_succeeds(bank, mesh, serve, unique="shared")
     # An agent of an earlier release keeps no note of the task.
@@ -171,7 +173,7 @@ async def test_a_cancelled_task_runs_again_after_its_record_has_expired(mesh, se
     await run.terminate()
 
 
-async def test_a_child_that_was_retried_by_itself_gives_its_result_to_the_retried_parent(mesh, serve):
+async def test_retried_parent_uses_the_result_of_a_child_that_was_retried_separately(mesh, serve):
     bank = Bank("a")
     add_orders(bank)
 

@@ -28,7 +28,7 @@ async def fix_and_retry(bank, run, release):
     return await bank.retry(run)
 
 
-async def test_a_task_with_fixed_arguments_runs_under_a_new_id(mesh, serve, release):
+async def test_retry_runs_a_task_with_corrected_arguments_under_a_new_id(mesh, serve, release):
     bank = Bank()
 
     async def flow(run: Run):
@@ -43,7 +43,7 @@ async def test_a_task_with_fixed_arguments_runs_under_a_new_id(mesh, serve, rele
     assert_replays(bank.agent, await run.history(), id="r")
 
 
-async def test_the_fix_also_reaches_the_tasks_that_the_failure_cancelled(mesh, serve, release):
+async def test_retry_applies_corrected_arguments_to_tasks_that_the_failure_cancelled(mesh, serve, release):
     bank = Bank()
 
     async def flow(run: Run):
@@ -55,7 +55,9 @@ async def test_the_fix_also_reaches_the_tasks_that_the_failure_cancelled(mesh, s
 
 
 @pytest.mark.parametrize("added", ["task", "local step", "sleep"])
-async def test_a_step_can_be_added_before_the_failed_call_while_a_sibling_has_continued(mesh, serve, release, added):
+async def test_retry_allows_a_new_step_before_the_failed_call_although_another_branch_continued(
+    mesh, serve, release, added
+):
     bank = Bank("a")
 
     @bank.agent.capability("late", retries=0)
@@ -95,7 +97,7 @@ def add_order(bank, *, reserve_with_currency=False):
 @pytest.mark.parametrize("id", [None, "7"], ids=["generated ID", "chosen ID"])
 @pytest.mark.parametrize("padding", [0, 20_000, 1_100_000], ids=["small", "large record", "large value"])
 @pytest.mark.leaves_work
-async def test_a_child_with_a_fixed_input_keeps_its_id_and_its_results(mesh, serve, release, id, padding):
+async def test_retry_with_corrected_child_input_keeps_the_child_id_and_its_results(mesh, serve, release, id, padding):
     bank = Bank()
     add_order(bank)
 
@@ -111,7 +113,7 @@ async def test_a_child_with_a_fixed_input_keeps_its_id_and_its_results(mesh, ser
         assert_replays(bank.agent, await mesh.run(child.id).history(), id=child.id)
 
 
-async def test_a_new_input_does_not_repeat_a_successful_step_of_the_child(mesh, serve, release):
+async def test_retry_with_a_new_child_input_does_not_repeat_a_successful_child_step(mesh, serve, release):
     bank = Bank()
     add_order(bank, reserve_with_currency=True)
 
@@ -128,7 +130,7 @@ async def test_a_new_input_does_not_repeat_a_successful_step_of_the_child(mesh, 
     await ended(run)
 
 
-async def test_a_loop_of_named_children_gets_the_fixed_input(mesh, serve, release):
+async def test_retry_passes_corrected_input_to_every_named_child_in_a_loop(mesh, serve, release):
     bank = Bank()
     add_order(bank)
 
@@ -139,7 +141,7 @@ async def test_a_loop_of_named_children_gets_the_fixed_input(mesh, serve, releas
     assert (head.state, bank.effects) == ("succeeded", ["reserve a", "reserve b", "a", "b"])
 
 
-async def test_a_fix_that_changes_a_successful_call_too_stops_the_retry(mesh, serve, release):
+async def test_retry_gets_stuck_if_the_fixed_code_changes_a_successful_call(mesh, serve, release):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -151,7 +153,7 @@ async def test_a_fix_that_changes_a_successful_call_too_stops_the_retry(mesh, se
     await run.terminate()
 
 
-async def test_a_child_that_the_fixed_code_skips_does_not_run(mesh, serve, release):
+async def test_retry_cancels_a_child_that_the_fixed_code_no_longer_starts(mesh, serve, release):
     bank = Bank()
     add_order(bank)
 
@@ -165,7 +167,7 @@ async def test_a_child_that_the_fixed_code_skips_does_not_run(mesh, serve, relea
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-async def test_a_fix_that_inserts_a_call_into_a_loop_does_not_shift_the_results(mesh, serve, release, names):
+async def test_retry_gets_stuck_if_a_call_inserted_into_a_loop_would_shift_the_results(mesh, serve, release, names):
     bank = Bank()
 
     async def flow(run: Run):
@@ -185,7 +187,7 @@ async def test_a_fix_that_inserts_a_call_into_a_loop_does_not_shift_the_results(
     await run.terminate()
 
 
-async def test_a_bug_in_the_workflow_is_retried_without_its_error_handler(mesh, serve, release, caplog):
+async def test_retry_after_a_workflow_bug_does_not_repeat_the_error_handler(mesh, serve, release, caplog):
     bank = Bank()
 
     async def flow(run: Run):
@@ -205,7 +207,7 @@ async def test_a_bug_in_the_workflow_is_retried_without_its_error_handler(mesh, 
     assert bank.effects == ["a", "alert", "rate 1"]
 
 
-async def test_a_blamed_step_runs_again_although_it_succeeded(mesh, serve):
+async def test_retry_reruns_a_successful_step_that_the_workflow_blamed_for_the_failure(mesh, serve):
     bank, answers = Bank(), iter(["nonsense", "42"])
 
     async def ask_model():

@@ -31,7 +31,7 @@ async def assert_stopped(run, head, reason):
 
 
 @pytest.mark.parametrize("once", [False, True], ids=["ordinary", "at most once"])
-async def test_a_loop_pays_each_payee_once_and_keeps_their_receipts(mesh, serve, once):
+async def test_retry_of_a_loop_repeats_no_successful_call_and_keeps_each_result(mesh, serve, once):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -46,7 +46,7 @@ async def test_a_loop_pays_each_payee_once_and_keeps_their_receipts(mesh, serve,
     assert (await run.result(), bank.effects) == (RECEIPTS, ["b", "c", "a"])
 
 
-async def test_a_task_that_moves_in_a_loop_keeps_its_id(mesh, serve):
+async def test_retry_keeps_the_id_of_a_task_whose_position_in_a_loop_has_changed(mesh, serve):
     bank = Bank("verify a", "c")
 
     async def flow(run: Run):
@@ -65,7 +65,7 @@ async def test_a_task_that_moves_in_a_loop_keeps_its_id(mesh, serve):
     assert [step.id for step in steps if step.name == "charge"] == [a, b, c]
 
 
-async def test_an_error_handler_does_not_stand_in_for_the_normal_path(mesh, serve):
+async def test_retry_does_not_reuse_an_error_handler_call_for_the_normal_path(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -80,7 +80,7 @@ async def test_an_error_handler_does_not_stand_in_for_the_normal_path(mesh, serv
     assert bank.effects == ["failed", "done"]
 
 
-async def test_equal_calls_to_two_clients_are_different_steps(mesh, serve):
+async def test_retry_does_not_mix_up_equal_calls_on_different_objects(mesh, serve):
     bank, app = Bank("a"), SimpleNamespace(rejected=Bank(), accepted=Bank())
 
     async def flow(run: Run):
@@ -95,7 +95,7 @@ async def test_equal_calls_to_two_clients_are_different_steps(mesh, serve):
     assert (app.rejected.effects, app.accepted.effects) == (["a"], ["a"])
 
 
-async def test_equal_payloads_with_other_headers_are_different_tasks(mesh, serve):
+async def test_retry_does_not_mix_up_equal_payloads_with_different_headers(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -112,7 +112,7 @@ async def test_equal_payloads_with_other_headers_are_different_tasks(mesh, serve
 
 
 @pytest.mark.parametrize("step", ["client from a table", "library step without a key"])
-async def test_a_later_step_that_cannot_be_compared_rejects_the_retry(mesh, serve, step):
+async def test_retry_is_rejected_if_a_step_after_the_failure_has_incomparable_arguments(mesh, serve, step):
     bank = Bank("a")
     clients = {name: SimpleNamespace(lock=threading.Lock()) for name in "ab"}
 
@@ -134,7 +134,7 @@ async def test_a_later_step_that_cannot_be_compared_rejects_the_retry(mesh, serv
 
 
 @pytest.mark.parametrize("source", ["now", "uuid", "random"])
-async def test_a_step_whose_arguments_change_with_the_clock_or_a_random_value_does_not_run_again(mesh, serve, source):
+async def test_retry_does_not_repeat_a_step_whose_arguments_depend_on_time_or_randomness(mesh, serve, source):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -150,7 +150,7 @@ async def test_a_step_whose_arguments_change_with_the_clock_or_a_random_value_do
 
 
 @pytest.mark.parametrize("concurrent", [False, True], ids=["loop", "gather"])
-async def test_keys_that_each_item_draws_at_its_start_are_the_same_in_the_retry(mesh, serve, concurrent):
+async def test_retry_keeps_the_keys_that_each_item_generated_at_its_start(mesh, serve, concurrent):
     bank = Bank("a", "b")
 
     async def flow(run: Run):
@@ -168,7 +168,7 @@ async def test_keys_that_each_item_draws_at_its_start_are_the_same_in_the_retry(
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-async def test_a_number_that_was_drawn_for_another_item_stops_the_retry(mesh, serve, names):
+async def test_retry_does_not_give_one_item_the_number_generated_for_another_item(mesh, serve, names):
     bank, numbers = Bank("a"), itertools.count()
 
     @bank.agent.capability("next_number")
@@ -188,7 +188,7 @@ async def test_a_number_that_was_drawn_for_another_item_stops_the_retry(mesh, se
 
 
 @pytest.mark.parametrize("wait", ["signal", "ask"])
-async def test_an_approval_does_not_go_to_another_item(mesh, serve, wait):
+async def test_retry_does_not_apply_an_approval_to_a_different_item(mesh, serve, wait):
     bank = Bank("a")
 
     @bank.agent.workflow("flow")
@@ -216,7 +216,7 @@ async def test_an_approval_does_not_go_to_another_item(mesh, serve, wait):
     assert bank.effects == ["b", "c"]
 
 
-async def test_an_at_most_once_step_does_not_run_again_with_another_counter(mesh, serve):
+async def test_retry_does_not_repeat_an_at_most_once_step_whose_counter_changed(mesh, serve):
     bank = Bank("a")
 
     async def transfer(name, position):
@@ -243,7 +243,7 @@ class Order:
 
 @pytest.mark.parametrize("broken", ["b", "bc"])
 @pytest.mark.parametrize("kind", ["local step", "task"])
-async def test_an_argument_that_collects_the_results_does_not_make_a_later_item_run_again(mesh, serve, kind, broken):
+async def test_retry_does_not_repeat_a_later_item_because_an_accumulated_argument_changed(mesh, serve, kind, broken):
     bank = Bank(*broken)
 
     async def verify(order: Order, name: str) -> None:
@@ -273,7 +273,7 @@ async def test_an_argument_that_collects_the_results_does_not_make_a_later_item_
     assert sorted(bank.effects) == list("abcd")
 
 
-async def test_items_that_share_an_argument_by_chance_are_not_confused(mesh, serve):
+async def test_retry_does_not_mix_up_items_that_happen_to_share_an_argument(mesh, serve):
     bank, lines = Bank(("a", 7)), {"a": [7, 5], "b": [5, 9]}
 
     async def ship(customer, quantity):
@@ -292,7 +292,7 @@ async def test_items_that_share_an_argument_by_chance_are_not_confused(mesh, ser
 
 
 @pytest.mark.parametrize("names", ["ab", "abcd"])
-async def test_a_task_does_not_take_the_number_that_a_waiting_sibling_has_drawn(mesh, serve, names):
+async def test_retry_keeps_the_generated_numbers_of_concurrent_items_distinct(mesh, serve, names):
     bank, numbers = Bank("a"), itertools.count()
 
     @bank.agent.capability("next_number")
@@ -313,7 +313,7 @@ async def test_a_task_does_not_take_the_number_that_a_waiting_sibling_has_drawn(
     assert (head.state, bank.effects) == ("succeeded", [f"{name}{n}" for n, name in enumerate(f"{names[1:]}a")])
 
 
-async def test_the_workers_of_a_queue_reuse_each_others_results(mesh, serve):
+async def test_retry_reuses_results_although_queue_items_move_to_other_asyncio_tasks(mesh, serve):
     bank, names = Bank("1", "4"), [str(number) for number in range(12)]
 
     async def flow(run: Run):
@@ -336,7 +336,7 @@ async def test_the_workers_of_a_queue_reuse_each_others_results(mesh, serve):
 
 
 @pytest.mark.parametrize("argument", ["client from a table", "time"])
-async def test_the_fallback_of_a_later_item_is_protected_like_any_other_step(mesh, serve, argument):
+async def test_retry_does_not_repeat_the_fallback_step_of_a_later_item(mesh, serve, argument):
     bank, clients = Bank("a"), {name: SimpleNamespace(lock=threading.Lock()) for name in "ab"}
 
     async def flow(run: Run):
@@ -358,7 +358,7 @@ async def test_the_fallback_of_a_later_item_is_protected_like_any_other_step(mes
     assert bank.effects == ["b"]
 
 
-async def test_a_summary_of_all_results_runs_again_with_its_new_arguments(mesh, serve):
+async def test_retry_reruns_a_summary_step_with_the_new_results(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -378,7 +378,7 @@ class Invoice:
     id: UUID = field(default_factory=uuid4)
 
 
-async def test_a_reused_result_keeps_its_generated_fields(mesh, serve):
+async def test_retry_keeps_the_generated_fields_of_a_reused_result(mesh, serve):
     bank = Bank("a")
 
     async def draft(name: str) -> Invoice:
@@ -396,7 +396,7 @@ async def test_a_reused_result_keeps_its_generated_fields(mesh, serve):
     assert (head.state, bank.effects) == ("succeeded", ["b", "a"])
 
 
-async def test_collected_timeouts_run_again(mesh, serve):
+async def test_retry_reruns_timed_out_calls_whose_errors_the_workflow_collected(mesh, serve):
     bank, hangs = Bank(), {"a", "b"}
 
     async def slow(name):
@@ -413,7 +413,7 @@ async def test_collected_timeouts_run_again(mesh, serve):
     assert (await run.result(), bank.effects) == (RECEIPTS, ["c", "a", "b"])
 
 
-async def test_a_timeout_that_was_handled_after_the_failure_rejects_the_retry(mesh, serve):
+async def test_retry_is_rejected_if_a_timeout_was_handled_after_the_failure(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -431,7 +431,7 @@ async def test_a_timeout_that_was_handled_after_the_failure_rejects_the_retry(me
         await run.retry()
 
 
-async def test_a_thread_that_finishes_after_its_sibling_has_failed_does_not_run_again(mesh, serve):
+async def test_retry_does_not_repeat_a_thread_step_that_finished_after_the_failure(mesh, serve):
     bank, started, failing = Bank("a"), threading.Event(), threading.Event()
 
     def pay(name):
@@ -496,7 +496,7 @@ agent.run(URL, namespace=SPACE)
 
 @pytest.mark.full
 @pytest.mark.leaves_work
-async def test_a_payroll_pays_everyone_once_although_its_retry_is_killed_twice(mesh, redis, namespace, script):
+async def test_retry_repeats_no_effect_although_its_agent_is_killed_twice(mesh, redis, namespace, script):
     agent = script(PAYROLL)
     run = await mesh.start("payroll")
     assert (await ended(run)).state == "failed"

@@ -114,7 +114,7 @@ async def test_a_client_gets_the_current_text_with_one_hint(mesh: Mesh) -> None:
     assert str(raised.value).count("in a dict") == 1
 
 
-def test_every_call_supplies_the_values_of_both_texts() -> None:
+def test_every_error_message_call_fills_both_the_current_and_the_released_text() -> None:
     calls = [
         node
         for path in Path(streammesh.__file__).parent.rglob("*.py")

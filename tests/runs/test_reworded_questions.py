@@ -39,7 +39,7 @@ def journal(*more: dict[str, Any]) -> list[dict[str, Any]]:
         (ORIGINAL[0], ["refuse", "refund", "replace"]),
     ],
 )
-def test_answer_to_the_old_wording_counts(question: tuple[str, list[str]]) -> None:
+def test_answer_is_accepted_after_its_question_was_reworded(question: tuple[str, list[str]]) -> None:
     assert replayed(asking(question), journal()) == ([], [], None)
     assert replayed(asking(question), journal(ANSWER)) == ([], [], ("succeeded", b'["refund"]'))
 

@@ -74,7 +74,7 @@ async def test_solve_runs_brainstorm_critique_vote_and_implement_phases(mesh: Me
     assert dict(await run.status()) == {"phase": "implement"}
 
 
-async def test_the_same_inputs_have_the_same_hash(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_records_the_same_input_hashes_for_the_same_problem(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", "bridge"))
     runs = [await mesh.start("solve", problem={"goal": "cross the river"}, critique=None) for _ in range(2)]
     first, second = await asyncio.gather(*(run.result(20) for run in runs))
@@ -136,7 +136,7 @@ async def test_solve_can_be_called_from_a_user_workflow(mesh: Mesh, serve: Serve
     assert await (await mesh.start("travel")).result(20) == "ann has built a bridge; 0 had something to say"
 
 
-async def test_a_vote_may_bar_voters_from_options(mesh: Mesh, serve: Serve) -> None:
+async def test_ballot_for_an_option_barred_to_its_voter_is_invalid(mesh: Mesh, serve: Serve) -> None:
     def voter(name: str, choice: int | str) -> Agent:
         agent = Agent(name, lease=1.0)
 

@@ -92,7 +92,7 @@ def given(tables: Tables, *args: Any) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("make", [lambda n: {"row": n}, lambda n: [n], lambda n: Order("pen", [n])])
-def test_steps_share_the_copy_of_a_table_until_it_changes(make: Any) -> None:
+def test_steps_share_one_copy_of_a_large_list_until_it_changes(make: Any) -> None:
     tables, rows = Tables(), [make(n) for n in range(LARGE_ITEMS)]
     (first,) = given(tables, rows)
     assert first is not rows
@@ -134,7 +134,7 @@ def grown(tables: Tables) -> list[Any]:
     return history
 
 
-def test_a_growing_list_is_copied_with_its_aliases_cycles_and_objects() -> None:
+def test_copy_of_a_growing_list_keeps_aliases_and_cycles_and_is_deep() -> None:
     class Key:
         pass
 
@@ -154,14 +154,14 @@ def test_a_growing_list_is_copied_with_its_aliases_cycles_and_objects() -> None:
     assert clone[6]["content"][0] is not history[6]["content"][0]
 
 
-def test_a_growing_list_passes_shared_items_by_reference() -> None:
+def test_shared_objects_in_a_growing_list_argument_are_not_copied() -> None:
     tables, audit = Tables(), ["started"]
     history = grown(tables)
     history[0]["content"].append(audit)
     assert copied(len, (history,), {}, frozenset({id(audit)}), tables)[1][0][0]["content"][1] is audit
 
 
-def test_a_list_that_stops_growing_becomes_a_table() -> None:
+def test_steps_share_one_copy_of_a_list_once_it_stops_growing() -> None:
     tables = Tables()
     history = grown(tables)
     clones = [given(tables, history)[0] for _ in range(STABLE_AFTER + 2)]
@@ -399,7 +399,7 @@ async def test_step_cannot_mutate_workflow_objects_live_or_in_a_replay(mesh: Mes
     assert outside == ["paid"]
 
 
-async def test_each_execution_has_its_own_defaults(mesh: Mesh, serve: Serve) -> None:
+async def test_mutable_workflow_defaults_are_not_shared_between_executions(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop", lease=2.0)
 
     @agent.workflow("collect")
@@ -553,7 +553,7 @@ async def _append_to_lines(order: dict[str, Any]) -> int:
     return len(order["lines"])
 
 
-async def test_a_literal_argument_protects_the_objects_inside_it(mesh: Mesh, serve: Serve) -> None:
+async def test_step_cannot_mutate_workflow_objects_nested_in_a_literal_argument(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
     _AUDIT.clear()
 

@@ -90,7 +90,7 @@ async def test_time_in_the_queue_does_not_shorten_a_timer(url: str, namespace: s
         await working
 
 
-async def test_a_short_timer_does_not_wait_for_the_next_sweep(url: str, namespace: str) -> None:
+async def test_short_timer_fires_without_waiting_for_periodic_maintenance(url: str, namespace: str) -> None:
     """Else each of them would take a second."""
     agent = Agent("punctual")
 

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.sharded
 # -- a first workflow
 
 
-async def test_a_workflow_calls_capabilities_and_returns(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_calls_capabilities_and_returns_their_result(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("quadruple")

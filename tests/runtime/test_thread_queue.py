@@ -78,7 +78,7 @@ async def test_a_call_that_is_cancelled_while_queued_never_starts(pool: Pool) ->
     assert ran == [2]
 
 
-async def test_a_cancelled_caller_can_wait_for_its_thread(pool: Pool) -> None:
+async def test_cancelled_caller_can_wait_until_its_thread_has_finished(pool: Pool) -> None:
     loop, started, left, finish = asyncio.get_running_loop(), asyncio.Event(), asyncio.Event(), threading.Event()
     pool.opened.set()
 
@@ -97,7 +97,7 @@ async def test_a_cancelled_caller_can_wait_for_its_thread(pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("room", [0, 1])
-async def test_calls_that_get_no_thread_are_refused_and_never_start(pool: Pool, room: int) -> None:
+async def test_calls_are_rejected_and_never_start_if_no_thread_is_available(pool: Pool, room: int) -> None:
     queue, ran = ThreadQueue(pool), list[int]()
     pool.room = room
     calls = await queued(queue, *(partial(ran.append, n) for n in range(3)))

@@ -322,7 +322,7 @@ async def test_membership_feed_alone_keeps_the_roster_correct(mesh: Mesh) -> Non
     assert told(4, "died", "bob.2") == ""
 
 
-def test_why_none_gives_the_reason_that_no_agent_is_available() -> None:
+def test_router_reports_why_no_agent_is_available() -> None:
     ready = AgentInfo("a.1", "a", 1, ("work",), (), "ready", 2, 0)
     draining, suspect, full = replace(ready, state="draining"), replace(ready, status="suspect"), replace(ready, busy=2)
     assert why_none([]) == "none_registered"

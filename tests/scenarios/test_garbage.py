@@ -181,7 +181,7 @@ async def everything_works(mesh: Mesh, heard: list[str], n: int) -> None:
 
 
 @pytest.mark.parametrize("place", sorted(lists()))
-async def test_one_garbage_element_blocks_no_other_work(url: str, namespace: str, place: str) -> None:
+async def test_one_corrupt_element_in_redis_blocks_no_other_work(url: str, namespace: str, place: str) -> None:
     spoil, sorts = lists()[place]
     heard: list[str] = []
     async with (

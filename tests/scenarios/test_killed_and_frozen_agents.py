@@ -105,7 +105,7 @@ async def _feed(mesh: Mesh) -> AsyncIterator[tuple[str, str]]:
 
 
 @pytest.mark.slow
-async def test_a_frozen_agent_changes_nothing_when_it_wakes_up(mesh: Mesh, crowd: Crowd) -> None:
+async def test_frozen_agent_cannot_change_finished_tasks_when_it_resumes(mesh: Mesh, crowd: Crowd) -> None:
     """3 agents are frozen for 3 leases with 2 tasks each; a fourth finishes them. Awake again, they are back within 2
     beats and a second, and not one record changes."""
     frozen = [await crowd(f"frozen-{n}", 1, 2) for n in range(3)]

@@ -22,7 +22,9 @@ async def mesh(each_server: Server) -> AsyncIterator[Mesh]:
 
 
 @pytest.mark.parametrize("way", ["send", "request", "broadcast"])
-async def test_a_message_leaves_at_most_400_bytes(mesh: Mesh, serve: Serve, way: str) -> None:
+async def test_message_uses_at_most_400_bytes_of_redis_memory_after_delivery(
+    mesh: Mesh, serve: Serve, way: str
+) -> None:
     agent = Agent("listener")
 
     @agent.on("hello")

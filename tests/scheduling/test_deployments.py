@@ -115,7 +115,9 @@ async def test_limits_are_restored_after_a_canary_is_killed(
         await becomes(mesh, "1", 2, ("charge",))
 
 
-async def test_only_the_newest_agent_reads_the_registry(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_the_newest_agent_rechecks_declarations_after_a_membership_change(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise each membership change would cost a read of every card by every agent."""
     monkeypatch.setattr(live_declarations, "TICK", 3600)
     agent = release(1, concurrency=2)
@@ -174,7 +176,7 @@ async def test_changing_a_schedule_keeps_its_overdue_occurrence(mesh: Mesh, chan
     assert (record.last, record.next_at) == (f"backup~{due:%Y%m%dT%H%M%SZ}", due + timedelta(days=1))
 
 
-async def test_only_a_changed_period_restarts_an_interval(mesh: Mesh) -> None:
+async def test_redeploying_an_interval_schedule_resets_its_timer_only_if_the_period_changed(mesh: Mesh) -> None:
     schedule = await mesh.schedule("backup", workflow="backup", every=86_400)
     for field in ("anchor", "next"):
         await mesh.store.command("HINCRBY", mesh.keys.schedule("backup"), field, -3_600_000)

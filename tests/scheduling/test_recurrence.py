@@ -87,7 +87,7 @@ def test_two_hourly_cron_occurs_once_per_local_time_across_dst() -> None:
     ]
 
 
-def test_an_interval_counts_from_its_anchor_or_its_start() -> None:
+def test_interval_is_measured_from_its_anchor_or_start_time() -> None:
     noon = ms("2026-11-22T12:00Z")
     assert list(islice(Recurrence(every=90_000, anchor=noon).after(noon - 1), 2)) == [noon + 90_000, noon + 180_000]
     later = Recurrence(every=90_000, anchor=noon, start=noon + 1000, end=noon + 100_000)

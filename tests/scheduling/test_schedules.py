@@ -284,7 +284,7 @@ def service(name: str) -> Agent:
     return agent
 
 
-async def test_one_of_two_agents_that_start_together_gets_the_schedule(
+async def test_conflicting_schedule_is_granted_to_only_one_of_two_agents_that_start_together(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both, put = asyncio.Barrier(2), Schedules.put
@@ -304,7 +304,7 @@ async def test_one_of_two_agents_that_start_together_gets_the_schedule(
     await mesh.schedules.remove("nightly", "test")
 
 
-async def test_a_declared_schedule_is_not_taken_from_another_agent(
+async def test_agent_cannot_take_over_a_schedule_that_another_live_agent_declares(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with working(mesh, service("billing")):

@@ -228,7 +228,7 @@ async def test_chunk_that_would_arrive_as_another_class_is_logged(mesh: Mesh, ca
     assert "this Thought would be deserialized as Said" in caplog.text
 
 
-async def test_class_step_returns_its_instance_and_a_question_accepts_combined_flags(mesh: Mesh) -> None:
+async def test_class_used_as_a_step_and_flag_enum_used_as_an_answer_keep_their_types(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("grants")

@@ -51,7 +51,7 @@ def outcome(value: Any) -> bytes | str:
         return str(error)
 
 
-def test_a_plain_model_is_not_validated_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simple_model_skips_the_round_trip_check(monkeypatch: pytest.MonkeyPatch) -> None:
     order = Order(replaces=Order(due=date(2026, 2, 3)), by_name={"a": Line()})
     monkeypatch.delattr(codec, "round_trip_options")
     assert Order.model_validate_json(codec.encode(order)) == order
@@ -75,7 +75,7 @@ ODD_VALUES = [
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize("kind", [Line, Order])
-def test_an_assigned_value_has_the_same_outcome_as_with_the_full_check(
+def test_fast_path_and_round_trip_check_agree_for_assigned_field_values(
     kind: type[BaseModel], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     models = [kind().model_copy(update={name: value}) for name in [*kind.model_fields, "other"] for value in ODD_VALUES]
@@ -96,11 +96,11 @@ def test_an_assigned_value_has_the_same_outcome_as_with_the_full_check(
         str | int,
     ],
 )
-def test_a_field_that_may_change_its_value_makes_the_outer_model_not_plain(field: Any) -> None:
+def test_model_with_a_possibly_lossy_field_does_not_take_the_fast_path(field: Any) -> None:
     inner: Any = create_model("Inner", name=(field, "a"))
     assert not is_plain(create_model("Outer", inner=(inner, inner()))())
 
 
 @pytest.mark.parametrize("config", [ConfigDict(extra="allow"), ConfigDict(str_to_upper=True)])
-def test_a_setting_that_may_change_a_value_makes_a_model_not_plain(config: ConfigDict) -> None:
+def test_model_with_a_possibly_lossy_config_does_not_take_the_fast_path(config: ConfigDict) -> None:
     assert not is_plain(create_model("Named", __config__=config, name=(str, "a"))())

@@ -290,7 +290,7 @@ class Quote(pydantic.BaseModel):
     more: Any = None
 
 
-def test_changed_result_is_recorded_with_a_log_message_unless_data_is_lost(
+def test_result_that_would_change_is_stored_with_a_warning_unless_data_would_be_lost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def quote() -> Any: ...
@@ -494,7 +494,7 @@ def test_sets_of_dataclasses_in_models_have_a_stable_order() -> None:
     assert codec.decode(codec.encode(pydantic.RootModel[set[Grant]](grants))) == wanted
 
 
-def test_a_result_of_the_declared_model_is_validated_once_and_can_still_be_rejected() -> None:
+def test_step_result_of_the_declared_model_is_validated_exactly_once() -> None:
     validated = []
 
     class Stock(pydantic.BaseModel):

@@ -312,7 +312,11 @@ MISFITS: list[tuple[Any, Any, str]] = [
         {"id": "0" * 32, "lines": [{"sku": "a", "price": "1"}, {"sku": 1, "price": "1"}]},
         ("lines[1].sku: expected a string"),
     ),
-    (Line, {"price": 1}, "the object for Line is missing sku; it takes sku, price, count (optional), _hidden (optional)"),
+    (
+        Line,
+        {"price": 1},
+        "the object for Line is missing sku; it takes sku, price, count (optional), _hidden (optional)",
+    ),
     (Line, {"sku": "a", "price": 1, "colour": 1}, "has unknown fields: colour"),
     (Options, {}, "the object for Options is missing lane"),
     (UUID | int, "x", "member of the union: UUID (the string is not a valid UUID), int (expected an integer"),
@@ -479,7 +483,9 @@ def test_null_is_not_mistaken_for_nan(value: Any, where: str) -> None:
 def test_encoding_error_names_the_path_of_the_value() -> None:
     with pytest.raises(
         InvalidPayload,
-        match=re.escape("the result is not JSON: the value at 'lines[3].price' is of type bytes: convert it to a string"),
+        match=re.escape(
+            "the result is not JSON: the value at 'lines[3].price' is of type bytes: convert it to a string"
+        ),
     ):
         codec.encode({"lines": [1, 2, 3, Price({"price": b""}).value]}, what="result")
 

@@ -100,7 +100,9 @@ async def test_an_agent_continues_when_its_token_expires(server, url, namespace,
         assert await mesh.store.command("ACL", "WHOAMI") == f"{namespace}-2"
 
 
-async def test_an_outcome_waits_for_a_token_that_comes_late(server, url, namespace, tokens, caplog) -> None:
+async def test_task_outcome_is_settled_once_a_delayed_auth_token_arrives(
+    server, url, namespace, tokens, caplog
+) -> None:
     agent = Agent("mailer")
 
     @agent.capability("send")
@@ -166,7 +168,7 @@ provider = Provider()
 """
 
 
-def test_agent_run_takes_a_provider(script, tokens) -> None:
+def test_agent_run_accepts_a_credential_provider(script, tokens) -> None:
     program = script(f"""{PROVIDER}
 from streammesh import Agent
 agent = Agent("mailer")
@@ -179,7 +181,7 @@ raise SystemExit(agent.run(url, namespace=SPACE, burst=True, credential_provider
     assert (code, " ready " in err) == (0, True), err
 
 
-def test_the_url_names_a_provider_for_the_command_line(url, namespace, tokens, tmp_path: Path) -> None:
+def test_cli_loads_the_credential_provider_named_in_the_url(url, namespace, tokens, tmp_path: Path) -> None:
     (tmp_path / "auth.py").write_text(PROVIDER)
     named = url.replace("://", f"://{tokens.user}:outdated@") + "?credential_provider=auth:provider"
     command = [sys.executable, "-P", "-m", "streammesh", "-N", namespace, "enqueue", "send", "--id", "welcome"]
@@ -204,6 +206,8 @@ class ReturnsText:
         ("?credential_provider=no_such_module:provider", None, ConfigError, "cannot be imported"),
     ],
 )
-async def test_an_unusable_provider_is_explained(url, namespace, query, provider, error, message) -> None:
+async def test_unusable_credential_provider_raises_with_the_cause(
+    url, namespace, query, provider, error, message
+) -> None:
     with pytest.raises(error, match=message):
         await Mesh.connect(url + query, namespace=namespace, credential_provider=provider).open()

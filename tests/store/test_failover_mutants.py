@@ -32,7 +32,7 @@ def own(tmp_path: Path) -> Iterator[Cluster]:
         yield found
 
 
-async def test_stopping_renewals_at_an_unavailable_server_is_caught(
+async def test_failover_tests_detect_renewals_that_stop_at_an_unavailable_server(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_all = ThreadLink.run_all
@@ -50,7 +50,10 @@ async def test_stopping_renewals_at_an_unavailable_server_is_caught(
         await test_failovers.test_leases_in_other_shards_are_renewed_while_one_server_is_down(own, namespace)
 
 
-async def test_not_rewinding_a_cursor_is_caught(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+async def test_failover_tests_detect_a_stream_cursor_that_is_not_rewound(
+    pair: Pair,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def stay(self: Tail, _: object) -> None:
         self._checked = self.link.since
 
@@ -59,7 +62,7 @@ async def test_not_rewinding_a_cursor_is_caught(pair: Pair, monkeypatch: pytest.
         await test_stream_tail.test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair)
 
 
-async def test_comparing_the_clocks_of_two_servers_is_caught(
+async def test_failover_tests_detect_comparing_the_clocks_of_two_servers(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class OneForAll(dict[int, float]):
@@ -77,7 +80,7 @@ async def test_comparing_the_clocks_of_two_servers_is_caught(
         await test_failovers.test_takeover_works_despite_clock_skew_between_servers(tmp_path, namespace)
 
 
-async def test_following_an_ask_redirect_is_caught(
+async def test_failover_tests_detect_following_an_ask_redirect(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call = Link.call
@@ -97,7 +100,7 @@ async def test_following_an_ask_redirect_is_caught(
         await test_topology.test_stalled_slot_migration_is_named_in_the_error(own, namespace)
 
 
-async def test_keeping_a_connection_to_a_replica_is_caught(
+async def test_failover_tests_detect_a_connection_kept_to_a_demoted_primary(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "is_wrong_server", lambda _: False)
@@ -105,7 +108,7 @@ async def test_keeping_a_connection_to_a_replica_is_caught(
         await test_topology.test_client_leaves_a_demoted_primary_that_still_answers(tmp_path, namespace)
 
 
-async def test_confirming_on_another_connection_is_caught(
+async def test_failover_tests_detect_confirming_a_write_on_another_connection(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Sentinels("valkey", tmp_path / "set") as sentinels:

@@ -80,7 +80,7 @@ async def test_cluster_fault_loses_no_task_and_stops_no_other_shard(
 
 
 @pytest.mark.slow
-async def test_pause_check_detects_stale_connections_after_a_failover(
+async def test_failover_downtime_check_fails_if_stale_connections_are_kept(
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or the test above would prove nothing."""

@@ -143,7 +143,7 @@ async def test_wait_command_rejected_after_startup_repeats_no_work(server: Serve
 
 @pytest.mark.everywhere
 @pytest.mark.parametrize("odd", ["", b"\xff", "\udcff\udcff", b"\xffpacked", "ü\0\n", 1.5, -7], ids=repr)
-def test_a_script_gets_the_same_arguments_if_they_are_packed(each_server: Server, odd) -> None:
+def test_script_receives_the_same_arguments_whether_or_not_they_are_packed(each_server: Server, odd) -> None:
     script = UNPACK + "return {#ARGV, redis.sha1hex(table.concat(ARGV, '|'))}"
     args = [odd, *range(MAX_ARGUMENTS), odd]
     assert len(within_limit([], args)) == 3
@@ -240,7 +240,7 @@ def test_node_with_an_unknown_hostname_is_not_mistaken_for_the_seed_node() -> No
 
 
 @pytest.mark.full
-async def test_a_cluster_without_hostnames_is_explained(cluster: Cluster, namespace: str) -> None:
+async def test_cluster_without_hostnames_raises_with_the_setting_to_change(cluster: Cluster, namespace: str) -> None:
     try:
         for node in cluster.nodes:
             ask(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname")

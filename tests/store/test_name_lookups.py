@@ -24,5 +24,5 @@ os._exit(0 if finished and name_lookups.between_forks(lambda: "child") == "child
 """
 
 
-def test_a_fork_waits_for_a_lookup_and_both_processes_can_look_up_names_afterwards(script):
+def test_process_fork_during_a_dns_lookup_leaves_dns_working_in_both_processes(script):
     assert script(PROGRAM).wait(60) == 0

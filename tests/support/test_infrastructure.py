@@ -105,7 +105,9 @@ def test_quick_option_omits_full_tests_and_samples_parametrized_cases(pytester: 
     pytester.runpytest("--quick").assert_outcomes(passed=108, deselected=13)
 
 
-def test_the_seed_chooses_one_variant_of_each_test(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_test_seed_selects_one_shard_count_for_each_test(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
     pytester.makepyfile("import pytest\n\n@pytest.mark.parametrize('mesh', [1, 3])\ndef test_shards(mesh): pass")
 

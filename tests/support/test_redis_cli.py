@@ -52,7 +52,7 @@ def comparable_words(printed: str) -> list[str]:
 
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
-def test_stand_in_prints_the_same_output_as_redis_cli(server: Server) -> None:
+def test_redis_cli_substitute_prints_the_same_output_as_redis_cli(server: Server) -> None:
     def both(*arguments: str) -> None:
         real = subprocess.run(
             ["redis-cli", "-e", "--no-raw", *connection_options(server), *arguments],

@@ -50,7 +50,7 @@ async def queued(mesh):
     return await mesh.store.command("XLEN", mesh.keys.tasks("pair", "normal", 0))
 
 
-async def test_the_task_is_stored_without_the_loop_thread(client, mesh, serve, monkeypatch):
+async def test_sync_enqueue_does_not_use_the_event_loop_thread(client, mesh, serve, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(client._portal, "wait", None)
         by_name = await asyncio.to_thread(client.enqueue, "pair", n=1)
@@ -121,7 +121,7 @@ async def test_the_timeout_of_a_signal_handler_reaches_the_caller(client, monkey
         await asyncio.to_thread(client.enqueue, "pair", n=1)
 
 
-async def test_a_timeout_that_the_caller_is_handling_does_not_prevent_the_retry(client, mesh, line):
+async def test_enqueue_is_retried_even_inside_an_except_block_for_a_timeout(client, mesh, line):
     def enqueue_after_timeout():
         try:
             raise TimeoutError

@@ -98,6 +98,6 @@ if not child:
 """
 
 
-def test_a_fork_leaves_the_subscription_of_its_parent_alone(script: Script) -> None:
+def test_forked_process_does_not_disturb_the_subscription_of_its_parent(script: Script) -> None:
     code, out, err = ended(script(SUBSCRIBED))
     assert (code, out) == (0, "1\nrain\n"), err

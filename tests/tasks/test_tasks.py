@@ -51,7 +51,9 @@ async def test_mismatched_payload_is_dead_lettered_without_retry(mesh: Mesh) -> 
 
     task = await mesh.enqueue("repeat", words="ha")
     assert (await run_until_idle(mesh, agent)).attempts == 1
-    with pytest.raises(TaskDead, match=r"is missing text and has unknown fields: words; repeat takes text, times \(optional\)"):
+    with pytest.raises(
+        TaskDead, match=r"is missing text and has unknown fields: words; repeat takes text, times \(optional\)"
+    ):
         await task.result()
 
 
@@ -99,7 +101,7 @@ async def test_field_order_does_not_affect_duplicate_detection(mesh: Mesh) -> No
     await again.cancel()
 
 
-async def test_a_known_id_with_another_payload_is_a_conflict(mesh: Mesh) -> None:
+async def test_existing_id_with_a_different_payload_raises_payload_conflict(mesh: Mesh) -> None:
     task = await mesh.enqueue("lend", {"book": "Emma"}, id="lend-19")
     with pytest.raises(PayloadConflict, match="lend-19"):
         await mesh.enqueue("lend", {"book": "Persuasion"}, id="lend-19")
@@ -155,7 +157,7 @@ async def test_task_not_started_before_its_deadline_expires(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_the_deadline_also_ends_a_task_that_runs(mesh: Mesh, serve: Serve) -> None:
+async def test_running_task_expires_at_its_deadline(mesh: Mesh, serve: Serve) -> None:
     agent, started = Agent("librarian", lease=1.0), []
 
     @agent.capability("ponder")

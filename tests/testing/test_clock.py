@@ -116,7 +116,7 @@ async def test_run_sleeps_again_after_continue_as_new(mesh: Mesh, mesh_clock: Me
     assert (await run.history())[0]["input"] == {"day": 1}
 
 
-async def test_clock_jump_does_not_age_agents_or_trigger_the_sweep_grace(mesh: Mesh, mesh_clock: MeshClock) -> None:
+async def test_moving_the_test_clock_does_not_make_agents_look_late_or_dead(mesh: Mesh, mesh_clock: MeshClock) -> None:
     sweep = Sweep(mesh.store, mesh.keys, mesh.registry, 30.0)
     # Of an agent that does not beat meanwhile: what is looked at is what the move itself does.
     id, _ = await mesh.registry.join(Card("still", "boot", 30.0, (), {"state": "ready"}))
@@ -202,7 +202,7 @@ async def test_clock_advances_a_vote_deadline(mesh: Mesh, mesh_clock: MeshClock,
 
 
 @pytest.mark.parametrize("movable", [False, True])
-def test_servers_can_load_every_script(each_server: Server, movable: bool) -> None:
+def test_every_script_loads_with_the_test_clock_enabled(each_server: Server, movable: bool) -> None:
     """A Lua function has at most 200 local variables, and those of the shared files and of the clock are among them."""
     with redis.Redis.from_url(each_server.url) as client:
         for path in (Path(streammesh.__file__).parent / "lua").glob("*.lua"):
@@ -223,7 +223,9 @@ async def test_advance_raises_if_a_schedule_fires_too_often(
     await mesh_clock.advance(seconds=2)
 
 
-async def test_caught_up_occurrences_see_their_own_date(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_missed_schedule_occurrences_each_see_their_scheduled_time(
+    mesh: Mesh, mesh_clock: MeshClock, serve
+) -> None:
     agent = Agent("accounts")
 
     @agent.workflow("nightly")

@@ -72,7 +72,7 @@ async def test_retry_all_leaves_children_to_their_parents_and_explains_rejection
     assert await outage.retries("handled:pay", "refunded") == [0, 0]
 
 
-async def test_a_confirmation_skips_runs_that_failed_after_its_preview(browser: Browser, outage: Outage) -> None:
+async def test_retry_confirmation_skips_runs_that_failed_after_the_preview(browser: Browser, outage: Outage) -> None:
     await outage.start("payment", "seen")
     preview = await browser.get("/failed/retry")
     await outage.start("payment", "later")
@@ -82,7 +82,7 @@ async def test_a_confirmation_skips_runs_that_failed_after_its_preview(browser: 
     assert await outage.retries("seen", "later") == [1, 0]
 
 
-async def test_a_large_retry_is_bounded_and_needs_its_count_typed(
+async def test_bulk_retry_is_limited_in_size_and_requires_typing_the_count(
     browser: Browser, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failed_runs, "MAX_RETRIED", 2)
@@ -99,7 +99,9 @@ async def test_a_large_retry_is_bounded_and_needs_its_count_typed(
     assert await outage.retries(*ids) == [0, 1, 1]
 
 
-async def test_lists_and_retry_all_keep_the_incident_filters(mesh: Mesh, browser: Browser, outage: Outage) -> None:
+async def test_failed_run_lists_and_retry_all_keep_the_time_and_error_filters(
+    mesh: Mesh, browser: Browser, outage: Outage
+) -> None:
     for workflow, id in (("order", "o-1"), ("payment", "earlier"), ("buggy", "b-1")):
         await outage.start(workflow, id)
     await mesh.store.command("HSET", mesh.keys.run("earlier"), "finished_at", "2020-01-01T00:00:00.000Z")
@@ -112,7 +114,7 @@ async def test_lists_and_retry_all_keep_the_incident_filters(mesh: Mesh, browser
     assert (await browser.get("/failed?ended_since=yesterday")).status == 400
 
 
-async def test_retrying_an_awaited_child_warns_before_and_after(browser: Browser, outage: Outage) -> None:
+async def test_console_warns_before_and_after_retrying_an_awaited_child(browser: Browser, outage: Outage) -> None:
     await outage.start("order", "o-1")
     outage.down = False
     warning = "The parent does not continue"

@@ -63,7 +63,7 @@ async def reported(statistics: TaskStatistics) -> bool:
     return bool((await statistics.totals(["read"]))["read"].get("succeeded"))
 
 
-async def test_fine_intervals_include_the_snapshots_of_older_releases(mesh: Mesh, redis: Redis) -> None:
+async def test_short_chart_periods_include_statistics_written_by_earlier_releases(mesh: Mesh, redis: Redis) -> None:
     def snapshot(count: int) -> str:
         return json.dumps({"succeeded": count})
 

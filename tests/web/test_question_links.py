@@ -43,7 +43,9 @@ async def link(mesh: Mesh, folder: Path, *options: str, question: str = "ask.0")
 
 
 @pytest.mark.usefixtures("asked")
-async def test_a_link_opens_one_question_and_takes_one_answer(mesh: Mesh, stranger: Browser, tmp_path: Path) -> None:
+async def test_answer_link_opens_only_its_question_and_accepts_one_answer(
+    mesh: Mesh, stranger: Browser, tmp_path: Path
+) -> None:
     place = await link(mesh, tmp_path, "--by", "Jane Doe")
     page = await stranger.get(place)
     assert (page.status, "Refund <b>all</b>?" in page.words) == (200, True)

@@ -90,7 +90,7 @@ async def test_page_load_makes_one_redis_call(mesh: Mesh, browser: Browser, sent
     assert calls == dict.fromkeys(LISTS, 1)
 
 
-async def test_the_map_samples_once_for_all_viewers(
+async def test_all_viewers_of_the_map_share_one_redis_read(
     mesh: Mesh, serve: Serve, browser: Browser, monkeypatch: pytest.MonkeyPatch, clock: Clock
 ) -> None:
     agent = Agent("docs")

@@ -50,13 +50,13 @@ async def test_fan_out_is_folded_into_one_row_below_the_run_summary(mesh: Mesh, 
     assert (await browser.get("/runs/d-1?unfold=x&page=-1")).status == 200
 
 
-def test_a_step_in_the_main_code_separates_two_fan_outs() -> None:
+def test_sequential_step_splits_concurrent_steps_into_two_folded_rows() -> None:
     first, second = ([call(f"{n}:read.0") for n in tasks] for tasks in (range(6), range(6, 13)))
     rows = waterfall([*first, call("merge.0", name="merge"), *second], 0, 100).rows
     assert [(row.number, row.size if isinstance(row, Fold) else None) for row in rows] == [(1, 6), (7, None), (8, 7)]
 
 
-def test_indexes_follow_the_items_even_if_steps_start_out_of_order() -> None:
+def test_folded_steps_are_ordered_by_item_even_if_they_start_out_of_order() -> None:
     (fold,) = waterfall([call(f"{n}:read.0") for n in (10, 2, 0, 1, 9)], 0, 100, unfold=1).rows
     assert isinstance(fold, Fold)
     assert [row.step.path for row in fold.shown] == [f"{n}:read.0" for n in (0, 1, 2, 9, 10)]

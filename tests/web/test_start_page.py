@@ -54,7 +54,7 @@ async def shop(serve: Serve) -> None:
 
 
 @pytest.mark.usefixtures("shop")
-async def test_a_run_starts_from_the_form_of_the_newest_version(mesh: Mesh, browser: Browser) -> None:
+async def test_start_form_uses_the_schema_of_the_newest_workflow_version(mesh: Mesh, browser: Browser) -> None:
     assert "/start?workflow=order" in (await browser.get("/start")).text
     form = await browser.get("/start?workflow=order")
     assert 'name="field.count" value="3"' in form.text
@@ -86,7 +86,9 @@ async def test_a_task_form_has_one_input_for_each_field_of_a_class(mesh: Mesh, b
 
 
 @pytest.mark.usefixtures("shop")
-async def test_without_a_usable_schema_the_form_takes_json(mesh: Mesh, redis: Redis, browser: Browser) -> None:
+async def test_start_form_falls_back_to_json_without_a_usable_schema(
+    mesh: Mesh, redis: Redis, browser: Browser
+) -> None:
     await redis.hset(mesh.keys.cap("ship"), "takes", "what, an, older, release, takes")
     await redis.hset(mesh.keys.interface("workflow", "order"), "input", '{"properties": {"a": {"anyOf": [1]}}}')
     for target in ("capability=wide", "capability=ship", "workflow=order@1", "workflow=unknown"):

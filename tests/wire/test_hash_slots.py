@@ -31,6 +31,6 @@ def test_every_primary_has_the_same_number_of_shards(primaries: int) -> None:
         assert set(held) == {12 // primaries}, number
 
 
-def test_the_first_shard_is_the_namespace_itself_and_tags_never_change() -> None:
+def test_shard_hash_tags_are_stable_and_start_with_the_namespace() -> None:
     assert shard_tags("mesh", 1) == ("mesh",)
     assert shard_tags("mesh", 6) == ("mesh", "mesh/1", "mesh/2d", "mesh/3b", "mesh/4b", "mesh/5ab")

@@ -47,7 +47,7 @@ async def digest(mesh: Mesh, folder: Path) -> tuple[str, list[str]]:
     return written["markdown"], refused
 
 
-async def test_a_folder_becomes_a_digest(url: str, namespace: str, folder: Path) -> None:
+async def test_digest_workflow_summarizes_a_folder_end_to_end(url: str, namespace: str, folder: Path) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         served = [asyncio.create_task(agent.serve(mesh)) for agent in AGENTS]
         try:

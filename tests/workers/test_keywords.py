@@ -21,7 +21,7 @@ def keywords_of(index: int) -> list[str]:
     return [keyword["term"] for keyword in ranked["keywords"]]
 
 
-def test_counting_folds_words_and_leaves_stop_words_out() -> None:
+def test_term_counting_merges_word_forms_and_omits_stop_words() -> None:
     assert count_terms("A heap, two heaps, and the queue.") == {
         "counts": {"heap": 2, "queue": 1},
         "total": 3,

@@ -44,7 +44,7 @@ def test_splitting_loses_and_reorders_no_words() -> None:
     assert " ".join(sentences(text)).split() == text.split()
 
 
-def test_plain_sentence_has_full_fitness() -> None:
+def test_plain_sentence_gets_the_highest_fitness_score() -> None:
     assert fitness(GOOD) == 1.0
     assert fitness(f"heapify(): {GOOD}") == 1.0
     assert fitness(f"class Heap: {GOOD}") == 1.0

@@ -41,7 +41,7 @@ def test_summary_sentences_are_also_emitted_as_chunks() -> None:
     assert summarize(TEXT, ctx=TaskContext.fake(emit=given.append))["sentences"] == given != []
 
 
-def test_lead_picks_the_first_self_contained_sentence() -> None:
+def test_lead_method_picks_the_first_self_contained_sentence() -> None:
     text = (
         "However, this depends on it all.\n\nA heading\n\nThe first real sentence is here. The second one follows it."
     )
@@ -50,7 +50,7 @@ def test_lead_picks_the_first_self_contained_sentence() -> None:
     assert summarize(text, 1, "lead")["sentences"] == ["The first real sentence is here."]
 
 
-def test_frequency_prefers_frequent_terms_without_repeating_them() -> None:
+def test_frequency_method_prefers_frequent_terms_without_repeating_them() -> None:
     text = (
         "The wheel turns the mill beside the river. The wheel of the mill turns and the mill wheel turns. The wheel "
         "turns the mill again and again. Bread comes from an oven in town. The oven in town bakes the bread of all the "
@@ -62,13 +62,13 @@ def test_frequency_prefers_frequent_terms_without_repeating_them() -> None:
     assert any("oven" in sentence for sentence in both)
 
 
-def test_graph_prefers_sentences_similar_to_the_rest() -> None:
+def test_graph_method_prefers_sentences_similar_to_the_rest() -> None:
     summary = chosen(TEXT, 2)
     assert not any("cat" in sentence or "umbrellas" in sentence for sentence in summary)
     assert any("north wind" in sentence for sentence in summary)
 
 
-def test_graph_avoids_near_duplicate_sentences() -> None:
+def test_graph_method_avoids_near_duplicate_sentences() -> None:
     text = (
         "The north wind brings rain to the coast. The north wind brings much rain to the coast. "
         "Fishing boats leave the coast before the rain."
@@ -78,7 +78,7 @@ def test_graph_avoids_near_duplicate_sentences() -> None:
 
 
 @pytest.mark.parametrize("method", ALL)
-def test_repeating_the_document_changes_nothing(method: str) -> None:
+def test_duplicating_the_document_does_not_change_its_summary(method: str) -> None:
     assert chosen(f"{TEXT}\n\n{TEXT}", 3, method) == chosen(TEXT, 3, method)
 
 

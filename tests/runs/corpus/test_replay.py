@@ -38,7 +38,7 @@ def test_journal_replays_at_every_prefix(path: Path) -> None:
     assert [asked for asked in result.asks if not asked.startswith("unpatched/")] == []
 
 
-def test_corpus_has_every_engine_mark_and_workflow() -> None:
+def test_recorded_journals_cover_every_engine_patch_and_workflow() -> None:
     records = [record for path in JOURNALS for record in read(path)]
     assert {record["name"] for record in records if record["what"] == "patched"} >= ENGINE_MARKS | {"made", "unfit"}
     assert {record["workflow"] for record in records if record["what"] == "start"} == set(agent.workflows) - {"double"}
