@@ -94,7 +94,7 @@ async def test_silent_agent_is_recorded_and_does_not_block_a_phase(mesh: Mesh, s
     assert (first["answered"], first["silent"], first["reason"]) == ([ann], [bob], "stall")
     assert solved["owner"] == ann
     run = await mesh.start("solve", problem={"goal": "cross the river"}, at_least=2, timeout=0.3)
-    with pytest.raises(RunFailed, match="1 of at least 2 answers came"):
+    with pytest.raises(RunFailed, match="got 1 of the 2 required answers"):
         await run.result(20)
     never.set()
 
@@ -116,12 +116,12 @@ async def test_idea_of_an_incapable_author_is_assigned_to_a_capable_agent(mesh: 
 async def test_solve_fails_with_a_reason_without_ideas_or_a_majority(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", None))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
-    with pytest.raises(RunFailed, match="none had an idea"):
+    with pytest.raises(RunFailed, match="no ideas to vote on"):
         await run.result(20)
     for name in ("bob", "eve"):
         await serve(thinker(name, f"{name}'s boat"))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
-    with pytest.raises(RunFailed, match="came to no_majority"):
+    with pytest.raises(RunFailed, match="ended with no_majority"):
         await run.result(20)
 
 

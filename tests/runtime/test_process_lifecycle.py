@@ -422,9 +422,9 @@ async def test_blocking_call_on_the_agent_loop_fails_immediately(url: str, names
                 for capability in ("by-context", "by-client"):
                     with pytest.raises(errors.TaskDead, match=r"agent's (own|event) loop"):
                         await mesh.call(capability, timeout=PATIENCE)
-            with pytest.raises(errors.RemoteError, match="agent's own loop"):
+            with pytest.raises(errors.RemoteError, match="block the agent's event loop"):
                 await mesh.request("by-client", timeout=PATIENCE)
-            with pytest.raises(errors.RunFailed, match="agent's own loop"):
+            with pytest.raises(errors.RunFailed, match="block the agent's event loop"):
                 await (await mesh.start("in-a-run")).result(timeout=PATIENCE)
             assert await mesh.call("in-a-thread", timeout=PATIENCE) == [True, True]
     finally:
