@@ -15,7 +15,10 @@ from typing import Any, NamedTuple
 #: Page in docs/reference/api -> its title and its entries, in order. An entry is an import path below `streammesh`.
 #: `module.*` stands for the rest of the module's `__all__`.
 SUBJECTS = {
-    "client.md": ("Client", "Mesh Page client.many_tasks.ManyOptions client.many_tasks.MapOptions new_flow"),
+    "client.md": (
+        "Client",
+        "Mesh Page client.many_tasks.ManyOptions client.many_tasks.MapOptions erasure.erasure.Erased new_flow",
+    ),
     "agents.md": (
         "Agents and handlers",
         "Agent TaskContext Retry Reject Defer Refuse Throttled injected Work Load add_log_fields",

@@ -43,6 +43,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "doctor": ("doctor", "Check the server, mesh and client, and suggest fixes."),
         "archive": ("archive", "List archived runs, and manage the archive."),
         "storage": ("storage", "Assign the external storage to this mesh."),
+        "erase": ("erase", "Permanently delete the runs and tasks of a customer."),
         "acl": ("acl", "Print the Redis ACL rule for a role."),
         "migrate": ("migrate", "Convert a mesh from key layout 1 to the current layout."),
     },

@@ -36,11 +36,12 @@ from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_id, check_name, known_id, new_id
-from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, whole
+from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, switch, whole
 from streammesh.wire.times import moment, when
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction
+    from streammesh.erasure.erasure import Erased
     from streammesh.messaging.topics import Subscription
     from streammesh.registry.agent_info import AgentInfo
     from streammesh.registry.membership_events import Membership
@@ -528,6 +529,45 @@ class Mesh(Services):
             conditions=conditions,
         )
         return Page(await self.runlist.with_status(listed.runs), listed.cursor)
+
+    # -- erasure
+
+    async def erase(
+        self,
+        *,
+        header: Mapping[str, str] | None = None,
+        runs: Iterable[str] = (),
+        tasks: Iterable[str] = (),
+        expired_events: bool = False,
+        dry_run: bool = False,
+    ) -> Erased:
+        """Permanently delete runs and tasks with all their data, from Redis and from the external storage.
+
+            erased = await mesh.erase(header={"customer": "ada"})
+
+        - ``header``: Headers that each run or task must have.
+        - ``runs``, ``tasks``: IDs, instead of ``header``. An unknown ID is not an error.
+        - ``expired_events``: With ``header``, also delete the error texts of all expired tasks and runs from the event
+          log, because their owner is unknown.
+        - ``dry_run``: Only count the matches.
+
+        A run is erased with its tasks and child runs, except those that have another value for one of the headers. Open
+        runs end without compensations, running handlers are cancelled, and waiters get an error.
+
+        The call reads every record in Redis. With ``header``, it also reads the first line of every archived run. If
+        the call fails or is interrupted, repeat it with the same filter.
+
+        Raises `ConfigError` if the filter is empty, or if the mesh uses external storage and this client has none.
+        Raises `StorageUnavailable` if the storage cannot be reached, and `MeshError` if an archived run is too damaged
+        to identify.
+        """
+        from streammesh.erasure.erasure import Erasure
+        from streammesh.erasure.selection import Selection
+
+        selection, dry_run = Selection.of(header, runs, tasks), switch(dry_run, "dry_run")
+        erasure = Erasure(self.store, self.keys, selection, expired_events=switch(expired_events, "expired_events"))
+        items = await erasure.find()
+        return erasure.summary(items) if dry_run else await erasure.carry_out(items)
 
     # -- schedules
 

@@ -28,6 +28,7 @@ from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import OnConflict, Priority
 
 if TYPE_CHECKING:
+    from streammesh.erasure.erasure import Erased
     from streammesh.scheduling.schedules import ScheduleTerms
     from streammesh.voting.decision import Decision
     from streammesh.voting.motion import VoteOptions, Voters
@@ -347,6 +348,21 @@ class Mesh:
             top_level=top_level,
         )
         return self._portal.wait(runs, state, workflow, since, limit, header)
+
+    # -- erasure
+
+    def erase(
+        self,
+        *,
+        header: Mapping[str, str] | None = None,
+        runs: Iterable[str] = (),
+        tasks: Iterable[str] = (),
+        expired_events: bool = False,
+        dry_run: bool = False,
+    ) -> Erased:
+        """Permanently delete runs and tasks with all their data. See `streammesh.Mesh.erase`."""
+        erase = partial(self._mesh.erase, header=header, runs=runs, tasks=tasks)
+        return self._portal.wait(partial(erase, expired_events=expired_events, dry_run=dry_run))
 
     # -- schedules
 

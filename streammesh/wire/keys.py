@@ -55,6 +55,7 @@ and build the same names.
     {mesh}:started:~archive:excluded HASH  workflow with `archive=False` -> ms at which an agent last declared that
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
+    {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
     {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs, durations and failed steps
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
@@ -361,6 +362,12 @@ class Keys:
     @property
     def storage_lock(self) -> str:
         return self.started("~storage:lock", 0)
+
+    def index(self, kind: str, part: str, shard: int = 0) -> str:
+        return self.started(f"~{kind}:{part}", shard)
+
+    def erasure(self, digest: str, shard: int = 0) -> str:
+        return self.started(f"~erase:{digest}", shard)
 
     def every(self, kind: str, shard: int = 0) -> str:
         """Return the pattern with which `Store.each` reads `task` or `run` records."""

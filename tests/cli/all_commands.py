@@ -77,6 +77,7 @@ def words(name: str, command: Command, there: Mapping[str, str]) -> list[str]:
         "acl": ["--role", "observer"],
         # Any file with enough characters works as a token.
         "inbox link": ["--token-file", __file__],
+        "erase": ["--run", there["run"], "--dry-run"],
         "dead rm": ["-y"],
         "dead replay": ["-y"],
     }

@@ -226,6 +226,7 @@ def test_dead_outcome_writes_a_dead_letter(shard: Shard) -> None:
         "error": "boom",
         "attempts": "1",
         "agent": "ann.1",
+        "headers": "{}",
     }
     assert shard.ttl("task:a") > KEEP, "a dead task is kept for a week"
     assert shard.replies("cli") == [{"id": "a", "state": "dead", "value": "boom"}]

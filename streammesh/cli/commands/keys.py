@@ -104,6 +104,7 @@ READ_COMMANDS_BY_SUFFIX = {
     "~archive:cleanups": ["ZRANGE {key} 0 9 WITHSCORES"],
     "~archive:excluded": ["HGETALL {key}"],
     "~storage": ["HGETALL {key}"],
+    "~erase:<filter>": ["HGETALL {key}"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
 

@@ -4,13 +4,38 @@
 -- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
 
+-- Returns the field `headers` and its JSON value, by which an erasure finds a dead letter after its task has expired.
+-- Returns nothing if there is no task record.
+local function letter_headers(id, reason)
+  local flat = string.sub(reason, 1, 8) ~= 'message_' and redis.pcall('HGETALL', TAG .. 'task:' .. id) or {}
+  if not flat[1] then return end
+  local headers = {}
+  for j = 1, #flat, 2 do
+    if string.sub(flat[j], 1, 7) == 'header.' then headers[string.sub(flat[j], 8)] = flat[j + 1] end
+  end
+  return 'headers', next(headers) and cjson.encode(headers) or '{}'
+end
+
+-- Returns the headers that the dead letter `letter` has stored, as record fields.
+local function headers_of_letter(letter)
+  local decoded, headers = pcall(cjson.decode, letter.headers or '{}')
+  local found = {}
+  for name, value in pairs(decoded and type(headers) == 'table' and headers or {}) do
+    -- The new record is no gateway call.
+    if type(value) == 'string' and name ~= 'gateway.call' and name ~= 'gateway.open' then
+      found['header.' .. name] = value
+    end
+  end
+  return found
+end
+
 -- Writes a dead letter. Returns its entry ID, or '' if the key has the wrong type.
 local function write_dead_letter(capability, id, payload, reason, why, attempts, agent, at)
   LETTERS[#LETTERS + 1] = {id, capability, attempts or '0', reason, why}
   soft('SADD', TAG .. 'caps', capability)
   local stream = TAG .. 'dead:' .. capability
   local entry = redis.pcall('XADD', stream, '*', 'id', id, 'payload', payload or '{}', 'reason', reason,
-    'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at)
+    'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at, letter_headers(id, reason))
   if type(entry) ~= 'table' then
     soft('ZADD', TAG .. 'letters', string.match(entry, '%d+'), capability)
     hold_value('dead', capability .. ' ' .. entry, payload)

@@ -1,5 +1,5 @@
 -- Reruns finished tasks.
--- Uses large_values, tasks, record_index, gateway_calls
+-- Uses large_values, dead_letters, tasks, record_index, gateway_calls
 
 -- Requeues a finished task with a fresh retry budget, and removes its dead letter. `letter` is the dead letter's entry
 -- ID, or '' to read it from the record. `token` makes a repeated call idempotent. task_retry lists the statuses.
@@ -41,6 +41,10 @@ local function retry_task(id, capability, letter, token, now)
   end
   redis.call('HSET', key, 'capability', task.capability, 'payload', task.payload or '{}', 'enqueued_at', iso(now),
     'retried', token)
+  for name, value in pairs(dead_letter and not got[1] and headers_of_letter(dead_letter) or {}) do
+    task[name] = value
+    redis.call('HSET', key, name, value)
+  end
   hold_value('task', id, task.payload)
   reindex_task(id, now)
   requeue_task(id, task, now)

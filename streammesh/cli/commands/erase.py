@@ -1,0 +1,108 @@
+"""The `erase` command."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+from typing import TYPE_CHECKING
+
+import click
+
+from streammesh.cli.bulk_prompt_and_progress import confirmed
+from streammesh.cli.output import Output
+from streammesh.cli.param_types import header_pairs
+from streammesh.cli.session import command
+
+if TYPE_CHECKING:
+    from streammesh.client.mesh import Mesh
+    from streammesh.erasure.erasure import Erased
+
+#: The kind of an item, as it is printed.
+_KINDS = {"replaced": "run", "entry": "task", "letter": "dead-letter"}
+
+
+@command(
+    name="erase",
+    epilog="The command reads every record in Redis and, with --header, the first line of every archived run. If it is "
+    "interrupted, repeat it with the same filter. It does not rewrite the AOF, backups or logs: see "
+    "docs/operations/erasing-data.md.",
+)
+@click.option(
+    "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Erase the work with this header. Repeatable."
+)
+@click.option("--run", "runs", multiple=True, metavar="ID", help="Erase this run and what it started. Repeatable.")
+@click.option("--task", "tasks", multiple=True, metavar="ID", help="Erase this task. Repeatable.")
+@click.option(
+    "--expired-events",
+    is_flag=True,
+    help="With --header, also delete the error texts of all expired tasks and runs from the event log.",
+)
+@click.option("--dry-run", is_flag=True, help="List the matches without changing anything.")
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+async def erase_command(
+    mesh: Mesh,
+    out: Output,
+    headers: tuple[str, ...],
+    runs: tuple[str, ...],
+    tasks: tuple[str, ...],
+    expired_events: bool,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    """Permanently delete runs and tasks with all their data, from Redis and from the external storage.
+
+    Open runs end without compensations, and running handlers are cancelled.
+    """
+    from streammesh.erasure.erasure import Erasure
+    from streammesh.erasure.selection import Selection
+
+    if bool(headers) == bool(runs or tasks):
+        raise click.UsageError("select what to erase either with --header NAME=VALUE, or with --run ID and --task ID")
+    header = header_pairs(headers)
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(header, runs, tasks), expired_events=expired_events)
+    with _progress(out, 0) as erasure.on_progress:
+        items = await erasure.find()
+    if dry_run:
+        listed = [{"kind": _KINDS.get(one.kind, one.kind), "id": one.id} for one in items if one.stamp is not None]
+        if not out.listed(listed, dict, lambda item: item["id"]):
+            for item in listed:
+                out.line(f"{item['kind']} {item['id']}")
+        erased = erasure.summary(items)
+        out.note(f"would erase {_counts(erased)}")
+    else:
+        if not yes:
+            out.note(f"found {_counts(erasure.summary(items))}")
+        confirmed("erase", sum(item.stamp is not None for item in items), "records", yes)
+        with _progress(out, len(items)) as erasure.on_progress:
+            erased = await erasure.carry_out(items)
+        if out.json:
+            out.object(asdict(erased))
+        else:
+            out.line(f"erased {_counts(erased)}")
+    for warning in erased.warnings:
+        out.warn(warning)
+
+
+def _counts(erased: Erased) -> str:
+    counts = {"run": erased.runs, "task": erased.tasks, "archived run": erased.archived}
+    counts["dead letter"] = erased.dead_letters
+    return ", ".join(f"{count} {noun}{'' if count == 1 else 's'}" for noun, count in counts.items())
+
+
+@contextmanager
+def _progress(out: Output, total: int) -> Iterator[Callable[[str, int], object]]:
+    """Show a bar for ``total`` deletions on a terminal. Without a total, count the archived runs that are read."""
+    if out.quiet or not sys.stderr.isatty():
+        yield lambda phase, count: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        row = progress.add_task("searching", total=total or None)
+        yield lambda phase, count: progress.update(
+            row, description=phase, advance=count if phase == "deleting" or not total else 0
+        )

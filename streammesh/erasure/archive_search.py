@@ -1,0 +1,86 @@
+"""Finds the candidates of an erasure in the archive. Only the first line of each object is read."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import unquote
+
+from streammesh.erasure.redis_search import owner_in
+from streammesh.erasure.selection import ErasedWork, Item
+from streammesh.errors import InvalidPayload
+from streammesh.runs.archive_format import folder_of, read_heads
+from streammesh.store.call_in_thread import in_own_thread
+from streammesh.store.external_storage import ExternalStorage, safe_name
+from streammesh.wire.keys import Keys
+
+#: In a folder's name, these stand for the separators of an ID, or end the ID.
+_BOUNDARY = re.compile(r"[_~]|\Z")
+
+
+class ArchiveSearch:
+    """Searches the archive. With a header filter, the first search reads every object. Later ones read relatives."""
+
+    def __init__(self, storage: ExternalStorage, keys: Keys, erased: ErasedWork) -> None:
+        self._storage = storage
+        self._keys = keys
+        self._erased = erased
+        self._reads_all = bool(erased.selection.header)
+        #: The keys of the objects whose first line cannot be read.
+        self.damaged: set[str] = set()
+
+    async def run(self, on_read: Callable[[], object]) -> set[Item]:
+        """Return the archived runs that match the filter, or are related to erased work."""
+        stems = {folder_of(root).partition("~")[0] for root in self._erased.roots}
+
+        def is_related(key: str) -> bool:
+            folder = key.rpartition("/")[0]
+            return any(folder[: found.start()] in stems for found in _BOUNDARY.finditer(folder))
+
+        def on_damaged(key: str, _: InvalidPayload) -> None:
+            self.damaged.add(key)
+
+        items: set[Item] = set()
+        if not (stems or self._reads_all):
+            return items
+        async for found in read_heads(self._storage, None if self._reads_all else is_related, on_damaged):
+            on_read()
+            id, fields = found.head.id, found.head.fields
+            verdict = self._erased.selection.verdict(fields)
+            if verdict or self._erased.is_related(id):
+                shard, owner = self._keys.shard_of(id), owner_in(fields)
+                items.add(Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner))
+        self._reads_all = False
+        return items
+
+    async def remove_folders(self) -> None:
+        """Remove the empty folders of erased runs from a directory, because their names contain run IDs."""
+        if not self._storage.url.startswith("file://"):
+            return
+        root = Path(unquote(self._storage.url.removeprefix("file://")), safe_name(self._keys.namespace))
+        folders = [root / folder_of(id) for id in self._erased.run_ids()]
+
+        def remove() -> None:
+            for folder in folders:
+                # The folder may be gone, or hold another run with the same ID.
+                with suppress(OSError):
+                    folder.rmdir()
+
+        await in_own_thread(remove)
+
+    def unidentified(self) -> list[str]:
+        """Return the keys of the damaged objects that may be anyone's."""
+        return sorted(self.damaged - {item.where for item in self.identify_damaged()})
+
+    def identify_damaged(self) -> list[Item]:
+        """Return the damaged objects whose key has the ID and life of an erased run."""
+        folders = {folder_of(id): id for id in self._erased.run_ids()} if self.damaged else {}
+        items = []
+        for key in self.damaged:
+            folder, _, name = key.rpartition("/")
+            life = name.partition("-")[0].lstrip("0") or "0"
+            if (id := folders.get(folder)) and self._erased.has_life(id, life):
+                items.append(Item("archived", id, self._keys.shard_of(id), life, key, verdict=True))
+        return items

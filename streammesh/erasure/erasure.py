@@ -1,0 +1,246 @@
+"""Carries out an erasure: searches, deletes what it found, and repeats that until nothing is left.
+
+The script that deletes a run or task also notes its ID in the erasure's hash. After an interruption, the same filter
+reads those notes, and so still finds the descendants and traces of what is gone. The notes are deleted last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import TypeVar
+
+from streammesh.erasure.archive_search import ArchiveSearch
+from streammesh.erasure.redis_search import RedisSearch
+from streammesh.erasure.selection import ErasedWork, Item, Selection
+from streammesh.erasure.traces import GRACE_MS, TraceCleanup
+from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
+from streammesh.errors import ConfigError, MeshError
+from streammesh.store.lenient_replies import fields_of, number
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+
+#: How many items one script call deletes.
+BATCH = 50
+#: How often new matches are deleted before the erasure gives up.
+MAX_ROUNDS = 10
+#: How long waiters get to read their error before it is deleted. A slower waiter finds out when it polls the record.
+NOTICE_S = 0.5
+
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True, slots=True)
+class Erased:
+    """The numbers of objects that `Mesh.erase` has deleted, or would delete in a dry run.
+
+    - ``runs``, ``tasks``: The records in Redis, including child runs and the tasks of runs.
+    - ``archived``: The objects in the archive. A run can count both here and in ``runs``.
+    - ``dead_letters``: The dead letters.
+    - ``warnings``: One message for each kind of data that remains because its owner is unknown.
+    """
+
+    runs: int
+    tasks: int
+    archived: int
+    dead_letters: int
+    warnings: tuple[str, ...]
+
+
+class Erasure:
+    """One erasure. Call `find`, and then `carry_out` with its result."""
+
+    def __init__(self, store: Store, keys: Keys, selection: Selection, *, expired_events: bool = False) -> None:
+        self._store = store
+        self._keys = keys
+        self._shards = range(keys.shards)
+        self._selection = selection
+        self._expired_events = expired_events
+        self._erased = ErasedWork(selection, keys)
+        self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
+        #: Shard -> the fields of its notes that this erasure has taken into account.
+        self._notes: dict[int, set[str]] = {shard: set() for shard in self._shards}
+        #: Shard -> the ms until which an archiver may write an erased run.
+        self._leases: dict[int, float] = {}
+        self._stopped_work = False
+        self._unidentified_letters = 0
+        #: Receives the name of the current phase, and the number of items that were just processed.
+        self.on_progress: Callable[[str, int], object] = lambda phase, count: None
+
+    async def find(self) -> list[Item]:
+        """Return what the erasure would delete now. This only reads."""
+        await self._check_storage()
+        for shard in self._shards:
+            notes = await self._store.command("HGETALL", self._keys.erasure(self._selection.digest, shard))
+            for name, lease in fields_of(notes).items():
+                self._take_note(shard, name, number(lease))
+                self._stopped_work = True
+        return await self._search()
+
+    async def carry_out(self, items: list[Item]) -> Erased:
+        """Delete ``items`` and whatever else is found to belong to the erasure."""
+        if self._store.external is not None:
+            await self._store.external.verify(owner=True)
+        deleted: set[Item] = set()
+        for _ in range(MAX_ROUNDS):
+            deleted.update(await self._delete(items))
+            await self._outwait_archivers()
+            # An entry of a damaged index can outlast its deletion. It has only a digest and an ID.
+            if not (items := [one for one in await self._search() if one.stamp is not None or one not in deleted]):
+                break
+        else:
+            raise MeshError(
+                f"erase has deleted its matches {MAX_ROUNDS} times, but new ones keep arriving, such as {items[0].id}; "
+                "stop the clients and schedules that start this work, and erase again"
+            )
+        warnings = await self._delete_remains()
+        for shard, names in self._notes.items():
+            key = self._keys.erasure(self._selection.digest, shard)
+            for batch in _batches(list(names), 1000):
+                await self._store.command("HDEL", key, *batch)
+        if damage := self._damage():
+            raise MeshError(f"everything else is erased, but {damage}")
+        return self.summary(deleted, warnings)
+
+    def summary(self, items: Iterable[Item], warnings: Sequence[str] = ()) -> Erased:
+        """Count ``items``, and add the warnings of the search."""
+        counts = Counter(item.kind for item in items if item.stamp is not None)
+        found = [*warnings, *filter(None, [self._damage()])]
+        if self._unidentified_letters:
+            found.append(
+                f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
+                "records have expired; review them with `streammesh dead ls`"
+            )
+        runs, tasks = counts["run"] + counts["replaced"], counts["task"] + counts["entry"]
+        return Erased(runs, tasks, counts["archived"], counts["letter"], tuple(found))
+
+    def _damage(self) -> str:
+        if not (self._archive and self._store.external and (damaged := self._archive.unidentified())):
+            return ""
+        return (
+            f"{len(damaged)} archived runs in {self._store.external.where} are damaged, so their owner is unknown: "
+            f"{', '.join(damaged[:10])}{', …' if len(damaged) > 10 else ''}; inspect them, and delete or restore them"
+        )
+
+    async def _check_storage(self) -> None:
+        if self._store.external is not None:
+            await self._store.external.verify()
+            return
+        # Archived runs stay after the archive is turned off. A mesh that only 0.3 has used has no identity yet.
+        used = await self._store.command("HEXISTS", self._keys.storage, "id")
+        for shard in self._shards:
+            used = used or await self._store.command("EXISTS", self._keys.archive_state(shard))
+            used = used or await has_values_in_storage(self._store, self._keys, shard)
+        if used:
+            raise ConfigError(
+                "the mesh keeps archived runs or large values in external storage, but this process has none, so it "
+                "cannot erase them; set STREAMMESH_STORAGE_URL. If that storage no longer exists, set it to an empty "
+                "directory and run `streammesh storage adopt`"
+            )
+
+    def _take_note(self, shard: int, name: str, lease: float) -> None:
+        kind, _, rest = name.partition(" ")
+        id, _, life = rest.partition(" ")
+        self._notes[shard].add(name)
+        self._leases[shard] = max(lease, self._leases.get(shard, 0.0))
+        if kind == "run":
+            self._erased.add_run(id, life)
+        else:
+            self._erased.add_task(rest)
+
+    async def _search(self) -> list[Item]:
+        """Search until a pass finds no new root, because only the relatives of known roots are examined."""
+        items: list[Item] = []
+        for _ in range(MAX_ROUNDS):
+            roots, failed_at = len(self._erased.roots), self._store.failed_at
+            items = await self._search_once()
+            # A scan that continued on another server may have skipped keys.
+            if len(self._erased.roots) == roots and self._store.failed_at == failed_at:
+                break
+        else:
+            if not items:
+                raise MeshError("the connection to Redis broke during each search of erase; erase again")
+        return items
+
+    async def _search_once(self) -> list[Item]:
+        self.on_progress("searching", 0)
+        searches = [RedisSearch(self._store, self._keys, shard, self._erased) for shard in self._shards]
+        for search in searches:
+            await search.run()
+        found = {item for search in searches for item in search.items}
+        # A run leaves Redis only after it is archived, so this order misses none.
+        if self._archive:
+            found |= await self._archive.run(lambda: self.on_progress("searching", 1))
+        items = self._erased.choose(found)
+        self._unidentified_letters = len({letter for search in searches for letter in search.unidentified} - {*items})
+        return items + (self._archive.identify_damaged() if self._archive else [])
+
+    async def _delete(self, items: list[Item]) -> list[Item]:
+        """Delete the items in their order. Return those that had not changed since the search."""
+        deleted, header = [], self._selection.header
+        for shard, group in groupby(items, key=lambda item: item.shard):
+            for batch in _batches(list(group), BATCH):
+                args = [self._selection.digest, len(header), *header, *header.values()]
+                for item in batch:
+                    args += [item.kind, item.id, item.life, item.where, "?" if item.stamp is None else item.stamp]
+                stopped, changed, notes = await self._store.run("erase_records", [self._keys.prefix(shard)], args)
+                self._stopped_work |= bool(stopped)
+                for name, lease in fields_of(notes).items():
+                    self._take_note(shard, name, number(lease))
+                if storage := self._store.external:
+                    await asyncio.gather(*(storage.delete(item.where) for item in batch if item.kind == "archived"))
+                if self._archive:
+                    self._archive.damaged -= {item.where for item in batch}
+                deleted += [item for n, item in enumerate(batch, 1) if n not in changed]
+                self.on_progress("deleting", len(batch))
+        return deleted
+
+    async def _outwait_archivers(self) -> None:
+        """Wait until no archiver has a lease on an erased run. Its write could arrive after the last search."""
+        for shard, lease in self._leases.items():
+            while lease and (left := lease - await self._now_ms(shard)) > 0:
+                self.on_progress("waiting for the archiver", 0)
+                await asyncio.sleep(min(left / 1000, 0.5))
+
+    async def _now_ms(self, shard: int) -> float:
+        server = self._store.servers.owner(self._keys.prefix(shard))
+        seconds, microseconds = await self._store.command("TIME", server=server)
+        return (
+            1000 * number(seconds)
+            + number(microseconds) / 1000
+            + await self._store.clock_offset_ms(self._keys.clock(shard))
+        )
+
+    async def _delete_remains(self) -> list[str]:
+        """Delete traces and large values. Return a warning for each kind that remains."""
+        self.on_progress("cleaning up", 0)
+        if self._stopped_work:
+            await asyncio.sleep(NOTICE_S)
+        if self._archive:
+            await self._archive.remove_folders()
+        recent = event_texts = uploads = 0
+        for shard in self._shards:
+            while True:
+                failed_at = self._store.failed_at
+                traces = TraceCleanup(self._store, self._keys, shard, self._erased, expired_events=self._expired_events)
+                await traces.delete()
+                if self._store.failed_at == failed_at:
+                    break
+            recent, event_texts = recent + traces.recent, event_texts + traces.event_texts
+            uploads += await delete_unheld_values(self._store, self._keys, shard, await_uploads=self._stopped_work)
+        warnings = {
+            "chunk streams, update answers or pushed results of expired records were kept, because a caller may still "
+            f"read them; erase again in {GRACE_MS // 60_000} minutes": recent,
+            "events with error texts were kept, because their records have expired and their owner is unknown; to "
+            "delete all such events, pass expired_events=True or --expired-events": event_texts,
+            "large values were kept, because they are being uploaded or their writer has crashed; agents delete them "
+            "after an hour unless a record holds them": uploads,
+        }
+        return [f"{count} {text}" for text, count in warnings.items() if count]
+
+
+def _batches(items: list[_T], size: int) -> list[list[_T]]:
+    return [items[start : start + size] for start in range(0, len(items), size)]

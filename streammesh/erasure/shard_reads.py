@@ -1,0 +1,61 @@
+"""Paged reads of a whole shard. Unlike the reads behind listings, they never take an error for an empty key."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import Any
+
+from streammesh.store.lenient_replies import entries_of
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+
+PAGE = 200
+
+
+class ShardReads:
+    """Reads the keys of one shard. A name is a key without the shard's prefix."""
+
+    def __init__(self, store: Store, keys: Keys, shard: int) -> None:
+        self._store = store
+        self.shard = shard
+        self.prefix = keys.prefix(shard)
+
+    async def names(self, type: str) -> AsyncIterator[list[str]]:
+        """Yield the names of all keys of a Redis type, in pages. A name can occur twice."""
+        cursor = "0"
+        while True:
+            page = ("MATCH", f"{self.prefix}*", "COUNT", 1000, "TYPE", type)
+            cursor, keys = await self._store.command("SCAN", cursor, *page)
+            yield [key.removeprefix(self.prefix) for key in keys]
+            if str(cursor) == "0":
+                return
+
+    async def entries(self, name: str) -> AsyncIterator[list[tuple[str, dict[str, str]]]]:
+        """Yield the entries that a stream has now, in pages."""
+        key, start = self.prefix + name, "-"
+        (newest,) = await self.replies([("XREVRANGE", key, "+", "-", "COUNT", 1)])
+        while newest and start != f"({newest[0][0]}":
+            (reply,) = await self.replies([("XRANGE", key, start, newest[0][0], "COUNT", PAGE)])
+            yield (page := entries_of(reply))
+            if len(page) < PAGE:
+                return
+            start = f"({page[-1][0]}"
+
+    async def members(self, key: str, first: str, last: str) -> list[str]:
+        """Return the members of an index from ``first`` up to, but not including, ``last``."""
+        found: list[str] = []
+        start = f"[{first}"
+        while True:
+            (page,) = await self.replies([("ZRANGE", key, start, f"({last}", "BYLEX", "LIMIT", 0, 1000)])
+            found += page or ()
+            if len(page or ()) < 1000:
+                return found
+            start = f"({page[-1]}"
+
+    async def replies(self, commands: Iterable[Sequence[Any]]) -> list[Any]:
+        """Run commands in one round trip. A key of the wrong type gives None, and any other error is raised."""
+        replies = await self._store.commands(commands)
+        for reply in replies:
+            if isinstance(reply, Exception) and "WRONGTYPE" not in str(reply):
+                raise self._store.translate(reply) from reply
+        return [None if isinstance(reply, Exception) else reply for reply in replies]

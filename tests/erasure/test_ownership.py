@@ -1,0 +1,188 @@
+"""A filter selects one customer's work. The data of other customers and of unknown owners stays."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import Any
+
+import pytest
+
+from streammesh import Debounce, Mesh, sync
+from streammesh.erasure.erasure import Erased, Erasure
+from streammesh.erasure.selection import Selection
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, RunNotFound, TaskCancelled
+from streammesh.gateway.attachments import Attachments
+from streammesh.gateway.records import CallRecords
+from tests.erasure.shop import ADA, BOB, PADDING, Customer, traces_of
+from tests.support.data_scan import places_with, stored_data
+from tests.support.eventually import eventually
+
+
+@pytest.mark.parametrize(
+    ("filter", "error", "message"),
+    [
+        ({}, ConfigError, "is empty"),
+        ({"header": {}, "runs": []}, ConfigError, "is empty"),
+        ({"header": {"customer": ""}}, ConfigError, "empty value"),
+        ({"header": {"customer": None}}, InvalidPayload, "expected a valid UTF-8 string"),
+        ({"header": {"customer": "ada"}, "runs": ["order-7"]}, ConfigError, "either headers or IDs"),
+        ({"runs": "order-7"}, ConfigError, "expected a list"),
+        ({"tasks": ["*"]}, InvalidName, "invalid task id"),
+    ],
+)
+async def test_an_invalid_filter_is_rejected(filter: dict[str, Any], error: type[Exception], message: str) -> None:
+    async with Mesh.connect("memory://") as mesh:
+        with pytest.raises(error, match=message):
+            await mesh.erase(**filter)
+
+
+def test_the_sync_client_erases_only_what_has_all_headers() -> None:
+    with sync.Mesh.connect("memory://") as mesh:
+        mesh.enqueue("echo", id="both", headers={"customer": "ada", "shop": "1"})
+        mesh.enqueue("echo", id="one", headers={"customer": "ada"})
+        mesh.start("order", id="other", headers={"customer": "ada", "shop": "2"})
+        assert mesh.erase(header={"customer": "ada", "shop": "1"}) == Erased(0, 1, 0, 0, ())
+        assert ([task.id for task in mesh.tasks()], [run.id for run in mesh.runs()]) == (["one"], ["other"])
+
+
+async def test_a_dry_run_changes_nothing_and_predicts_the_counts(mesh: Mesh, ada: Customer) -> None:
+    await ada.delayed_and_queued_tasks()
+    await ada.delayed_run()
+    before = await stored_data(mesh)
+    assert await mesh.erase(header=ada.headers, dry_run=True) == Erased(1, 3, 0, 0, ())
+    assert await stored_data(mesh) == before
+    assert await mesh.erase(header=ada.headers) == Erased(1, 3, 0, 0, ())
+    assert await mesh.erase(header=ada.headers) == Erased(0, 0, 0, 0, ())
+
+
+@pytest.mark.usefixtures("served")
+async def test_ids_select_work_without_headers_and_what_it_started(mesh: Mesh) -> None:
+    does = ["child child call echo", "detach call hold-limited", "call fail"]
+    run = await mesh.start("order", {"text": ADA, "does": does}, id=ADA, retention=0)
+    task = await mesh.enqueue("fail", text=ADA + PADDING, id=f"{ADA}-task")
+    lookalike = await mesh.start("order", {"text": BOB, "does": ["call echo"]}, id=f"{ADA}:2")
+    await mesh.results([run, task, lookalike], raising=False)
+    await eventually(lambda: _lacks(mesh, mesh.keys.run(ADA)))
+    await mesh.store.command("DEL", mesh.keys.task(task.id))
+
+    await mesh.erase(runs=[run.id], tasks=[task.id])
+    assert await lookalike.result() == BOB
+    await mesh.erase(runs=[lookalike.id])
+    assert await traces_of(ADA, mesh) == []
+
+
+async def _lacks(mesh: Mesh, key: str) -> bool:
+    return not await mesh.store.command("EXISTS", key)
+
+
+async def _is_parked(mesh: Mesh, id: str) -> bool:
+    return bool(await mesh.store.command("HGET", mesh.keys.run(id), "state") == "parked")
+
+
+@pytest.mark.usefixtures("served")
+async def test_a_parent_and_a_child_of_another_customer_continue(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+    parent = await mesh.start("order", {"text": BOB, "does": [f"for {ADA}"]}, id="b", headers=bob.headers)
+    await mesh.start("order", {"text": ADA, "does": [f"for {BOB}"]}, id="a", headers=ada.headers)
+    for id in ("a:theirs", "b:theirs"):
+        await eventually(lambda id=id: _is_parked(mesh, id))  # type: ignore[misc]
+
+    assert (await mesh.erase(header=ada.headers)).runs == 2
+    assert await parent.result(timeout=20) == BOB
+    await mesh.run("a:theirs").signal("go")
+    assert await mesh.run("a:theirs").result(timeout=20) == BOB
+    assert {run.id for run in await mesh.runs()} == {"b", "a:theirs"}
+
+
+@pytest.mark.usefixtures("served")
+async def test_another_customers_run_with_the_same_id_stays(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+    for customer in (ada, bob):
+        input = {"text": customer.name, "does": ["call echo", "vote"]}
+        run = await mesh.start("order", input, id="order-7", headers=customer.headers, on_conflict="replace")
+        await run.result()
+    await mesh.erase(header=ada.headers)
+    assert await traces_of(ADA, mesh) == []
+    assert await run.result() == BOB
+    assert [chunk.value async for chunk in run.stream()] == [BOB]  # type: ignore[union-attr]
+    assert [(one.id, one.state) for one in await mesh.runs()] == [("order-7", "succeeded")]
+
+
+async def test_work_that_changes_its_owner_after_the_search_stays(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ada.headers, (), ()))
+    items = await erasure.find()
+    await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600), headers=bob.headers)
+    assert (len(items), (await erasure.carry_out(items)).tasks) == (1, 0)
+    assert (await task.record()).payload == {"text": BOB}
+
+
+@pytest.mark.usefixtures("served")
+async def test_a_fork_keeps_the_large_value_that_it_shares(mesh: Mesh) -> None:
+    run = await mesh.start("order", {"text": PADDING, "does": ["call echo"]}, id="order:1")
+    await run.result()
+    fork = await run.fork("echo.0", id="order:2")
+    await fork.result()
+    await mesh.erase(runs=[run.id])
+    assert (await fork.history())[0]["input"]["text"] == PADDING
+    with pytest.raises(RunNotFound):
+        await run.result()
+    await mesh.erase(runs=[fork.id])
+    assert await places_with(PADDING[:1000], mesh) == {}
+
+
+async def test_work_that_no_index_lists_is_erased(mesh: Mesh, ada: Customer) -> None:
+    await ada.delayed_run()
+    await ada.delayed_and_queued_tasks()
+    for shard in range(mesh.keys.shards):
+        indexes = (mesh.keys.index(kind, "headers", shard) for kind in ("run", "task"))
+        await mesh.store.command("DEL", *indexes)
+    await mesh.store.command("XADD", mesh.keys.tasks("new"), "*", "payload", json.dumps(ADA), "customer", ADA)
+    assert await mesh.erase(header=ada.headers) == Erased(1, 4, 0, 0, ())
+    assert await traces_of(ADA, mesh) == []
+
+
+async def test_the_next_task_of_a_debounce_key_and_a_waiter_learn_of_the_erasure(mesh: Mesh, ada: Customer) -> None:
+    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
+    waiter = asyncio.ensure_future(task.result(timeout=20))
+    await mesh.erase(tasks=[task.id])
+    with pytest.raises(TaskCancelled, match="erasure"):
+        await waiter
+    assert (await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600))).created
+
+
+@pytest.mark.parametrize(("kind", "name"), [("task", "echo"), ("run", "order")])
+async def test_a_gateway_call_is_erased_with_its_history(mesh: Mesh, kind: str, name: str) -> None:
+    offer: Any = type("Offer", (), {"kind": kind, "name": name, "version": 1})
+    id, calls = f"{kind[0]}-{'a' * 32}", CallRecords(mesh)
+    await calls.submit(offer, {"text": ADA}, id=id, owner=ADA, notify=True)
+    await Attachments(mesh).add_turn(id, "m-1", [{"text": ADA}])
+    await mesh.erase(header={"gateway.owner": ADA})
+    assert await traces_of(ADA, mesh) == await traces_of(id, mesh) == []
+    assert not await calls.has_open(ADA, 1)
+
+
+async def test_a_replayed_dead_letter_has_its_headers(mesh: Mesh, ada: Customer, served: Mesh) -> None:
+    await ada.dead_letter_without_record()
+    (letter,) = [letter async for letter in mesh.dead.letters()]
+    await mesh.pause("fail")
+    await mesh.dead.replay(letter)
+    assert (await mesh.task(letter.id).record()).headers == ada.headers
+
+
+async def test_ownerless_traces_stay_while_a_caller_may_read_them(mesh: Mesh, ada: Customer) -> None:
+    keys, now = mesh.keys, 1000 * int((await mesh.store.command("TIME"))[0])
+    for id, at in (("old", now - 700_000), ("recent", now)):
+        shard = keys.shard_of(id)
+        await mesh.store.command("XADD", keys.chunks(id), at, "attempt", 1, "chunks", f'["{id} text"]')
+        await mesh.store.command(
+            "XADD", keys.replies("c", shard), at, "id", id, "state", "failed", "value", f"{id} text"
+        )
+        await mesh.store.command("XADD", keys.events(shard), "*", "type", "task.failed", "task", id, "msg", "its error")
+    await mesh.store.command("XADD", keys.replies("m"), 1, "id", "request", "state", "replied", "value", "a message")
+
+    erased = await mesh.erase(header=ada.headers)
+    assert [text.split()[:2] for text in erased.warnings] == [["2", "chunk"], ["2", "events"]]
+    counts = [len(await places_with(text, mesh)) for text in ("old text", "recent text", "its error", "a message")]
+    assert counts == [0, 2, 2, 1]
+    await mesh.erase(header=ada.headers, expired_events=True)
+    assert await places_with("its error", mesh) == {}
