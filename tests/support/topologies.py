@@ -96,6 +96,7 @@ class Cluster(_ServerGroup):
         appendonly: str = "no",
         timeout: int = 1000,
         clock: Clock | None = None,
+        options: dict[str, str] | None = None,
     ) -> None:
         self.count = primaries
         options = {
@@ -105,6 +106,7 @@ class Cluster(_ServerGroup):
             "cluster-node-timeout": str(timeout),
             "cluster-require-full-coverage": "no",
             "cluster-replica-validity-factor": "0",
+            **(options or {}),
         }
         self.nodes = []
         self._bus = [free_port() for _ in range(primaries * (1 + replicas))]
