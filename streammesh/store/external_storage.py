@@ -118,7 +118,7 @@ class DirectoryStorage(ExternalStorage):
         path = self._root / self._path(key)
 
         def write(pieces: Iterable[bytes]) -> None:
-            self._checked(lambda: self._write(path, pieces), key)
+            self._checked(lambda: self._write(path, pieces))
 
         if isinstance(data, AsyncIterable):
             await consume_in_thread(data, write)
@@ -148,9 +148,9 @@ class DirectoryStorage(ExternalStorage):
     async def _call(self, work: Callable[[], _T], key: str = "") -> _T:
         return await in_own_thread(lambda: self._checked(work, key))
 
-    def _checked(self, work: Callable[[], _T], key: str) -> _T:
+    def _checked(self, work: Callable[[], _T], key: str = "") -> _T:
         def require_mounted() -> None:
-            # An unmounted volume leaves an empty mount point. The caller of a marker operation expects that.
+            # An unmounted volume leaves an empty mount point. A reader of the marker expects that.
             if self.marked and key != MARKER and not (self._root / self.folder / MARKER).exists():
                 raise self.unavailable(f"its marker {self.folder}/{MARKER} has disappeared; mount the volume again")
 

@@ -124,7 +124,6 @@ class GuardedStorage(ExternalStorage):
                 self._failed = time.monotonic(), need, error
                 self._checked = -math.inf, StorageAccess.READ
                 raise
-            self.backend.marked = self.ownership.marked
 
     def _granted(self, need: StorageAccess, since: float) -> bool:
         return self._checked[0] > since and self._checked[1] >= need

@@ -16,10 +16,11 @@ import secrets
 from enum import IntEnum
 
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.store.external_storage import MARKER, ExternalStorage
+from streammesh.store.external_storage import MARKER
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.storage_inventory import is_held_in_storage
 from streammesh.store.storage_marker import Marker, RedisServer
+from streammesh.store.storage_timeouts import TimedStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -50,7 +51,7 @@ class ClaimPending(StorageUnavailable):
 class StorageOwnership:
     """The ownership of ``storage`` by the mesh in ``store``. ``url`` is the configured Redis URL, without secrets."""
 
-    def __init__(self, storage: ExternalStorage, store: Store, url: str, *, read_only: bool) -> None:
+    def __init__(self, storage: TimedStorage, store: Store, url: str, *, read_only: bool) -> None:
         self._storage = storage
         self._store = store
         self._url = url
@@ -58,8 +59,6 @@ class StorageOwnership:
         self._keys = Keys(storage.namespace)
         #: The server that owned the storage when this process last reached the owner.
         self._last_owner = ""
-        #: Whether this process has seen the mesh's marker.
-        self.marked = False
 
     async def check(self, need: StorageAccess, *, agent: bool = False) -> StorageAccess:
         """Return this process's access, which is at least ``need``, or raise StorageUnavailable with the cause.
@@ -70,7 +69,7 @@ class StorageOwnership:
         state = await self._state()
         marker, server = await self.marker(), await RedisServer.of(self._store, self._url)
         if marker is None:
-            if "id" in state:
+            if "id" in state or self._storage.backend.marked:
                 raise self._no_marker()
             await self._require_earlier_data()
             if need == StorageAccess.READ:
@@ -86,7 +85,7 @@ class StorageOwnership:
             )
         if "id" not in state and not self._read_only:
             await self._store.command("HSETNX", self._keys.storage, "id", marker.mesh)
-        self.marked = True
+        self._storage.backend.marked = True
         if not is_owner:
             if "copy" in state or not marker.may_have_been_replaced_by(server):
                 raise self._copy(marker)
@@ -113,6 +112,7 @@ class StorageOwnership:
     async def adopt(self) -> None:
         """Make this Redis the owner. The new identity locks out the storage's earlier location and owner."""
         marker = Marker.new(secrets.token_hex(16), await RedisServer.of(self._store, self._url))
+        self._storage.backend.marked = False
         await self._storage.put(MARKER, marker.encode())
         await self._store.command("HSET", self._keys.storage, "id", marker.mesh)
         await self._store.command("HDEL", self._keys.storage, "claim", "copy")

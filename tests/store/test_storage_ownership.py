@@ -146,6 +146,11 @@ async def test_an_empty_mount_point_is_unavailable_and_stays_empty(connect, url,
     await assert_unavailable(await connect(url), "lacks this mesh's marker")
     with pytest.raises(StorageUnavailable):
         await mesh.run("order-7").head()
+    # An agent may be about to name a restarted Redis in the marker.
+    with pytest.raises(StorageUnavailable):
+        await mesh.store.external.unguarded.put("mesh.json", b"{}")
+    await mesh.store.command("DEL", mesh.keys.storage)
+    await assert_unavailable(mesh, "marker")
     assert list(disk.iterdir()) == []
 
     (tmp_path / "away").replace(disk)
