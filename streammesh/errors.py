@@ -36,6 +36,7 @@ __all__ = [
     "InvalidSchedule",
     "InvalidURL",
     "InvalidVote",
+    "LargeValueMissing",
     "LeaseLost",
     "MeshError",
     "MeshMismatch",
@@ -66,6 +67,7 @@ __all__ = [
     "StepFailed",
     "StepInDoubt",
     "StepNotFound",
+    "StorageNotConfigured",
     "StorageUnavailable",
     "StoreUnavailable",
     "StreamGap",
@@ -176,6 +178,14 @@ class PayloadError(MeshError):
 
 class InvalidPayload(PayloadError):
     """A value is not valid JSON, is not an object, or does not match the handler's parameters."""
+
+
+class StorageNotConfigured(InvalidPayload):
+    """A large value is in the external storage, but this process has no storage URL. The data is intact."""
+
+
+class LargeValueMissing(InvalidPayload):
+    """A large value is missing from Redis or the external storage, or is corrupt. Its task or run is intact."""
 
 
 class PayloadTooLarge(PayloadError):

@@ -8,7 +8,7 @@ import platform
 import secrets
 import socket
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from zlib import crc32
 
 from streammesh._version import VERSION
@@ -19,6 +19,8 @@ from streammesh.registry.registry import Card
 
 #: The maximum number of tasks listed on the card whose code is still running after their attempt ended.
 MAX_LISTED_ABANDONED = 50
+#: How many tasks and runs that wait for the storage a card lists.
+MAX_LISTED_STORING = 100
 #: How long the card shows a failing claim loop. It must exceed the longest pause between restarts.
 FAILURE_VISIBLE_S = 10.0
 
@@ -51,10 +53,11 @@ class AgentCard:
         """Record that a claim loop keeps failing. The agent is not ready while the card shows this."""
         self._failure, self._failed_at = type(error).__name__, time.monotonic()
 
-    def now(self, root: str = "", deaf: str = "") -> Card:
+    def now(self, root: str = "", deaf: str = "", storing: Sequence[str] = ()) -> Card:
         """Return the current card. Safe to call from any thread.
 
         ``root`` is the gossip root hash, and ``deaf`` lists the message types that occupy all message slots.
+        ``storing`` has the IDs of the claims that wait for the storage.
         """
         handlers = list(self._handlers.values())
         behind = " ".join(held.id for held in list(self.slots.behind.copy())[:MAX_LISTED_ABANDONED])
@@ -72,6 +75,7 @@ class AgentCard:
             "root": root,
             "behind": behind,
             "deaf": deaf,
+            "storing": " ".join(id.replace(" ", "/") for id in storing[:MAX_LISTED_STORING]),
             "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else "",
         }
         return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)

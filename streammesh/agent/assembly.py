@@ -165,7 +165,7 @@ def assemble(
     bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
 
     def full_card() -> Any:
-        return card.now(gossip.root, mail_executor.deaf)
+        return card.now(gossip.root, mail_executor.deaf, _storing(claimers))
 
     listeners = {**builtin_handlers(id, full_card, tasks, counters, gossip), **declared.listeners, **stops(id, obey)}
     voter = Voter(mesh, id, declared.voters, MessageHandlers(mesh, id, listeners, clock, threads), threads, wakeup)
@@ -203,6 +203,11 @@ def assemble(
         maintenance=maintenance,
         heartbeat=_heartbeat(mesh, id, claimers, maintenance, full_card, deliver, counters, beat_now, declared),
     )
+
+
+def _storing(claimers: Sequence[Claimer]) -> list[str]:
+    """Return the IDs of the claims that wait for the storage. Runs on the heartbeat thread."""
+    return [claim.id for claimer in claimers for claim in claimer.settler.storage_waits.claims.copy()]
 
 
 def _readers(mesh: Mesh, id: str) -> Callable[[], list[ShardReader]]:

@@ -103,7 +103,11 @@ class RunExplainer:
         )
         last_seen = f"{duration((now - heartbeat) / 1000)} ago" if heartbeat else "long ago"
         if lease_ms > 0:
-            return "running", f"on {holder} (activation {attempt}, last heartbeat {last_seen})"
+            text = f"on {holder} (activation {attempt}, last heartbeat {last_seen})"
+            storing = await self._store.command("HGET", self._keys.agent(holder), "storing")
+            if f"run/{run.head.id}" in (storing or "").split():
+                text += "; it waits to store or fetch a large value, so check the storage with `streammesh doctor`"
+            return "running", text
         able = await self._agents_with(stream_of(run.head))
         outlook = "another agent will take over the run" if able else f"no live agent has {_workflow_version(run.head)}"
         return "lease_lost", f"lease lost: {holder} sent its last heartbeat {last_seen}; {outlook}"
@@ -142,6 +146,11 @@ class RunExplainer:
             return "timer", f"starts in {duration(max(0.0, number(begins) - now) / 1000)}"
         if (left := number(run.head.fields.get("retry_at")) - now) > 0:
             return "timer", f"middleware failed (see the agent's log); retrying in {duration(left / 1000)}"
+        if (left := number(run.head.fields.get("storage_retry_at")) - now) > 0:
+            return (
+                "timer",
+                f"its large values cannot be fetched (see the agent's log); retrying in {duration(left / 1000)}",
+            )
         if not run.waits:
             return "idle", "has nothing to wait for: only a signal or a cancellation can wake it"
         if run.waits[0].kind == "idle":

@@ -131,6 +131,9 @@ class TaskExplainer:
             text = f"on {holder} for {elapsed} (attempt {record.attempt}, last heartbeat {last_seen})"
             if record.fields.get("cancel"):
                 return "cancelling", f"{text}; cancellation requested by {record.fields['cancel']}"
+            if record.id in (await self._store.command("HGET", key, "storing") or "").split():
+                text += "; its handler has finished, and its large result waits to be stored"
+                return "running", f"{text}, so check the storage with `streammesh doctor`"
             text += f"; its lease expires in {duration(lease_ms / 1000)} unless a heartbeat renews it"
             return "running", text + await self._queued_child_note(record, now)
         others = await self._capable_agents(record)

@@ -3,8 +3,9 @@
 -- Uses list_updates, journal
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 run ID  3 attempt  4 reason  5 misfit (this agent's code does not match the journal, but another
---      agent's may) | failed (any other cause)  6 tries after which the run is stuck  7 optional maximum backoff in ms.
---      The backoff starts at two seconds and doubles. Without ARGV 7, the run is queued immediately.
+--      agent's may) | storage (it is unavailable) | failed (any other cause)  6 tries after which the run is stuck
+--      7 optional maximum backoff in ms. The backoff starts at two seconds and doubles. Without ARGV 7, the run is
+--      queued immediately. For storage, no try is counted, and the backoff is ARGV 7.
 -- Returns 'queued' | 'parked' | 'stuck' | 'fenced' (nothing changed: this attempt no longer owns the run)
 -- Fence: the run must be running, and owned by this agent and attempt, so a repeated call returns 'fenced'.
 -- A commit with records resets the try count.
@@ -17,14 +18,14 @@ if run[1] ~= 'running' or run[2] ~= agent or run[3] ~= ARGV[3] then return 'fenc
 local stream = runs_of(run[5], run[6])
 redis.pcall('XACK', stream, 'agents', run[4])
 redis.pcall('XDEL', stream, run[4])
-local tries = (tonumber(run[8]) or 0) + 1
-if tries >= tonumber(ARGV[6]) then
+local tries, outage = (tonumber(run[8]) or 0) + 1, ARGV[5] == 'storage'
+if not outage and tries >= tonumber(ARGV[6]) then
   redis.call('HSET', key, 'state', 'stuck', 'error', reason)
   count_run(id, stream, nil, 'stuck', now)
   event('run.stuck', 'run', id, 'workflow', run[5], 'msg', reason, 'at', iso(now))
   return 'stuck'
 end
-redis.call('HSET', key, 'tries', text(tries))
+if not outage then redis.call('HSET', key, 'tries', text(tries)) end
 if ARGV[5] == 'misfit' then
   local misfits = run[7] or ''
   if not string.find(' ' .. misfits .. ' ', ' ' .. agent .. ' ', 1, true) then
@@ -32,9 +33,9 @@ if ARGV[5] == 'misfit' then
     event('run.misfit', 'run', id, 'workflow', run[5], 'agent', agent, 'msg', reason, 'at', iso(now))
   end
 end
-local delay_ms = math.min(tonumber(ARGV[7]) or 0, 1000 * 2 ^ tries)
+local delay_ms = math.min(tonumber(ARGV[7]) or 0, outage and math.huge or 1000 * 2 ^ tries)
 if delay_ms > 0 and soft('ZADD', TAG .. 'due', text(now + delay_ms), 'wake ' .. id) then
-  redis.call('HSET', key, 'state', 'parked', 'retry_at', text(now + delay_ms))
+  redis.call('HSET', key, 'state', 'parked', outage and 'storage_retry_at' or 'retry_at', text(now + delay_ms))
   count_run(id, stream, nil, 'parked', now)
   return 'parked'
 end

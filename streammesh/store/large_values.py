@@ -9,24 +9,32 @@ A value is in the shard of its holders, and each write gets a new ID, so a delet
 from __future__ import annotations
 
 import asyncio
-import io
 import math
 import time
-import zlib
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import aclosing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
 from hashlib import sha256
 from itertools import count
 from typing import Any, TypeVar
 
-from streammesh.errors import InvalidPayload, MeshError, ServerFull, StorageUnavailable, StoreUnavailable
+from streammesh.errors import (
+    InvalidPayload,
+    LargeValueMissing,
+    MeshError,
+    ServerFull,
+    StorageNotConfigured,
+    StorageUnavailable,
+    StoreUnavailable,
+)
+from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.checked_references import Upload, WithReference
 from streammesh.store.store import Store
+from streammesh.store.value_packing import Unpacker, packed
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
 
@@ -38,7 +46,8 @@ ABANDONED_AFTER_S = 3600.0
 AGENT_READ_PATIENCE_S = 3.0
 #: How often a client uploads a value again after Redis has lost it. An agent never gives up.
 MAX_LOSSES = 3
-_GZIP = 31
+#: After the caller's deadline, a download ends if no piece arrives for this many seconds.
+STALLED_AFTER_S = 2.0
 
 _Result = TypeVar("_Result")
 _log = logger("streammesh.store")
@@ -62,7 +71,7 @@ class _Upload:
 class LargeValues:
     """The large values of one mesh.
 
-    Reads raise InvalidPayload if a value is missing or corrupt, and StoreUnavailable if its store cannot be reached.
+    Reads raise LargeValueMissing, StorageNotConfigured, or StoreUnavailable if the value's store cannot be reached.
     """
 
     def __init__(self, store: Store, keys: Keys, *, agent: bool = False) -> None:
@@ -70,6 +79,8 @@ class LargeValues:
         self._keys = keys
         self._agent = agent
         self._warned_at = -math.inf
+        #: The error of the latest read from the storage if it failed, and when the next read may try.
+        self._outage, self._next_probe = "", 0.0
 
     @cached_property
     def for_agent(self) -> LargeValues:
@@ -94,7 +105,7 @@ class LargeValues:
         return _Upload(self, known[digest], body, known, own=fresh)
 
     async def _upload(self, body: bytes, digest: str, shard: int) -> LargeValue:
-        write = partial(self._write, await in_own_thread(partial(_packed, body)), len(body), digest, shard)
+        write = partial(self._write, await in_own_thread(partial(packed, body, PIECE_BYTES)), len(body), digest, shard)
         return await (self._retrying(write, None) if self._agent or self._store.patience is None else write())
 
     async def _write(self, pieces: list[bytes], size: int, digest: str, shard: int) -> LargeValue:
@@ -166,44 +177,93 @@ class LargeValues:
 
     # -- read
 
-    async def read(self, large: LargeValue) -> bytes:
-        """Return the JSON of a value, checked against its size and SHA-256."""
+    async def read(self, large: LargeValue, on_progress: Callable[[], None] | None = None) -> bytes:
+        """Return the JSON of a value, checked against its size and SHA-256. Each piece calls ``on_progress``."""
         if large.size > codec.MAX_VALUE_BYTES:
-            raise InvalidPayload(f"large value {large.id} has {large.size} bytes, {codec.MAX_VALUE_BYTES} are allowed")
+            raise InvalidPayload(
+                f"the large value {large.id} has {large.size} bytes, but this release reads at most "
+                f"{codec.MAX_VALUE_BYTES}; upgrade streammesh if a later release wrote it, or send a smaller value"
+            )
         if large["stored_in"] == "storage" and self._store.external is None:
             # While the setting is being rolled out, another agent can do the work.
-            raise (StorageUnavailable if self._agent else InvalidPayload)(
+            raise (StorageUnavailable if self._agent else StorageNotConfigured)(
                 f"the large value {large.id} is in external storage, but this process has none; set "
                 "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
             )
         patience = AGENT_READ_PATIENCE_S if self._agent or self._store.patience is None else self._store.patience
-        where, pieces = await self._retrying(partial(self._fetch, large), patience)
-        body = await in_own_thread(partial(_unpacked, pieces, large)) if pieces else None
-        if body is None:
-            problem = "does not match its size and SHA-256 in" if pieces else "is missing from"
-            raise InvalidPayload(
-                f"the large value {large.id} ({large.size} bytes) {problem} {where}; restore it from a backup"
+        with self._failing_fast() if self._agent and large["stored_in"] == "storage" else nullcontext():
+            return await self._retrying(partial(self._fetch, large, on_progress), patience)
+
+    @contextmanager
+    def _failing_fast(self) -> Iterator[None]:
+        """After a failed read, let only an occasional read wait for the storage. Reads must not fill the slots."""
+        began, probing = time.monotonic(), bool(self._outage)
+        if probing:
+            if began < self._next_probe:
+                raise StorageUnavailable(self._outage)
+            self._next_probe = math.inf
+        try:
+            yield
+        except StorageUnavailable as error:
+            # Pause for as long as this read took, so that probes occupy one slot for at most half of the time.
+            self._outage, self._next_probe = str(error), 2 * time.monotonic() - began
+            raise
+        except InvalidPayload:
+            self._outage = ""
+            raise
+        else:
+            self._outage = ""
+        finally:
+            if probing and self._next_probe == math.inf:
+                self._next_probe = 0.0
+
+    async def _fetch(self, large: LargeValue, on_progress: Callable[[], None] | None) -> bytes:
+        external, key = self._store.external, _object_key(large.id)
+        pieces: AsyncGenerator[bytes, None] | None
+        if large["stored_in"] == "redis":
+            key = self._keys.value_pieces(large.id)
+            where, pieces = f"the Redis key {key}", self._pieces_in_redis(key)
+        else:
+            assert external is not None
+            where, pieces = f"{external.where} ({key})", await external.read(key)
+        unpacker, problem = Unpacker(large), "is missing from"
+        if pieces is not None:
+            async with aclosing(pieces):
+                async for piece in pieces:
+                    problem = "does not match its size and SHA-256 in"
+                    if on_progress is not None:
+                        on_progress()
+                    if not await in_own_thread(partial(unpacker.add, piece)):
+                        break
+        if (body := unpacker.body()) is None:
+            raise LargeValueMissing(
+                f"the large value {large.id} ({large.size} bytes) {problem} {where}; unless its task or run has just "
+                "expired, restore it from a backup"
             )
         return body
 
-    async def _fetch(self, large: LargeValue) -> tuple[str, list[bytes]]:
-        """Return the place of a value and its compressed pieces."""
-        if large["stored_in"] == "redis":
-            key, pieces = self._keys.value_pieces(large.id), list[bytes]()
-            for number in count():
-                piece = await self._store.look("HGET", key, number)
-                if piece is None:
-                    break
-                pieces.append(piece.encode(errors="surrogateescape"))
-            return f"the Redis key {key}", pieces
-        external = self._store.external
-        assert external is not None
-        data = await external.get(_object_key(large.id))
-        return f"{external.where} ({_object_key(large.id)})", [] if data is None else [data]
+    async def _pieces_in_redis(self, key: str) -> AsyncGenerator[bytes, None]:
+        for number in count():
+            if (piece := await self._store.look("HGET", key, number)) is None:
+                return
+            yield piece.encode(errors="surrogateescape")
 
-    async def load(self, large: LargeValue) -> Any:
-        """Return a decoded value."""
-        return codec.decode_own(await self.read(large))
+    async def load(self, large: LargeValue, deadline: float | None = None) -> Any:
+        """Return a decoded value. After ``deadline``, by the loop's clock, raise TimeoutError if the download stalls.
+
+        A download that makes progress continues. Otherwise a caller that polls with a short timeout could never finish.
+        """
+        if deadline is None:
+            return codec.decode_own(await self.read(large))
+        clock = asyncio.get_running_loop().time
+        async with asyncio.timeout(None) as scope:
+
+            def extend() -> None:
+                if not scope.expired():
+                    scope.reschedule(max(deadline, clock() + STALLED_AFTER_S))
+
+            extend()
+            return codec.decode_own(await self.read(large, extend))
 
     async def inline(self, text: str) -> str:
         """Return a field or journal record with the value's JSON in place of its reference."""
@@ -239,46 +299,25 @@ class LargeValues:
     # -- delete
 
     async def sweep(self, shard: int) -> None:
-        """Check the values that are due, and delete those without a holder."""
-        external, more = self._store.external, True
+        """Check the values that are due, and delete those without a holder. Raise the first failure at the end."""
+        more, failures = True, list[BaseException]()
         while more:
-            args = [int(ABANDONED_AFTER_S * 1000), int(external is not None)]
+            args = [int(ABANDONED_AFTER_S * 1000), int(self._store.external is not None)]
             more, *unheld = await self._store.run("value_sweep", [self._keys.prefix(shard)], args)
-            for id in unheld:
-                assert external is not None
-                # After a failure, the script returns the value again later.
-                await external.delete(_object_key(id))
-                await self._store.command("DEL", self._keys.value(id))
-                await self._store.command("ZREM", self._keys.values(shard), id)
+            # After a failure, the script returns the value again later.
+            ends = await asyncio.gather(
+                *(background_task(self._delete(id, shard)) for id in unheld), return_exceptions=True
+            )
+            failures = failures or [end for end in ends if end is not None]
+        if failures:
+            raise failures[0]
+
+    async def _delete(self, id: str, shard: int) -> None:
+        assert self._store.external is not None
+        await self._store.external.delete(_object_key(id))
+        await self._store.command("DEL", self._keys.value(id))
+        await self._store.command("ZREM", self._keys.values(shard), id)
 
 
 def _object_key(id: str) -> str:
     return f"values/{id}.json.gz"
-
-
-def _packed(body: bytes) -> list[bytes]:
-    """Compress ``body`` to gzip format, in pieces."""
-    packer, view, pending, pieces = zlib.compressobj(1, wbits=_GZIP), memoryview(body), b"", []
-    for at in range(0, len(body), PIECE_BYTES):
-        pending += packer.compress(view[at : at + PIECE_BYTES])
-        if at + PIECE_BYTES >= len(body):
-            pending += packer.flush()
-        while len(pending) >= PIECE_BYTES:
-            pieces.append(pending[:PIECE_BYTES])
-            pending = pending[PIECE_BYTES:]
-    return [*pieces, pending] if pending else pieces
-
-
-def _unpacked(pieces: list[bytes], large: LargeValue) -> bytes | None:
-    """Decompress a value, or return None if it is corrupt. Never produce much more than the size in the reference."""
-    unpacker, body = zlib.decompressobj(_GZIP), io.BytesIO()
-    try:
-        for piece in pieces:
-            for at in range(0, len(piece), PIECE_BYTES):
-                body.write(unpacker.decompress(piece[at : at + PIECE_BYTES], large.size + 1 - body.tell()))
-                if body.tell() > large.size or unpacker.unused_data:
-                    return None
-    except zlib.error:
-        return None
-    text = body.getvalue()
-    return text if len(text) == large.size and sha256(text).hexdigest() == large["sha256"] else None

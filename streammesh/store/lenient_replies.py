@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from streammesh.errors import MeshError, PayloadError
+from streammesh.errors import LargeValueMissing, MeshError, PayloadError, StorageNotConfigured
 
 
 def number(value: Any, otherwise: float = 0.0) -> float:
@@ -49,6 +49,9 @@ def legible(what: str) -> Iterator[None]:
     """Convert errors from a missing or malformed field of ``what`` into a MeshError."""
     try:
         yield
+    except (StorageNotConfigured, LargeValueMissing):
+        # The key is intact, and these errors have their own advice.
+        raise
     except (PayloadError, LookupError, ValueError, TypeError, AttributeError, OverflowError) as error:
         problem = f"it has no {error}" if isinstance(error, KeyError) else f"{type(error).__name__}: {error}"
         raise MeshError(

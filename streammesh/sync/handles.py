@@ -67,9 +67,9 @@ class Task(Generic[R]):
         """Yield the task record now and after each change, until the task finishes. See `streammesh.Task.watch`."""
         return self._portal.each(lambda _: self._task.watch())
 
-    def record(self) -> TaskRecord:
-        """Return the current task record. Raises `TaskNotFound`."""
-        return self._portal.wait(self._task.record)
+    def record(self, *, large_values: bool = True) -> TaskRecord:
+        """Return the current task record. Raises `TaskNotFound`. See `streammesh.Task.record`."""
+        return self._portal.wait(lambda: self._task.record(large_values=large_values))
 
     def cancel(self, *, by: str = "client") -> str:
         """Cancel the task. See `streammesh.Task.cancel` for the return values."""

@@ -21,6 +21,7 @@ class _Queue(Protocol):
     chunks: Chunks
     results: Results
 
+    async def record(self, id: str) -> TaskRecord: ...
     async def full_record(self, id: str) -> TaskRecord: ...
     def watch(self, id: str) -> AsyncIterator[TaskRecord]: ...
     async def cancel(self, ids: Sequence[str], *, by: str) -> list[str]: ...
@@ -108,9 +109,13 @@ class Task(Generic[R]):
         """
         return self._tasks.watch(self.id)
 
-    async def record(self) -> TaskRecord:
-        """Return the current task record, with its payload and result even if they are large. Raises `TaskNotFound`."""
-        return await self._tasks.full_record(self.id)
+    async def record(self, *, large_values: bool = True) -> TaskRecord:
+        """Return the current task record, with its payload and result even if they are large. Raises `TaskNotFound`.
+
+        With ``large_values=False``, a payload or result over 1 MiB is not fetched, so the call needs no external
+        storage. Reading such a value from the record then raises `MeshError`.
+        """
+        return await (self._tasks.full_record if large_values else self._tasks.record)(self.id)
 
     async def cancel(self, *, by: str = "client") -> str:
         """Cancel the task. ``by`` records who cancelled it.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, cast
@@ -39,7 +38,7 @@ from streammesh.tasks.chosen_agent import Chosen
 from streammesh.tasks.handle import Task
 from streammesh.tasks.limited_capabilities import LimitedCapabilities
 from streammesh.tasks.payload_batches import EncodedBatch, batches, send_in_order
-from streammesh.tasks.record import TaskRecord
+from streammesh.tasks.record import PartialTaskRecord, TaskRecord
 from streammesh.tasks.result_stream import Chunks
 from streammesh.tasks.results import LOOKUP_TIMEOUT_S, Results, task_not_found
 from streammesh.wire.deduplication import Debounce, Unique, deduplication
@@ -441,9 +440,10 @@ class Tasks:
             async with asyncio.timeout(timeout if timeout is None or timeout > 0 else LOOKUP_TIMEOUT_S) as scope:
                 task = await self.enqueue(capability, payload, wait=True, **options)
         except TimeoutError:
+            storage = f" or the storage at {self._store.external.where}" if self._store.external else ""
             raise ResultTimeout(
-                f"no answer from Redis at {self._store.where} within {timeout} s; the {capability!r} task may or may "
-                "not be enqueued. Pass id= to make the call safe to retry"
+                f"no answer from Redis at {self._store.where}{storage} within {timeout} s; the {capability!r} "
+                "task may or may not be enqueued. Pass id= to make the call safe to retry"
             ) from None
         left = timeout
         if timeout is not None and timeout > 0:
@@ -507,11 +507,13 @@ class Tasks:
 
     async def full_record(self, id: str) -> TaskRecord:
         """Return the task record with its large values. A missing value stays a reference, so the error is readable."""
-        fields = dict((await self.record(id)).fields)
+        fields, errors = dict((await self.record(id)).fields), {}
         for name in fields.keys() & {"payload", "result"}:
-            with suppress(InvalidPayload):
+            try:
                 fields[name] = await self.values.inline(fields[name])
-        return TaskRecord(id, fields)
+            except InvalidPayload as error:
+                errors[name] = error
+        return PartialTaskRecord(id, fields, errors) if errors else TaskRecord(id, fields)
 
     def watch(self, id: str) -> AsyncIterator[TaskRecord]:
         """Yield the task record after each change. See `Task.watch`."""

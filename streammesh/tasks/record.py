@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
@@ -60,13 +60,15 @@ class TaskRecord:
     @property
     def payload(self) -> Any:
         """The decoded payload."""
-        return decode_field(self._full_fields["payload"], "payload", "Task.record()")
+        return self._decoded("payload", "Task.record()")
 
     @property
     def result(self) -> Any:
         """The decoded result, or None if there is no result yet."""
-        fields = self._full_fields
-        return decode_field(fields["result"], "result", "Task.result()") if "result" in fields else None
+        return self._decoded("result", "Task.result()") if "result" in self._full_fields else None
+
+    def _decoded(self, name: str, fetch: str) -> Any:
+        return decode_field(self._full_fields[name], name, fetch)
 
     @property
     def headers(self) -> dict[str, str]:
@@ -102,6 +104,18 @@ class TaskRecord:
     def progress(self) -> Any:
         """The latest progress that the handler reported, as a dict with ``done``, ``total`` and ``note``, or None."""
         return codec.decode(self.fields["progress"], what="progress") if "progress" in self.fields else None
+
+
+@dataclass(frozen=True, slots=True)
+class PartialTaskRecord(TaskRecord):
+    """A task record whose large values could not be fetched. ``errors`` has the cause for each such field."""
+
+    errors: Mapping[str, MeshError] = field(compare=False)
+
+    def _decoded(self, name: str, fetch: str) -> Any:
+        if name in self.errors:
+            raise self.errors[name]
+        return TaskRecord._decoded(self, name, fetch)
 
 
 #: A task is poison once this many agents have crashed while running it.

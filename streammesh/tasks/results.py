@@ -32,7 +32,7 @@ from streammesh.errors import (
 )
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
-from streammesh.serialization.large_reference import reference_in
+from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import whole
@@ -154,10 +154,10 @@ class Results:
         if timeout is not None:
             # Allow a negative timeout, which can result from computing the remaining time.
             timeout = seconds(timeout, "timeout", least=-LONGEST_SPAN)
-        future = pushed or self._replies.expect(id)
+        future, scope = pushed or self._replies.expect(id), asyncio.timeout(timeout)
         answer: Answer | None = None
         try:
-            async with asyncio.timeout(timeout):
+            async with scope:
                 if pushed is None:
                     answer = await self.ask(id)
                 if answer is None or answer.state in _OPEN:
@@ -182,8 +182,19 @@ class Results:
             attempts, detail = whole(details.get("attempt")), details.get("error_detail", "")
             raise _STOP_ERRORS[answer.state](answer.value or answer.state, id=id, attempts=attempts, detail=detail)
         if answer.state in ("succeeded", "done") and (large := reference_in(answer.value or "")):
-            return await self._values.load(large)
+            return await self._load(id, large, scope.when())
         return _outcome(answer)
+
+    async def _load(self, id: str, large: LargeValue, deadline: float | None) -> Any:
+        try:
+            return await self._values.load(large, deadline)
+        except TimeoutError:
+            external = self._store.external if large["stored_in"] == "storage" else None
+            raise ResultTimeout(
+                f"{id if ' ' in id else f'task {id}'} has finished, but its result ({large.size} bytes) did not arrive "
+                f"from {(external or self._store).where} within the timeout; check that server, and wait again",
+                id=id,
+            ) from None
 
     async def may_precede_retry(self, pushed: Answer) -> bool:
         """Return whether a pushed reply may be outdated. Replies stay unread while the client waits for nothing."""

@@ -6,6 +6,7 @@ Each kind of writer meets each kind of loss, before each of its calls that store
 from __future__ import annotations
 
 import asyncio
+import subprocess
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import count
@@ -20,6 +21,7 @@ from streammesh.serialization.large_reference import MARK
 from streammesh.store import large_values
 from streammesh.store.store import Store
 from streammesh.testing import working
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.large_values_app import text_of
 from tests.support.servers import Server
@@ -294,6 +296,38 @@ async def test_fork_is_rejected_if_an_inherited_value_is_missing(place: None, me
     with pytest.raises(InvalidPayload, match="is missing"):
         await run.fork("len.0", id="copy")
     assert not await keys_of(mesh, 0, "run:copy")
+
+
+OLD = """
+import asyncio, sys
+from streammesh import Agent, Mesh
+agent = Agent("old")
+@agent.capability("old-echo")
+async def echo(text): return text
+async def main():
+    async with Mesh.connect(sys.argv[1], namespace=sys.argv[2]) as mesh:
+        await mesh.start("book", how="known", text="ab" * 530_000, id="old", signals=[("go", None)])
+        await agent.serve(mesh)
+asyncio.run(main())
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["redis", "storage"], indirect=True)
+async def test_values_pass_to_and_from_release_0_3_without_another_upload(
+    place: None, mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    command, env = release_python("-c", OLD, mesh.url, mesh.namespace), unpack_release("a1d1212c", tmp_path / "old")
+    if mesh.store.external:
+        env = {**env, "STREAMMESH_STORAGE_URL": mesh.store.external.url}
+    with subprocess.Popen(command, env=env) as old:
+        try:
+            assert await mesh.call("old-echo", text=TEXT, timeout=60) == TEXT
+            async with working(mesh, press(Counter())):
+                assert await mesh.run("old").result(timeout=WAIT) == TEXT
+        finally:
+            old.kill()
+    assert "uploading it again" not in caplog.text
 
 
 async def test_enqueue_is_whole_after_redis_restarts_from_a_snapshot_during_the_upload(

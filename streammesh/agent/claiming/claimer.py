@@ -64,12 +64,15 @@ class Claimer:
         self.due = due
         self.links = links
         self.shards = [ShardClaimer(self, shard, reader) for shard, reader in enumerate(readers)]
+        self._paused: frozenset[str] = frozenset()
+        settler.storage_waits.on_change = lambda: self.pause(self._paused)
 
     # -- stream selection
 
     def pause(self, paused: frozenset[str]) -> None:
-        """Stop claiming the capabilities in ``paused``, and resume all others."""
-        if self.lanes.pause(paused):
+        """Stop claiming the capabilities in ``paused``, and resume all others that do not wait for the storage."""
+        self._paused = paused
+        if self.lanes.pause(paused | self.settler.storage_waits.withheld):
             self.wake()
 
     async def find_lanes(self) -> None:
@@ -220,7 +223,7 @@ class ShardClaimer:
         if self.look or self._slots.draining:
             return self.look
         if not streams:
-            # This batch claimer's only capability is paused. Resuming it wakes the loop.
+            # Every capability or workflow of this claimer is paused. Resuming one wakes the loop.
             self._slots.changed.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._slots.changed.wait(), LONGEST_READ_S)

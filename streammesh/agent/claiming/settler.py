@@ -13,6 +13,7 @@ from streammesh.agent.claiming.claimed_entry import Claim, TaskClaim
 from streammesh.agent.claiming.counters import CountedTasks
 from streammesh.agent.claiming.outcome import Complete, Dead, Outcome
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, Forbidden, StoreUnavailable
 from streammesh.runtime.protected_tasks import unlisted
@@ -33,6 +34,7 @@ class Settler:
         self._mesh = mesh
         self._me = me
         self.slots = self._slots = slots
+        self.storage_waits = StorageWaits(slots)
         self.counted = counted
         self.held: dict[tuple[str, str], Claim] = {}
         #: Counters since the start.

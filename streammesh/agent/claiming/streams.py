@@ -176,6 +176,7 @@ class RunStreams:
         self._keys = keys
         self._client = client
         self._workflows = tuple(workflows)
+        self._paused: frozenset[str] = frozenset()
         self._rotations = [_OrderRotation(self._round, shard, len(workflows)) for shard in range(keys.shards)]
 
     def own(self, shard: int) -> str:
@@ -192,7 +193,7 @@ class RunStreams:
         return self._rotations[shard].take()
 
     def _round(self, shard: int) -> Iterator[ReadOrder]:
-        names = self._workflows
+        names = [name for name in self._workflows if name not in self._paused]
         streams = [self._keys.runs(name, shard) for name in names]
         script_args = [
             arg
@@ -205,8 +206,13 @@ class RunStreams:
             )
 
     def pause(self, paused: frozenset[str]) -> bool:
-        """Return False, because workflows cannot be paused."""
-        return False
+        if paused == self._paused:
+            return False
+        self._paused = paused
+        self._rotations = [
+            _OrderRotation(self._round, shard, len(self._workflows)) for shard in range(self._keys.shards)
+        ]
+        return True
 
     def missing(self, shard: int) -> list[tuple[str, list[tuple[str, str]]]]:
         return []

@@ -13,13 +13,14 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
@@ -33,6 +34,7 @@ from streammesh.errors import (
     MeshError,
     NonDeterminism,
     PayloadError,
+    StorageUnavailable,
     WorkflowRunaway,
 )
 from streammesh.handlers.around import Around, Work
@@ -90,6 +92,7 @@ class ActivationServices:
     suspects: Suspects
     committer: RunCommitter
     chunks: ChunkWriter
+    storage_waits: StorageWaits
     loop_budget: LoopBudget = field(default_factory=LoopBudget)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     #: The latest errors that were logged.
@@ -190,6 +193,8 @@ class RunActivation:
         self._large_values: dict[str, LargeValue] = {}
         #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
         self.last_commit: Commit | None = None
+        #: Whether the activation waits for the storage, and must not be dropped because it has uncommitted work.
+        self._storing = False
         #: Whether an operator has paused the run.
         self._paused = False
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
@@ -374,7 +379,7 @@ class RunActivation:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
         # A queued at-most-once step is already recorded as started.
-        busy = bool(self._steps.tasks) or self._claim.settling
+        busy = bool(self._steps.tasks) or self._claim.settling or self._storing
         self._steps.take_back_queued()
         return busy
 
@@ -515,15 +520,33 @@ class RunActivation:
         return self._execution.next_generation(input, at)
 
     async def _store_large_values(self, commit: Commit, records: list[dict[str, Any]]) -> None:
-        # As during the commit itself, a drain must wait instead of dropping the outcomes of finished steps.
-        self._claim.settling = True
-        try:
+        with self._waiting_for_storage(commit.weight):
             values, pairs = self._mesh.journal.values.for_agent, zip(records, commit.records, strict=True)
             commit.value, commit.records, commit.effects = await store_large_values(
                 values, self._claim.shard, self._large_values, commit.value, pairs, commit.effects
             )
+
+    @contextlib.contextmanager
+    def _waiting_for_storage(self, size: int) -> Iterator[None]:
+        size += sum(large.size for large in self._large_values.values())
+        self._storing = True
+        try:
+            with self._services.storage_waits.waiting(self._claim, size):
+                yield
         finally:
-            self._claim.settling = False
+            self._storing = False
+
+    async def _fetch_large_values(self, records: list[dict[str, Any]]) -> None:
+        """Fill new records. Wait for the storage if a replay would run a local step again."""
+        with self._waiting_for_storage(codec.MAX_BYTES):
+            while True:
+                try:
+                    return await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+                except StorageUnavailable:
+                    uncommitted = self._steps.busy or self._steps.tasks or self._execution.outbox.records
+                    if not uncommitted or self._mesh.store.external is None:
+                        raise
+                await asyncio.sleep(1.0)
 
     def _watch_timers(self, effects: list[Effect]) -> None:
         """Wake this agent for new timers, which its periodic sweep would find up to a second late."""
@@ -538,7 +561,7 @@ class RunActivation:
             records = [*map(read_record, texts)] if MARK in "".join(texts) else []
             if records:
                 await self._reserve_for_values(texts)
-                await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+                await self._fetch_large_values(records)
             self._last_suffix = record_suffix(texts[-1])
             await self._services.loop_budget.work(self._execution.telling(records or texts))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import random
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
@@ -22,6 +23,7 @@ from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     MeshError,
+    StorageUnavailable,
     StoreUnavailable,
 )
 from streammesh.handlers.around import Around
@@ -38,6 +40,8 @@ MAX_CONCURRENT_READS, JOURNAL_BUDGET_BYTES = 4, 32 * 1024 * 1024
 MAX_INTERRUPTIONS, MAX_MIDDLEWARE_FAILURES = 3, 100
 #: The longest delay before a run is retried after a middleware failure.
 MAX_RETRY_DELAY_S = 30.0
+#: The range of the delay before a run is replayed if its large values could not be fetched.
+STORAGE_RETRY_DELAY_S = (1.0, 5.0)
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -78,6 +82,7 @@ class RunExecutor:
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me),
             ChunkWriter(mesh, me),
+            settler.storage_waits,
         )
         self._claims: dict[str, RunClaim] = {}
         self._activations: dict[RunClaim, RunActivation] = {}
@@ -145,6 +150,13 @@ class RunExecutor:
             _log.warning("agent=%s run=%s was interrupted and will be replayed: %s", self._me, run, error)
         else:
             _log.error("agent=%s run=%s was interrupted and will be replayed", self._me, run, exc_info=exc_info(error))
+        if isinstance(error, StorageUnavailable) and not in_middleware and not claim.stopping:
+            # Wait in Redis, so that other runs can use the slot.
+            with contextlib.suppress(MeshError):
+                delay = random.uniform(*STORAGE_RETRY_DELAY_S)
+                await self._mesh.journal.give_up(self._me, run, claim.attempt, "", "storage", 0, delay)
+                self._settler.forget(claim)
+                return
         if not in_middleware:
             # Back off, because Redis may be full or unavailable.
             with contextlib.suppress(asyncio.CancelledError):

@@ -111,9 +111,14 @@ class Attempt:
                     await services.suspects.begin(claim)
                     services.suspects.limit(claim)
                 if services.forwarded is not None:
-                    outcome = await services.forwarded.outcome(claim, retention_ms(handler))
+                    outcome = await services.forwarded.outcome(
+                        claim, retention_ms(handler), services.settler.storage_waits
+                    )
                     if outcome is not None:
                         return outcome
+                if claim.capability in services.settler.storage_waits.withheld:
+                    # The task was addressed to this agent, or was claimed just before the limit was reached.
+                    return self._defer("its agent has too many large results that wait for the storage")
                 if claim.large and handler and (outcome := await self._fetch_payload(handler)):
                     return outcome
                 if handler is None or claim.capability in services.refused:
@@ -145,12 +150,15 @@ class Attempt:
         except PayloadError as error:
             return self._failures().dead(str(error), "invalid_payload")
         except StoreUnavailable as error:
-            return RetryLater(f"its payload cannot be fetched: {error}", 1000 * min(claim.attempt, 30))
+            return self._defer(f"its payload cannot be fetched: {error}")
         if handler.isolation == "process" or claim.capability in self._services.refused:
             claim.fetched = body
         if handler.isolation != "process":
             claim.payload = codec.decode_own(body)
         return None
+
+    def _defer(self, reason: str) -> Outcome:
+        return RetryLater(reason, 1000 * min(self._claim.attempt, 30))
 
     async def _run_handler(self, handler: Handler) -> Outcome:
         """Run the handler within its middleware and its deadline. Raises Raised."""
@@ -188,7 +196,10 @@ class Attempt:
             if len(result) > codec.MAX_BYTES:
                 # Storing the result does not count toward the timeout.
                 call.stop_timeout()
-                result = await services.mesh.queue.values.for_agent.stored(result, claim.shard)
+                with services.settler.storage_waits.waiting(
+                    claim, len(result) + (claim.large.size if claim.large else 0)
+                ):
+                    result = await services.mesh.queue.values.for_agent.stored(result, claim.shard)
             return Complete(result, retention_ms(handler))
         finally:
             call.stop_timeout()

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import nullcontext
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
 from streammesh.agent.claiming.outcome import Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
+from streammesh.agent.claiming.storage_waits import MAX_WAITING_BYTES, StorageWaits
 from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError, PayloadError
 from streammesh.runtime.protected_tasks import unlisted
+from streammesh.serialization.large_reference import reference_in
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
 from streammesh.tasks.record import TaskRecord, TaskState
@@ -44,17 +47,19 @@ class ForwardedTasks:
         self._keys = mesh.keys
         self._wakeup = wakeup
         self._background: set[asyncio.Task[None]] = set()
+        #: The size of each payload that is being copied to the first shard, by proxy ID.
+        self._copying: dict[str, int] = {}
 
-    async def outcome(self, claim: TaskClaim, keep: int) -> Outcome | None:
+    async def outcome(self, claim: TaskClaim, keep: int, waits: StorageWaits) -> Outcome | None:
         """Return the outcome if the task should not run here, and None otherwise. ``keep`` is in ms."""
         try:
-            return await (self._forward(claim, keep) if claim.shard else self._check_origin(claim, keep))
+            return await (self._forward(claim, keep, waits) if claim.shard else self._check_origin(claim, keep))
         except PayloadError as error:
             return Dead(str(error), "invalid_result")
         except MeshError as error:
             return RetryLater(truncated(f"the shard that holds its limits is unavailable: {error}"), 1000)
 
-    async def _forward(self, claim: TaskClaim, keep: int) -> Outcome | None:
+    async def _forward(self, claim: TaskClaim, keep: int, waits: StorageWaits) -> Outcome | None:
         """Return the proxy's outcome if it has finished, and defer the task otherwise."""
         retried = error = None
         if claim.attempt > 1:
@@ -67,7 +72,9 @@ class ForwardedTasks:
         flat = await self._mesh.store.command("HGETALL", self._keys.task(id))
         work = TaskRecord(id, fields_of(flat))
         if flat and work.state.final:
-            return await self._outcome_of(work, keep, claim.shard)
+            large = reference_in(work.fields.get("result", ""))
+            with waits.waiting(claim, large.size) if large else nullcontext():
+                return await self._outcome_of(work, keep, claim.shard)
         # Enqueue the proxy only after this task is deferred. Otherwise its wakeup could come too early and be lost.
         claim.on_settled = lambda: self._run_in_background(self._send(claim, id))
         return RetryLater(marker, 1000 * (NEXT_CHECK_S if flat else FIRST_CHECK_S))
@@ -100,11 +107,18 @@ class ForwardedTasks:
         lane = streams.get(claim.stream, "normal")
         if lane != "normal":
             extra += ("priority", lane)
+        size = claim.large.size if claim.large else 0
+        if size and (id in self._copying or sum(self._copying.values()) >= MAX_WAITING_BYTES):
+            # The storage is slow or unavailable. The task's next check tries again.
+            return
+        self._copying[id] = size
         try:
             payload = await self._mesh.queue.values.for_agent.moved(fields.get("payload", "{}"), 0)
         except PayloadError:
             # The value is missing, and the proxy fails with that cause.
             payload = fields["payload"].encode()
+        finally:
+            self._copying.pop(id, None)
         reply = await self._mesh.queue.put(claim.capability, id, payload, lane, tuple(extra))
         if reply != "ok":
             await self._mesh.queue.values.release(payload)

@@ -105,7 +105,7 @@ async def _enqueue_one(mesh: Mesh, out: Output, task: dict[str, Any]) -> int:
     else:
         out.line(handle.id)
     if not handle.created:
-        state = (await handle.record()).state
+        state = (await handle.record(large_values=False)).state
         if task["debounce"] is not None:
             out.note(f"merged into an existing debounced task, which is {state}")
         else:

@@ -115,7 +115,9 @@ async def show(mesh: Mesh, out: Output, ids: tuple[str, ...], full: bool) -> Non
     """Show all fields of a task record."""
     now = await mesh.status.now_ms()
     for number, id in enumerate(ids):
-        record = await (mesh.task(id).record() if full else mesh.queue.record(id))
+        record = await mesh.task(id).record(large_values=full)
+        for name, error in getattr(record, "errors", {}).items():
+            out.note(f"the {name} of task {id} cannot be shown: {error}")
         if out.json:
             out.lines([record_json(record)]) if len(ids) > 1 else out.object(record_json(record))
         elif out.quiet:
