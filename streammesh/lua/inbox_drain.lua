@@ -38,7 +38,8 @@ local function drain_task(values, entry, too_many_fields)
   local reason = record.err and 'record_unusable' or (not record[1] and too_many_fields and 'invalid_payload')
   if reason then
     write_dead_letter(values.capability or 'inbox', id, values.payload, reason,
-      'an entry for ' .. agent .. ', which died', nil, agent, at)
+      agent .. ' died, and its task cannot be requeued: ' ..
+      (record.err and "the task's record key has the wrong type" or 'the entry has too many fields'), nil, agent, at)
     buried = buried + 1
     return
   end

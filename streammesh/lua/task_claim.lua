@@ -220,8 +220,8 @@ local function take(s, entry, flat, dead_agent)
   local deaths = stored_deaths and finite(stored_deaths) or 0
   if not state then
     if #flat > WIDEST then
-      write_dead_letter(capability, id, values.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields',
-        nil, nil, at)
+      write_dead_letter(capability, id, values.payload, 'invalid_payload',
+        'the entry has ' .. #flat / 2 .. ' fields, but the limit is ' .. WIDEST / 2, nil, nil, at)
       return drop(s, entry)
     end
     local home = foreign_shard(id, shards)

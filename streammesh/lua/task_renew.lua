@@ -62,8 +62,8 @@ local function release_stray(s, entry, idle)
     if record.err or not record[1] then
       -- There is no usable record. Add the entry again, and let task_claim classify it.
       if #flat > WIDEST then
-        write_dead_letter('inbox', id, values.payload, 'invalid_payload', 'the entry has ' .. #flat / 2 .. ' fields',
-          nil, nil, iso(now))
+        write_dead_letter('inbox', id, values.payload, 'invalid_payload',
+          'the entry has ' .. #flat / 2 .. ' fields, but the limit is ' .. WIDEST / 2, nil, nil, iso(now))
       else
         if not soft('XADD', KEYS[s], '*', unpack(flat)) then return end
       end

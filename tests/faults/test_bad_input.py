@@ -184,7 +184,7 @@ async def test_entry_with_thousands_of_fields_is_dead_lettered(mesh: Mesh, redis
     good = await mesh.enqueue("take", n=2)
     assert (await run_until_idle(mesh, taker(), timeout=5)).succeeded == 1
     assert await good.result(1) == "took int"
-    assert [letter.error for letter in await letters(mesh)] == ["the entry has 10001 fields"]
+    assert [letter.error for letter in await letters(mesh)] == ["the entry has 10001 fields, but the limit is 1000"]
 
 
 async def test_entry_without_known_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
