@@ -22,6 +22,7 @@ import typing_extensions
 from pydantic import BaseModel, BeforeValidator, PlainSerializer
 
 from streammesh import Agent, Ballot, Load, Mesh, Reject, Run, Work, injected
+from streammesh.declarations import signature
 from streammesh.errors import (
     ConfigError,
     InvalidPayload,
@@ -103,6 +104,8 @@ async def test_methods_and_partials_can_be_handlers(mesh: Mesh) -> None:
 async def test_subclass_that_would_arrive_as_its_base_class_is_rejected(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
+    # Another variant of this test may have used up the warnings.
+    signature._warn_once.cache_clear()
     agent, circle = Agent("shop"), Circle(name="c", radius=2.5)
 
     @agent.capability("draw")
@@ -303,6 +306,7 @@ def found(prices: dict[Breaker, int], known: set[Breaker], one: Breaker) -> list
 
 async def test_step_argument_copies_preserve_shared_references(mesh: Mesh) -> None:
     """Copies are found in the copies of what holds them; what a module keeps is no copy."""
+    BREAKERS["bank"].failures = the_breaker().failures = 0
     agent = Agent("shop")
 
     @agent.workflow("steps")
