@@ -146,6 +146,7 @@ class Messages:
         id = new_id()
         # Messages and their answers always use the first shard.
         future = self._replies.expect(id, 0)
+        self._replies.under_way.add(id)
         try:
             async with asyncio.timeout(timeout):
                 parent = lineage.get()
@@ -159,6 +160,7 @@ class Messages:
                 f"{to} did not answer {type!r} within {timeout} s; its handler may or may not have run"
             ) from None
         finally:
+            self._replies.under_way.discard(id)
             self._replies.forget(id, future)
         text = answer.value or ""
         match answer.state:

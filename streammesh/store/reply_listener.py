@@ -50,7 +50,7 @@ class Replies:
         self.client = secrets.token_hex(6)
         self._futures: dict[str, list[asyncio.Future[Answer]]] = {}
         self._watchers: dict[str, tuple[Callable[[Answer], None], ...]] = {}
-        #: IDs that are still being sent. Polling skips them, because they have no record yet.
+        #: Requests, and tasks that are still being sent. Polling skips them, because they have no record.
         self.under_way: set[str] = set()
         #: Awaited ID -> the shard of its reply. Then, per shard, the number of awaited IDs and whether there are any.
         self._shards: dict[str, int] = {}

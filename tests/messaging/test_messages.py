@@ -21,6 +21,7 @@ from streammesh.errors import (
     RequestTimeout,
     UnknownAgent,
 )
+from streammesh.store import reply_listener
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -199,3 +200,28 @@ async def test_reserved_message_types_raise_invalid_name(mesh: Mesh, type: str) 
     with pytest.raises(InvalidName, match="is reserved"):
         agent.on(type)
     await mesh.publish(type, {"a": "topic may have that name"})
+
+
+async def test_a_slow_answer_outlasts_the_poll_of_task_records(mesh: Mesh, serve: Serve, monkeypatch) -> None:
+    monkeypatch.setattr(reply_listener, "FIRST_POLL_DELAY_S", 0.01)
+    monkeypatch.setattr(reply_listener, "POLL_INTERVAL_S", 0.01)
+    agent, polls, poll = Agent("slow"), [], mesh.replies.look
+
+    async def counted(ids):
+        polls.append(ids)
+        return await poll(ids)
+
+    @agent.on("ask")
+    async def ask(message: Message) -> str:
+        polls.clear()
+        await eventually(lambda: len(polls) > 3)
+        return "the answer"
+
+    mesh.replies.look = counted
+    await serve(agent)
+    # This wait keeps the polls coming.
+    task = await mesh.enqueue("unserved")
+    waiting = asyncio.create_task(task.result(60))
+    assert await mesh.request("ask", to="slow", timeout=60) == "the answer"
+    await task.cancel()
+    await asyncio.gather(waiting, return_exceptions=True)
