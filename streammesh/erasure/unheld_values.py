@@ -48,12 +48,15 @@ async def delete_unheld_values(store: Store, keys: Keys, shard: int, *, await_up
         records = map(fields_of, await reads.replies(("HGETALL", keys.value(id)) for id in ids))
         # The field of a holder is its kind and ID.
         unheld = {id: one for id, one in zip(ids, records, strict=True) if one and not any(" " in name for name in one)}
-        undeleted = [id for id, record in unheld.items() if "used" in record]
         until = until or time.monotonic() + PATIENCE_S
         late = time.monotonic() > until
-        if not undeleted and (late or not (unheld and await_uploads)):
+        # A value that is marked as whole may go before its reference is written, because its writer uploads it again.
+        deletable = [id for id, record in unheld.items() if "used" in record or "whole" in record]
+        if not deletable and (late or not (unheld and await_uploads)):
             return len(unheld)
-        if late and len(undeleted) == len(ids):
-            raise MeshError(f"the large value {undeleted[0]} has no holder, but could not be deleted; erase again")
-        ids = undeleted if late else list(unheld)
+        if time.monotonic() > until + PATIENCE_S:
+            raise MeshError(f"the large value {deletable[0]} has no holder, but could not be deleted; erase again")
+        for id in deletable if late else ():
+            await store.run("value_release", [reads.prefix], [id, unheld[id].get("in", "")])
+        ids = list(unheld)
         await asyncio.sleep(0.05)

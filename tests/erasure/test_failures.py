@@ -6,6 +6,7 @@ import asyncio
 import json
 import subprocess
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +100,48 @@ async def test_a_repeated_erase_outwaits_an_archiver_that_dies_after_its_write(m
     await mesh.store.command("SET", keys.clock(shard), 3_700_000)
     assert (await repeated).archived == 1
     assert await traces_of(ADA, mesh) == []
+
+
+async def test_an_archiver_deletes_a_run_that_was_erased_during_its_write(
+    mesh: Mesh, ada: Customer, served: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage, writing, erased, written = served.store.external, asyncio.Event(), asyncio.Event(), asyncio.Event()
+    assert storage is not None
+    put = storage.put
+
+    async def slow_put(key: str, data: Any) -> None:
+        lines = [block async for block in data]
+        writing.set()
+        with suppress(asyncio.CancelledError):
+            await erased.wait()
+        await erased.wait()
+        await put(key, lines)
+        written.set()
+
+    monkeypatch.setattr(storage, "put", slow_put)
+    await mesh.start("order", {"text": ADA, "does": []}, headers=ada.headers)
+    await writing.wait()
+    await mesh.erase(header=ada.headers)
+    erased.set()
+    await written.wait()
+
+    async def is_deleted() -> bool:
+        return await traces_of(ADA, mesh) == []
+
+    await eventually(is_deleted)
+
+
+async def test_a_value_without_a_reference_is_deleted_and_a_live_writer_uploads_it_again(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streammesh.erasure.unheld_values.PATIENCE_S", 1.0)
+    async with Mesh.connect(url, namespace=namespace) as mesh:
+        values = mesh.queue.values
+        _, body = [await values.stored(json.dumps({"text": name + PADDING}).encode(), 0) for name in (ADA, BOB)]
+        assert (await mesh.erase(header={"customer": ADA})).warnings == ()
+        assert await traces_of(ADA, mesh) == []
+        await mesh.queue.put("echo", "late", body, "normal", ())
+        assert (await mesh.task("late").record()).payload == {"text": BOB + PADDING}
 
 
 async def test_a_handler_that_ignores_its_cancellation_writes_nothing_back(mesh: Mesh, ada: Customer) -> None:

@@ -138,7 +138,7 @@ async def test_an_operator_erases_work_in_every_state(url: str, namespace: str, 
         users.close()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_erase_leaves_no_trace_on_a_cluster_with_s3(cluster: Cluster, namespace: str, s3_url: str) -> None:
     try:
         async with Mesh.connect(cluster.url, namespace=namespace, shards=6, storage=s3_url) as mesh:

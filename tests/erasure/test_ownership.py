@@ -76,6 +76,10 @@ async def _lacks(mesh: Mesh, key: str) -> bool:
     return not await mesh.store.command("EXISTS", key)
 
 
+async def _has_waiter(mesh: Mesh, id: str) -> bool:
+    return mesh.replies.client in await mesh.store.command("HGET", mesh.keys.task(id), "waiters")
+
+
 async def _is_parked(mesh: Mesh, id: str) -> bool:
     return bool(await mesh.store.command("HGET", mesh.keys.run(id), "state") == "parked")
 
@@ -141,9 +145,10 @@ async def test_work_that_no_index_lists_is_erased(mesh: Mesh, ada: Customer) -> 
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_the_next_task_of_a_debounce_key_and_a_waiter_learn_of_the_erasure(mesh: Mesh, ada: Customer) -> None:
+async def test_a_waiter_gets_an_error_and_the_debounce_key_is_free(mesh: Mesh, ada: Customer) -> None:
     task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
     waiter = asyncio.ensure_future(task.result(timeout=20))
+    await eventually(lambda: _has_waiter(mesh, task.id))
     await mesh.erase(tasks=[task.id])
     with pytest.raises(TaskCancelled, match="erasure"):
         await waiter
