@@ -119,10 +119,10 @@ class S3Storage(ExternalStorage):
                     return
                 yield bytes(block)
 
-        stream = None
+        found = None
         with self._reporting(missing_ok=True):
-            stream = await in_own_thread(download)
-        return None if stream is None else blocks(stream)
+            found = blocks(await in_own_thread(download))
+        return found  # noqa: RET504 (None if the object is missing)
 
     async def delete(self, key: str) -> None:
         path = self._path(key)
