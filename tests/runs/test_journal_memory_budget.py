@@ -92,6 +92,16 @@ async def test_slow_run_that_holds_the_memory_budget_delays_other_runs_only_once
     await asyncio.wait_for(space.reserve(10), 5)
 
 
+async def test_a_slow_download_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.01)
+    space = JournalMemory(10)
+    await space.reserve(10)
+    with space.loading():
+        waiting = asyncio.create_task(space.reserve(10))
+        assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+    await asyncio.wait_for(waiting, 5)
+
+
 async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
     monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", MB // 4)

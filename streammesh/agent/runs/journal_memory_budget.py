@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 #: If nothing is released for this long, the current reservations stop counting. Their runs may be waiting for the first
 #: run in the queue, or for a step that takes hours.
@@ -18,6 +20,7 @@ class JournalMemory:
         self._released = asyncio.Event()
         #: The reserved bytes, and the part of them that no longer counts.
         self.reserved = self._uncounted = 0
+        self._loads = 0
 
     async def reserve(self, weight: int) -> None:
         """Wait for ``weight`` bytes and reserve them. A cancelled call reserves nothing."""
@@ -28,8 +31,20 @@ class JournalMemory:
                     async with asyncio.timeout(STALL_S):
                         await self._released.wait()
                 except TimeoutError:
-                    self._uncounted = self.reserved
+                    if not self._loads and not self._released.is_set():
+                        self._uncounted = self.reserved
             self.reserved += weight
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        """Mark a download of large values. A slow download is not a stall, and more runs would only slow it further."""
+        self._loads += 1
+        try:
+            yield
+        finally:
+            self._loads -= 1
+        # The holder's work starts only now, so restart the wait for a stall.
+        self._released.set()
 
     def grow(self, weight: int) -> None:
         """Add to a reservation without waiting, because holders that wait for each other would deadlock."""

@@ -449,7 +449,8 @@ class RunActivation:
         if found is not None:
             return found
         if records:
-            await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+            with self._services.journal_memory.loading():
+                await self._mesh.journal.values.for_agent.fill(records, self._large_values)
         await self._services.loop_budget.work(replay)
         return None
 
@@ -541,7 +542,8 @@ class RunActivation:
         with self._waiting_for_storage(codec.MAX_BYTES):
             while True:
                 try:
-                    return await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+                    with self._services.journal_memory.loading():
+                        return await self._mesh.journal.values.for_agent.fill(records, self._large_values)
                 except StorageUnavailable:
                     uncommitted = self._steps.busy or self._steps.tasks or self._execution.outbox.records
                     if not uncommitted or self._mesh.store.external is None:
