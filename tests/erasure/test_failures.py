@@ -18,6 +18,7 @@ from streammesh.erasure.selection import Selection
 from streammesh.errors import ConfigError, MeshError, StorageUnavailable
 from streammesh.runs.archive_format import folder_of
 from streammesh.runs.archive_queue import ArchiveQueue
+from streammesh.store.checked_references import WithReference
 from tests.erasure.shop import ADA, BOB, PADDING, Customer, running, shop_agent, traces_of
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.data_scan import places_with
@@ -169,6 +170,31 @@ async def test_a_handler_that_ignores_its_cancellation_writes_nothing_back(mesh:
         erased.set()
         await eventually(lambda: len(ended) == 2)
     assert await traces_of(ADA, mesh) == []
+
+
+async def test_a_result_that_is_uploaded_after_its_erasure_is_deleted(
+    mesh: Mesh, ada: Customer, served: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, uploaded, erased = served.store.run, list[str](), asyncio.Event()
+
+    async def late(name: str, keys: Any, args: Any, *rest: Any, **options: Any) -> Any:
+        if name in ("task_settle", "run_commit") and any(isinstance(arg, WithReference) for arg in args):
+            uploaded.append(name)
+            await erased.wait()
+        return await run(name, keys, args, *rest, **options)
+
+    monkeypatch.setattr("streammesh.erasure.unheld_values.PATIENCE_S", 0.1)
+    monkeypatch.setattr(served.store, "run", late)
+    await mesh.enqueue("echo", text=ADA + PADDING, headers=ada.headers)
+    await mesh.start("order", {"text": ADA + PADDING, "does": []}, headers=ada.headers)
+    await eventually(lambda: len(set(uploaded)) == 2)
+    await mesh.erase(header=ada.headers)
+    erased.set()
+
+    async def is_deleted() -> bool:
+        return await traces_of(ADA, mesh) == []
+
+    await eventually(is_deleted, timeout=20)
 
 
 KILLED = """

@@ -17,7 +17,7 @@ from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, Forbidden, StoreUnavailable
 from streammesh.runtime.protected_tasks import unlisted
-from streammesh.store.checked_references import ValuesLost, kept_bytes
+from streammesh.store.checked_references import ValuesLost, WithReference, kept_bytes
 from streammesh.store.reply_listener import ended
 from streammesh.wire.error_text import error_text
 
@@ -168,6 +168,11 @@ class Settler:
                 self.stale += 1
                 message = "agent=%s task=%s attempt=%d %s: %s refused, another attempt owns the task"
                 _log.warning(message, self._me, held.id, held.attempt, verdict, outcome.args()[0])
+                if isinstance(outcome, Complete) and isinstance(outcome.result, WithReference):
+                    # The task may have been erased, so its result must not stay for an hour.
+                    release = unlisted(self._mesh.queue.values.release(outcome.result))
+                    self._uploads.add(release)
+                    release.add_done_callback(self._uploads.discard)
             elif held.on_settled is not None:
                 held.on_settled()
         if not self._slots.changed.is_set():

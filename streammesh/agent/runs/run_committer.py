@@ -108,7 +108,11 @@ class RunCommitter:
         claim.settling = status == "ok" and commit.then != "continue"
         if unstarted:
             _log.error("agent=%s run=%s could not start a detached child: %s", self._me, commit.id, unstarted)
-        self.fenced += status == "fenced"
+        if status == "fenced":
+            self.fenced += 1
+            # The run may have been erased, so the values of this commit must not stay for an hour.
+            sent = (commit.value, *commit.records, *(arg for effect in commit.effects for arg in effect.args))
+            await self._journal.values.release(*(text for text in sent if isinstance(text, bytes)))
         return status, reply[1:]
 
     async def send_last(self, claim: RunClaim, commit: Commit) -> None:
