@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
-from pathlib import Path
-from urllib.parse import unquote
 
 from streammesh.erasure.redis_search import owner_in
 from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.errors import InvalidPayload
 from streammesh.runs.archive_format import folder_of, read_heads
-from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.external_storage import ExternalStorage, safe_name
+from streammesh.store.external_storage import ExternalStorage
 from streammesh.wire.keys import Keys
 
 #: In a folder's name, these stand for the separators of an ID, or end the ID.
@@ -55,20 +51,9 @@ class ArchiveSearch:
         self._reads_all = False
         return items
 
-    async def remove_folders(self) -> None:
-        """Remove the empty folders of erased runs from a directory, because their names contain run IDs."""
-        if not self._storage.url.startswith("file://"):
-            return
-        root = Path(unquote(self._storage.url.removeprefix("file://")), safe_name(self._keys.namespace))
-        folders = [root / folder_of(id) for id in self._erased.run_ids()]
-
-        def remove() -> None:
-            for folder in folders:
-                # The folder may be gone, or hold another run with the same ID.
-                with suppress(OSError):
-                    folder.rmdir()
-
-        await in_own_thread(remove)
+    async def remove_remains(self) -> None:
+        """Remove unfinished writes, and the empty folders of erased runs, whose names contain run IDs."""
+        await self._storage.remove_remains(map(folder_of, self._erased.run_ids()))
 
     def unidentified(self) -> list[str]:
         """Return the keys of the damaged objects that may be anyone's."""

@@ -220,7 +220,7 @@ class Erasure:
         if self._stopped_work:
             await asyncio.sleep(NOTICE_S)
         if self._archive:
-            await self._archive.remove_folders()
+            await self._archive.remove_remains()
         recent = event_texts = uploads = 0
         for shard in self._shards:
             while True:

@@ -25,6 +25,8 @@ _KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)
 _SAFE_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,99}")
 #: A temporary file that has not changed for this many seconds was left by a crashed writer.
 STALE_AFTER_S = 3600.0
+#: An erasure cannot wait that long. If the writer is alive after all, its write fails and is repeated.
+IDLE_AFTER_S = 2.0
 #: The object that says which mesh a storage belongs to.
 MARKER = "mesh.json"
 #: The approximate size of the blocks that `ExternalStorage.read` yields.
@@ -89,6 +91,9 @@ class ExternalStorage(ABC):
     def list(self, folder: str) -> AsyncIterator[StoredObject]:
         """Yield the objects in ``folder`` and its subfolders, in any order."""
 
+    async def remove_remains(self, folders: Iterable[str]) -> None:  # noqa: B027 (only a directory has any)
+        """Remove what is not an object: those of ``folders`` that are empty, and the files of crashed writers."""
+
     async def verify(self, *, owner: bool = False) -> None:  # noqa: B027 (a backend alone has no mesh to check)
         """Check that the storage belongs to this mesh. With ``owner``, also that this Redis may archive and delete."""
 
@@ -145,6 +150,18 @@ class DirectoryStorage(ExternalStorage):
             for found in await self._call(lambda: self._scan(folders)):
                 yield found
 
+    async def remove_remains(self, folders: Iterable[str]) -> None:
+        paths = [self._root / self._path(folder) for folder in folders]
+
+        def remove() -> None:
+            for path in paths:
+                # The folder may be gone, or not be empty.
+                with suppress(OSError):
+                    path.rmdir()
+            self._remove_stale_files(IDLE_AFTER_S)
+
+        await self._call(remove)
+
     async def _call(self, work: Callable[[], _T], key: str = "") -> _T:
         return await in_own_thread(lambda: self._checked(work, key))
 
@@ -167,7 +184,9 @@ class DirectoryStorage(ExternalStorage):
     def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
         self._make(path.parent)
         self._make(self._temporary)
-        self._remove_stale_files()
+        if time.monotonic() >= self._next_cleanup:
+            self._next_cleanup = time.monotonic() + STALE_AFTER_S
+            self._remove_stale_files(STALE_AFTER_S)
         unfinished = self._temporary / f"{secrets.token_hex(8)}.tmp"
         try:
             with unfinished.open("xb") as file:
@@ -179,13 +198,11 @@ class DirectoryStorage(ExternalStorage):
             unfinished.unlink(missing_ok=True)
         _sync(path.parent)
 
-    def _remove_stale_files(self) -> None:
-        if time.monotonic() >= self._next_cleanup:
-            self._next_cleanup = time.monotonic() + STALE_AFTER_S
-            for path in self._temporary.iterdir():
-                with suppress(OSError):
-                    if time.time() - path.stat().st_mtime > STALE_AFTER_S:
-                        path.unlink()
+    def _remove_stale_files(self, age: float) -> None:
+        for path in self._temporary.glob("*.tmp"):
+            with suppress(OSError):
+                if time.time() - path.stat().st_mtime > age:
+                    path.unlink()
 
     def _make(self, folder: Path) -> None:
         if folder != self._root and not folder.is_dir():

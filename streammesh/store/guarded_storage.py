@@ -84,6 +84,11 @@ class GuardedStorage(ExternalStorage):
                 yield found
             await self._check(StorageAccess.READ)
 
+    async def remove_remains(self, folders: Iterable[str]) -> None:
+        async with self._counting_errors():
+            await self._check(StorageAccess.OWN, TRUSTED_S)
+            await self.unguarded.remove_remains(folders)
+
     async def maintain(self) -> None:
         """Do an agent's share: create or update the marker, and reject the claim of a copy of Redis."""
         async with self._counting_errors():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
+from itertools import islice
 from typing import TypeVar
 
 from streammesh.errors import StorageUnavailable
@@ -62,6 +63,15 @@ class TimedStorage(ExternalStorage):
         objects = self.backend.list(folder)
         while (found := await self._next(objects)) is not None:
             yield found
+
+    async def remove_remains(self, folders: Iterable[str]) -> None:
+        remaining = iter(folders)
+        while True:
+            batch = [*islice(remaining, 100)]
+            async with self._within(self._timeout):
+                await self.backend.remove_remains(batch)
+            if len(batch) < 100:
+                return
 
     async def _next(self, items: AsyncIterator[_T]) -> _T | None:
         async with self._within(self._timeout):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -52,6 +54,15 @@ async def test_erase_needs_the_storage_and_no_agent(mesh: Mesh, ada: Customer, t
 
 
 @pytest.mark.usefixtures("served")
+async def test_the_unfinished_file_of_a_crashed_archiver_is_deleted(mesh: Mesh, ada: Customer, tmp_path: Path) -> None:
+    await mesh.store.external.verify(owner=True)
+    unfinished = tmp_path / "storage" / mesh.namespace / ".tmp" / "crashed.tmp"
+    unfinished.write_text(ADA)
+    os.utime(unfinished, (time.time() - 10,) * 2)
+    await mesh.erase(header=ada.headers)
+    assert await traces_of(ADA, mesh) == []
+
+
 async def test_a_damaged_archived_run_is_erased_by_its_key_or_reported(mesh: Mesh, ada: Customer) -> None:
     storage = mesh.store.external
     assert storage is not None
