@@ -162,7 +162,8 @@ class Journal:
         if records:
             if len(records) >= MAX_RECORDS_FOR_SIGNALS:
                 raise InvalidPayload(
-                    f"{len(records)} signals are too many for one run: fewer than {MAX_RECORDS_FOR_SIGNALS} are allowed"
+                    f"a run can start with at most {MAX_RECORDS_FOR_SIGNALS - 1} signals, got {len(records)}; "
+                    "put the data in the run's input"
                 )
             # This token keeps a retried start from delivering the signals twice.
             flat += (f"signal {new_id()}", "1")

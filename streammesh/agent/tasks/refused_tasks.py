@@ -140,7 +140,7 @@ class RefusedTasks:
         candidates = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
         if candidates and len(before) + 1 < MAX_REFUSALS:
             to = two_choices(candidates)
-            _log.info("agent=%s task=%s handed on to %s: %s", self._me, claim.id, to.id, refuse.reason)
+            _log.info("agent=%s task=%s was reassigned to %s: %s", self._me, claim.id, to.id, refuse.reason)
             return Delegate(reason, to.id)
         if claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
             # Any agent with a free slot claims it from the queue.
@@ -180,7 +180,7 @@ class RefusedTasks:
 
     def _defer(self, claim: TaskClaim, seconds: float, reason: str) -> Outcome:
         if not 0 <= seconds <= 10**10:
-            raise ValueError(f"a task cannot be deferred for {seconds} s")
+            raise ValueError(f"the delay of Defer must be from 0 to 10**10 seconds, got {seconds}")
         if claim.deadline is not None and self._clock.now() + seconds * 1000 >= claim.deadline:
             message = f"its deadline would pass before {claim.capability} could be offered again ({reason})"
             return self._dead(claim, message)
