@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
 import pytest
-from redis.asyncio import Redis
+from redis.asyncio import Redis, RedisCluster
 
 from streammesh import Agent, Mesh, Run
 from streammesh.auctions.auctions import Auction
@@ -131,7 +132,8 @@ Dump = Callable[[], Awaitable[dict[bytes, Any]]]
 @pytest.fixture
 async def dump(url: str, namespace: str) -> AsyncIterator[Dump]:
     """All keys of the mesh, but those that change by themselves: who waits, and who is there."""
-    async with Redis.from_url(url) as client:
+    cluster = re.match(r"redis\+cluster://([^,]+)", url)
+    async with RedisCluster.from_url(f"redis://{cluster[1]}") if cluster else Redis.from_url(url) as client:
 
         async def dumped() -> dict[bytes, Any]:
             found: dict[bytes, Any] = {}
