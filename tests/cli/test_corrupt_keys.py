@@ -15,7 +15,8 @@ from tests.cli.conftest import APP, PRESS, Cli, Outcome, Spawner
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 
-LOOKS = {name: command for name, command in every() if command.looks}
+#: `archive ls` reads the external storage, which this mesh does not have.
+LOOKS = {name: command for name, command in every() if command.looks and name != "archive ls"}
 WAYS = ("other", "garbled", "huge")
 #: Only one in this many combinations runs by default. The rest run with --slow.
 SAMPLE = 29

@@ -284,10 +284,11 @@ async def test_retry_raises_run_conflict_if_compensations_have_run(mesh: Mesh, s
 
 PARALLEL = """
 import asyncio
-from redis.asyncio import Redis
+from redis.asyncio import Redis, RedisCluster
 from streammesh import Agent, Run
 
-agent, redis = Agent("readers", slots=64, lease=1.0), Redis.from_url(URL)
+agent = Agent("readers", slots=64, lease=1.0)
+redis = (RedisCluster if "+cluster" in URL else Redis).from_url(URL.replace("+cluster", "").partition(",")[0])
 
 @agent.capability("read", retries=0)
 async def read(n: int) -> int:

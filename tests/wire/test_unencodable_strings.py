@@ -46,6 +46,7 @@ CALLS: dict[str, tuple[tuple[Any, ...], dict[str, Any]]] = {
         {"voters": ["listener"], "id": "v-1", "topic": "default", "payload": 1, "deadline": 0.1},
     ),
     "collect": (("hello", 1), {"to": ["listener"], "timeout": 0.1}),
+    "erase": ((), {"header": {"customer": "ada"}}),
     "pause": (("take",), {"by": "me"}),
     "resume": (("take",), {"by": "me"}),
 }
