@@ -134,9 +134,9 @@ class Services:
         if self._external:
             from streammesh.store.guarded_storage import GuardedStorage
 
-            # The URL of an embedded server changes when it is given a port.
-            url = f"embedded://{self._embedded.folder}" if self._embedded else self.store.where
-            self.store.external = GuardedStorage(self._external, self.store, url, read_only=self._looking)
+            self.store.external = GuardedStorage(
+                self._external, self.store, read_only=self._looking, embedded=self._embedded is not None
+            )
 
     @classmethod
     def connect(

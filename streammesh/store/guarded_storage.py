@@ -21,17 +21,14 @@ _PROBE = "probe/object"
 
 
 class GuardedStorage(ExternalStorage):
-    """``backend``, with timeouts and ownership checks. ``url`` is the configured Redis URL, without secrets.
+    """``backend``, with timeouts and ownership checks. A ``read_only`` client writes nothing to Redis."""
 
-    A ``read_only`` client writes nothing to Redis.
-    """
-
-    def __init__(self, backend: ExternalStorage, store: Store, url: str, *, read_only: bool = False) -> None:
+    def __init__(self, backend: ExternalStorage, store: Store, *, read_only: bool, embedded: bool) -> None:
         super().__init__(backend.url, backend.where, backend.namespace)
         self.backend = backend
         #: The storage without ownership checks.
         self.unguarded = TimedStorage(backend, store.patience)
-        self.ownership = StorageOwnership(self.unguarded, store, url, read_only=read_only)
+        self.ownership = StorageOwnership(self.unguarded, store, read_only=read_only, embedded=embedded)
         #: The latest error. The agent's watch takes it and resets this.
         self.last_error: StorageUnavailable | None = None
         self._store = store

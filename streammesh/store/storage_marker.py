@@ -13,7 +13,7 @@ from streammesh.store.store import Store
 
 #: How many addresses of its Redis a marker remembers.
 MAX_ADDRESSES = 20
-_LOCAL = re.compile(r"(unix|embedded|memory)://|\w+://(localhost|127\.[\d.]+|\[::1\])[:/]")
+_LOCAL = re.compile(r"(unix|memory)://|\w+://localhost[:/]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,7 @@ class RedisServer:
         """Describe the server of the first shard. ``url`` is the configured URL, with its secrets masked."""
         database = store.servers.connections.database
         address = re.sub(r"//.*@", "//", url).partition("?")[0].removesuffix("/").removesuffix(f"/{database}")
+        address = re.sub(r"//(127\.0\.0\.1|\[::1\])", "//localhost", address)
         address += f"/{database}" if store.is_real_server else ""
         # A read-only user may lack the permission for INFO, and some hosted servers omit these fields.
         sections = [("INFO", "server"), ("INFO", "replication")] if store.is_real_server else []

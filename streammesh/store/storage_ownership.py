@@ -4,7 +4,7 @@ Redis and the storage's marker hold the same random identity. A copy of Redis ho
 server process that owns the storage. Another server becomes the owner without a command in these cases:
 
 - An agent or client that used the owner now reaches the other server with the same URL.
-- The other server has the owner's port or socket on the owner's machine.
+- The other server has the owner's port or socket on the owner's machine, or is embedded in the owner's directory.
 - The other server has one of the owner's addresses or was its replica, and has filed a claim that the owner's agents
   did not reject. If they reject it, both servers are running, so the other server is a copy.
 """
@@ -49,13 +49,14 @@ class ClaimPending(StorageUnavailable):
 
 
 class StorageOwnership:
-    """The ownership of ``storage`` by the mesh in ``store``. ``url`` is the configured Redis URL, without secrets."""
+    """The ownership of ``storage`` by the mesh in ``store``."""
 
-    def __init__(self, storage: TimedStorage, store: Store, url: str, *, read_only: bool) -> None:
+    def __init__(self, storage: TimedStorage, store: Store, *, read_only: bool, embedded: bool) -> None:
         self._storage = storage
         self._store = store
-        self._url = url
+        self._url = store.where
         self._read_only = read_only
+        self._embedded = embedded
         self._keys = Keys(storage.namespace)
         #: The server that owned the storage when this process last reached the owner.
         self._last_owner = ""
@@ -77,6 +78,8 @@ class StorageOwnership:
             await self._create(server)
             return await self.check(need, agent=agent)
         is_owner = marker.server in (server.id, self._last_owner) or marker.was_replaced_in_place_by(server)
+        # An embedded server restarts with every program, and the name of a laptop or container may have changed.
+        is_owner |= self._embedded and "id" in state and server.address in marker.addresses
         # The owner has no identity if Redis has lost its data.
         if state.get("id", marker.mesh if is_owner else "") != marker.mesh:
             raise self._storage.unavailable(
@@ -191,5 +194,6 @@ class StorageOwnership:
     def _copy(self, marker: Marker) -> StorageUnavailable:
         return self._storage.unavailable(
             f"it belongs to another Redis server, at {marker.addresses[-1]}, and this Redis has a copy of that "
-            f"server's data. Give the copy a separate storage. If this Redis replaces the original, run {_ADOPT}"
+            f"server's data. Give the copy a separate storage. If Redis has only restarted, start an agent. If it has "
+            f"moved, run {_ADOPT}"
         )

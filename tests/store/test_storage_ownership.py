@@ -271,6 +271,14 @@ async def test_a_new_server_without_a_witness_becomes_the_owner_after_a_wait(sta
     assert await storage.get("runs/a") is None
 
 
+async def test_an_embedded_server_keeps_its_storage_if_the_host_name_changes(directory_url, tmp_path, monkeypatch):
+    for host in ("laptop.home", "laptop.office"):
+        monkeypatch.setattr("socket.gethostname", lambda host=host: host)
+        async with Mesh.connect(f"embedded://{tmp_path}/redis", storage=directory_url) as mesh:
+            await mesh.store.external.put(f"runs/{host}", b"a")
+            assert await mesh.store.external.get("runs/laptop.home") == b"a"
+
+
 async def test_an_empty_redis_at_the_same_remote_address_is_another_mesh(start_redis, connect):
     await (await connect(start_redis().url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
