@@ -20,6 +20,10 @@ TRUSTED_S = 10.0
 _PROBE = "probe/object"
 
 
+class CannotDelete(StorageUnavailable):
+    """The storage has passed every part of a probe except the deletion."""
+
+
 class GuardedStorage(ExternalStorage):
     """``backend``, with timeouts and ownership checks. A ``read_only`` client writes nothing to Redis."""
 
@@ -107,7 +111,8 @@ class GuardedStorage(ExternalStorage):
                 try:
                     await call()
                 except StorageUnavailable as error:
-                    raise StorageUnavailable(f"a test {name} failed: {error}") from None
+                    kind = CannotDelete if name == "delete" else StorageUnavailable
+                    raise kind(f"the {name.upper()} request of the storage check failed: {error}") from None
 
     async def _check(self, need: StorageAccess, max_age: float = 0.0, *, agent: bool = False) -> None:
         """Raise StorageUnavailable unless a check that began at most ``max_age`` seconds ago has granted ``need``."""

@@ -40,15 +40,16 @@ def test_an_agent_reports_an_unusable_storage_until_it_works(cli, spawn, tmp_pat
     agent.says("works again")
 
 
-@pytest.mark.parametrize(("denied", "call"), [("PUT", "put"), ("DELETE", "delete"), ("GET", "")])
-def test_doctor_names_the_call_that_the_storage_denies(cli, fake_s3, monkeypatch, denied, call):
+@pytest.mark.parametrize("denied", ["PUT", "DELETE", "GET"])
+def test_doctor_names_the_call_that_the_storage_denies(cli, fake_s3, monkeypatch, denied):
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", fake_s3.url)
     assert storage_findings(cli, "ok")
     assert fake_s3.objects == {}
     fake_s3.denied.add(denied)
     (text,) = storage_findings(cli, "fault")
     assert "AccessDenied" in text
-    assert not call or f"a test {call} failed" in text
+    # A denied GET already fails the check of the marker.
+    assert denied == "GET" or f"the {denied} request of the storage check failed" in text
 
 
 def test_adopting_a_moved_storage_needs_its_values_and_locks_out_the_old_one(cli, tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 
 from streammesh.errors import StorageUnavailable
-from streammesh.store.guarded_storage import GuardedStorage
+from streammesh.store.guarded_storage import CannotDelete, GuardedStorage
 from streammesh.store.storage_ownership import ClaimPending
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
@@ -65,7 +65,7 @@ class StorageWatch:
                     return self._error or ""
                 await self._storage.probe()
         except StorageUnavailable as error:
-            if str(error).startswith("a test delete") and "replied" in str(error):
+            if isinstance(error, CannotDelete) and self._error == str(error):
                 self._probe_at = time.monotonic() + UNDELETABLE_PROBE_INTERVAL_S
             recent = error
         finally:
