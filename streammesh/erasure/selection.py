@@ -97,8 +97,8 @@ def ancestors(id: str) -> Iterator[tuple[str, str | None]]:
         if found[0] == "~":
             if generated := _GENERATED.match(id, found.end()):
                 yield prefix, generated[1] if generated[1] != "push" else None
-        elif found[0] == "/" or "~" in prefix or "/" in prefix:
-            # A caller may have chosen `order:7`, so a colon alone proves nothing.
+        elif (found[0] == "/" and id != f"{prefix}/work") or "~" in prefix or "/" in prefix:
+            # A caller may have chosen `order:7`, so a colon alone proves nothing. `7/work` belongs to the auction 7.
             yield prefix, None
 
 

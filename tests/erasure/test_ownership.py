@@ -191,3 +191,9 @@ async def test_ownerless_traces_stay_while_a_caller_may_read_them(mesh: Mesh, ad
     assert counts == [0, 2, 2, 1]
     await mesh.erase(header=ada.headers, expired_events=True)
     assert await places_with("its error", mesh) == {}
+
+
+async def test_the_task_of_an_auction_stays_if_an_erased_run_has_the_same_id(mesh: Mesh, ada: Customer) -> None:
+    await mesh.start("order", id="42", headers=ada.headers)
+    await mesh.queue.put("echo", "42/work", b"{}", "normal", ())
+    assert await mesh.erase(header=ada.headers) == Erased(1, 0, 0, 0, ())
