@@ -70,6 +70,8 @@ class Agent:
       The range is 0.2 to 3600 seconds. The agent sends four heartbeats per lease.
     - ``grace``: how long running tasks may take to finish during a graceful shutdown.
     - ``gossip``: whether to take part in the gossip protocol. None enables it once the mesh has ten agents.
+    - ``journal_budget``: how many bytes of long journals and their large values the active runs may hold together.
+      Further runs wait. None means 32 MiB.
 
     Raises `InvalidName` for an invalid name, and `ConfigError` for an invalid option.
     """
@@ -82,12 +84,16 @@ class Agent:
         lease: float | timedelta = 10.0,
         grace: float | timedelta = 30.0,
         gossip: bool | None = None,
+        journal_budget: int | None = None,
     ) -> None:
         self.name = check_name(name, "agent name")
         self.slots = option_checks.whole(slots, "slots", least=1)
         self.lease = option_checks.seconds(lease, "lease", least=0.2, most=3600)
         self.grace = option_checks.seconds(grace, "grace")
         self.gossiping = None if gossip is None else option_checks.switch(gossip, "gossip")
+        self.journal_budget = (
+            None if journal_budget is None else option_checks.whole(journal_budget, "journal_budget", least=2**20)
+        )
         self.handlers: dict[str, Handler] = {}
         self.listeners: dict[str, Callable[..., Any]] = {}
         self.workflows: dict[str, Workflow] = {}
@@ -630,6 +636,7 @@ class Agent:
                 [*([mesh.spans.middleware(mesh.journal)] if mesh.spans else []), *self.surroundings], self.thread_hooks
             ),
             recycling=self.recycling,
+            journal_budget=self.journal_budget,
             schedules=self.schedules,
             topics=self.topics,
             limits=self.limits,

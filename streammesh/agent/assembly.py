@@ -79,6 +79,7 @@ class Declared:
     #: Whether the agent sends RQ jobs through the mesh's own server.
     bridged: bool = False
     recycling: Recycling = field(default_factory=Recycling)
+    journal_budget: int | None = None
     #: Filled in once the lifespans are open.
     resources: Resources = field(default_factory=Resources)
 
@@ -235,7 +236,16 @@ def _runs(
         return None, None
     runs = Settler(mesh, id, Slots(MAX_ACTIVE_RUNS), counted)
     executor = RunExecutor(
-        mesh, id, declared.workflows, declared.slots, runs, clock, wakeup, declared.around, declared.resources.inject
+        mesh,
+        id,
+        declared.workflows,
+        declared.slots,
+        runs,
+        clock,
+        wakeup,
+        declared.around,
+        declared.resources.inject,
+        declared.journal_budget,
     )
     wakes = RunStreams(mesh.keys, mesh.replies.client, tuple(declared.workflows))
     return executor, Claimer(mesh, id, wakes, runs, readers, links, declared.lease, executor.start)

@@ -124,7 +124,6 @@ async def test_long_journals_are_loaded_only_within_the_budget(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Eight runs of 2 MB, in room for 5: at most two at a time, whether they end or are parked again."""
-    monkeypatch.setattr("streammesh.agent.runs.run_executor.JOURNAL_BUDGET_BYTES", 5 * MB)
     weights: list[int] = []
     former = JournalMemory.reserve
 
@@ -133,7 +132,7 @@ async def test_long_journals_are_loaded_only_within_the_budget(
         weights.append(self.reserved)
 
     monkeypatch.setattr(JournalMemory, "reserve", reserve)
-    agent = Agent("a", lease=3.0)
+    agent = Agent("a", journal_budget=5 * MB, lease=3.0)
 
     @agent.workflow("long")
     async def long(run: Run) -> int:

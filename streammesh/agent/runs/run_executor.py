@@ -60,6 +60,7 @@ class RunExecutor:
         wakeup: MaintenanceWakeup,
         around: Around,
         inject: Callable[[Callable[..., Any]], Callable[..., Any]],
+        journal_budget: int | None,
     ) -> None:
         self._me = me
         self._mesh = mesh
@@ -78,7 +79,7 @@ class RunExecutor:
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
             0.005 if mesh.store.movable else LINGER_S,
             asyncio.Semaphore(MAX_CONCURRENT_READS),
-            JournalMemory(JOURNAL_BUDGET_BYTES),
+            JournalMemory(journal_budget or JOURNAL_BUDGET_BYTES),
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me),
             ChunkWriter(mesh, me),
