@@ -138,7 +138,7 @@ class Erasure:
             raise ConfigError(
                 "the mesh keeps archived runs or large values in external storage, but this process has none, so it "
                 "cannot erase them; set STREAMMESH_STORAGE_URL. If that storage no longer exists, set it to an empty "
-                "directory and run `streammesh storage adopt`"
+                "directory and run `streammesh storage adopt --force`"
             )
 
     def _take_note(self, shard: int, name: str, lease: float) -> None:

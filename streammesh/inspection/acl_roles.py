@@ -50,6 +50,7 @@ _PRODUCER_SCRIPTS = (
     "run_deliver",
     "value_put",
     "value_release",
+    "storage_note",
 )
 _PRODUCER_COMMANDS = """
 del eval evalsha exists get hdel hexists hget hgetall hincrby hmget hset hsetnx incr lindex llen lrange ltrim persist

@@ -20,7 +20,11 @@ local MAX_CLEANUPS = 1000
 local on = redis.call('HMGET', state, 'where', 'seen')
 
 if action == 'on' then
-  if not on[1] then note_archive_pass(ARGV[2], now) end
+  if not on[1] then
+    note_archive_pass(ARGV[2], now)
+    -- Tells this archive from one that release 0.3 has written to. See store/storage_inventory.py.
+    redis.call('HSET', state, 'needs_marker', '1')
+  end
 elseif action == 'exclude' then
   for j = 3, #ARGV, 2 do
     local workflow = ARGV[j]

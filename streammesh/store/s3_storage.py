@@ -50,7 +50,7 @@ class S3Storage(ExternalStorage):
         super().__init__(url, f"s3://{bucket}/{prefix}" + (f" on {endpoint}" if endpoint else ""), namespace)
         if endpoint:
             # obstore prefers this setting, and would otherwise take it from AWS_ENDPOINT_URL_S3.
-            config |= {"aws_endpoint_url_s3": endpoint, "virtual_hosted_style_request": False}
+            config["aws_endpoint_url_s3"] = endpoint
         self._settings: dict[str, Any] = {
             "bucket": bucket,
             "prefix": prefix or None,

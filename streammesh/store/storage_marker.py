@@ -6,6 +6,7 @@ import json
 import re
 import socket
 from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
 from typing import Self
 
 from streammesh.errors import MeshError
@@ -13,6 +14,7 @@ from streammesh.store.store import Store
 
 #: How many addresses of its Redis a marker remembers.
 MAX_ADDRESSES = 20
+BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _LOCAL = re.compile(r"(unix|memory)://|\w+://localhost[:/]")
 
 
@@ -47,8 +49,14 @@ class RedisServer:
 
     @property
     def host(self) -> str:
-        """This machine's name if the address is only meaningful on this machine, or else ''."""
-        return socket.gethostname() if _LOCAL.match(self.address) else ""
+        """Identifies this machine if the address is only meaningful on this machine. Otherwise it is ''."""
+        if not _LOCAL.match(self.address):
+            return ""
+        try:
+            # A cloned machine keeps its name.
+            return f"{socket.gethostname()} {BOOT_ID.read_text(encoding='ascii').strip()}"
+        except OSError:
+            return socket.gethostname()
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +70,7 @@ class Marker:
     replication: str = ""
     #: The addresses at which the mesh's agents have reached that server or its predecessors.
     addresses: list[str] = field(default_factory=list)
-    #: The machine's name if the whole mesh has only ever run on one machine, or else ''.
+    #: The `RedisServer.host` if that server and all its agents are on one machine, or else ''.
     host: str = ""
 
     @classmethod
@@ -88,12 +96,13 @@ class Marker:
     def owned_by(self, server: RedisServer) -> Self:
         """Return the marker with ``server`` as its owner."""
         addresses = self.addresses if server.address in self.addresses else [*self.addresses, server.address]
+        moved_in = self.server != server.id and all(map(_LOCAL.match, addresses))
         return replace(
             self,
             server=server.id,
             replication=server.replication,
             addresses=addresses[-MAX_ADDRESSES:],
-            host=self.host if self.host == server.host else "",
+            host=server.host if moved_in or self.host == server.host else "",
         )
 
     def was_replaced_in_place_by(self, server: RedisServer) -> bool:
@@ -101,5 +110,6 @@ class Marker:
         return bool(self.host) and self.host == server.host and server.address in self.addresses
 
     def may_have_been_replaced_by(self, server: RedisServer) -> bool:
-        """Whether ``server`` looks like the owner after a restart or failover. A copy can look the same."""
-        return server.address in self.addresses or (bool(self.replication) and server.promoted_from == self.replication)
+        """Whether ``server`` looks like the restarted owner, or is or was its replica. A copy can look the same."""
+        replicated = bool(self.replication) and self.replication in (server.replication, server.promoted_from)
+        return replicated or server.address in self.addresses

@@ -17,8 +17,8 @@ from enum import IntEnum
 
 from streammesh.errors import MeshError, StorageUnavailable
 from streammesh.store.external_storage import MARKER
-from streammesh.store.lenient_replies import fields_of, list_of, number, whole
-from streammesh.store.storage_inventory import is_held_in_storage
+from streammesh.store.lenient_replies import fields_of, number, whole
+from streammesh.store.storage_inventory import expects_objects, has_objects
 from streammesh.store.storage_marker import Marker, RedisServer
 from streammesh.store.storage_timeouts import TimedStorage
 from streammesh.store.store import Store
@@ -29,8 +29,6 @@ CLAIM = "claim.txt"
 CLAIM_WAIT_S = 30.0
 #: If the process that creates the marker crashes, another one does it after this many seconds.
 CREATION_LOCK_S = 15.0
-#: How many values and runs per shard are looked up to recognize a storage that has no marker yet.
-_SAMPLE = 20
 _ADOPT = "`streammesh storage adopt`"
 
 
@@ -81,16 +79,15 @@ class StorageOwnership:
         # An embedded server restarts with every program, and the name of a laptop or container may have changed.
         is_owner |= self._embedded and "id" in state and server.address in marker.addresses
         # The owner has no identity if Redis has lost its data.
-        if state.get("id", marker.mesh if is_owner else "") != marker.mesh:
-            raise self._storage.unavailable(
-                f"it belongs to another mesh, which uses the Redis at {marker.addresses[-1]}. Give this mesh a "
-                f"separate storage or prefix. If this mesh replaces that one, or has lost its Redis data, run {_ADOPT}"
-            )
-        if "id" not in state and not self._read_only:
-            await self._store.command("HSETNX", self._keys.storage, "id", marker.mesh)
+        if marker.mesh not in (state.get("id", marker.mesh if is_owner else ""), state.get("adopting")):
+            raise self._foreign(marker, moved=is_owner)
+        if state.get("id") != marker.mesh and not self._read_only:
+            await self.note("id", marker.mesh, keep="id" not in state)
         self._storage.backend.marked = True
         if not is_owner:
-            if "copy" in state or not marker.may_have_been_replaced_by(server):
+            # An agent with a known address may have filed a claim for the server that this client reaches.
+            claimed = state.get("claim", "").rpartition(" ")[0] == server.id
+            if "copy" in state or not (claimed or marker.may_have_been_replaced_by(server)):
                 raise self._copy(marker)
             if need < StorageAccess.OWN:
                 return StorageAccess.ADD
@@ -116,9 +113,15 @@ class StorageOwnership:
         """Make this Redis the owner. The new identity locks out the storage's earlier location and owner."""
         marker = Marker.new(secrets.token_hex(16), await RedisServer.of(self._store, self._url))
         self._storage.backend.marked = False
+        # If this process stops midway, the next check of the new marker completes the change.
+        await self.note("adopting", marker.mesh)
         await self._storage.put(MARKER, marker.encode())
-        await self._store.command("HSET", self._keys.storage, "id", marker.mesh)
-        await self._store.command("HDEL", self._keys.storage, "claim", "copy")
+        await self.note("id", marker.mesh)
+        await self._store.command("HDEL", self._keys.storage, "adopting", "claim", "copy")
+
+    async def note(self, field: str, value: str, *, keep: bool = False) -> None:
+        """Set a field of the storage's state in Redis, even if Redis is full. With ``keep``, an earlier value stays."""
+        await self._store.run("storage_note", [self._keys.prefix()], [field, value, int(keep)])
 
     async def _state(self) -> dict[str, str]:
         return fields_of(await self._store.command("HGETALL", self._keys.storage))
@@ -134,34 +137,33 @@ class StorageOwnership:
         try:
             if "id" not in await self._state() and await self.marker() is None:
                 await self._storage.put(MARKER, Marker.new(token, server).encode())
-                await self._store.command("HSETNX", self._keys.storage, "id", token)
+                await self.note("id", token, keep=True)
         finally:
             await self._store.command("DEL", lock, patient=False)
 
     async def _require_earlier_data(self) -> None:
         """Raise if release 0.3, which wrote no marker, has stored something that cannot be in this storage."""
-        for folder in ("values", "runs"):
-            if await anext(self._storage.list(folder), None) is not None:
-                return
+        if await has_objects(self._storage):
+            return
         keys = Keys(self._keys.namespace, whole(await self._store.command("HGET", self._keys.meta, "shards")) or 1)
-        for shard in range(keys.shards):
-            values = list_of(await self._store.look("ZRANGE", keys.values(shard), -_SAMPLE, -1))
-            runs = list_of(await self._store.look("ZRANGE", keys.started("~run:expiry", shard), 0, _SAMPLE))
-            found = await self._store.commands(
-                [
-                    *(("HGETALL", keys.value(id)) for id in values),
-                    *(("HMGET", keys.run(id), "archive") for id in runs),
-                ]
-            )
-            held = any(map(is_held_in_storage, found[: len(values)]))
-            # Another process may have created the marker and stored these meanwhile.
-            if (held or ["done"] in found[len(values) :]) and await self.marker() is None:
-                raise self._no_marker()
+        # Another process may have created the marker and stored something meanwhile.
+        if await expects_objects(self._store, keys, self._storage.where) and await self.marker() is None:
+            raise self._no_marker()
 
     def _no_marker(self) -> StorageUnavailable:
         return self._storage.unavailable(
             f"it lacks this mesh's marker, {self._storage.folder}/{MARKER}, so it is not mounted or is not the mesh's "
             f"storage. Mount it, or correct STREAMMESH_STORAGE_URL. After a move or a restore, run {_ADOPT}"
+        )
+
+    def _foreign(self, marker: Marker, *, moved: bool) -> StorageUnavailable:
+        if moved:
+            return self._storage.unavailable(
+                "this mesh has adopted another storage. Set STREAMMESH_STORAGE_URL to the storage that its agents use"
+            )
+        return self._storage.unavailable(
+            f"it belongs to another mesh, which uses the Redis at {marker.addresses[-1]}. Give this mesh a separate "
+            f"storage or prefix. If this mesh replaces that one, or has lost its Redis data, run {_ADOPT}"
         )
 
     # -- a new owner
@@ -172,12 +174,13 @@ class StorageOwnership:
         now, claim = int(seconds) + int(microseconds) / 1e6, await self._storage.get(CLAIM)
         if claim == f"rejected {server.id}".encode():
             # Otherwise this copy would become the owner when the original next restarts.
-            await self._store.command("HSET", self._keys.storage, "copy", "1")
+            await self.note("copy", "1")
             raise self._copy(marker)
         claimant, _, since = state.get("claim", "").rpartition(" ")
         if claim != server.id.encode() or claimant != server.id or number(since) > now:
             await self._storage.put(CLAIM, server.id.encode())
-            await self._store.command("HSET", self._keys.storage, "claim", f"{server.id} {(since := str(int(now)))}")
+            since = str(int(now))
+            await self.note("claim", f"{server.id} {since}")
         if (left := number(since) + CLAIM_WAIT_S - now) > 0:
             raise ClaimPending(
                 f"Redis has restarted or failed over, so archiving to and deleting from {self._storage.where} wait "

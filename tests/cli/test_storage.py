@@ -71,7 +71,13 @@ def test_adopting_a_moved_storage_needs_its_values_and_locks_out_the_old_one(cli
     assert cli.ok("task", "show", "t-1", "--json", "--full").json["payload"] == json.loads(PAYLOAD)
 
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", old.as_uri())
-    assert storage_findings(cli, "fault")
+    assert "has adopted another storage" in storage_findings(cli, "fault")[0]
+
+
+def test_adopting_an_empty_storage_needs_force(cli, directory_url, monkeypatch):
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
+    assert "check the path of your copy" in cli("storage", "adopt", "--yes").err
+    assert "no archived runs" in cli.ok("storage", "adopt", "--yes", "--force").err
 
 
 def test_force_adopts_an_empty_storage_and_lists_the_lost_values(cli, directory_url, tmp_path, monkeypatch):

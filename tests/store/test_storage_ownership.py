@@ -227,6 +227,16 @@ async def test_a_copy_of_redis_at_the_same_address_is_rejected_for_good(start_re
     assert await restarted.store.external.get("values/a") == b"a"
 
 
+async def test_a_cloned_machine_does_not_take_over_immediately(start_redis, connect, tmp_path, monkeypatch):
+    original, local = start_redis(), "redis://localhost:6379"
+    await (await connect(original.url, known_as=local)).store.external.put("values/a", b"a")
+    (tmp_path / "boot_id").write_text("another boot")
+    monkeypatch.setattr("streammesh.store.storage_marker.BOOT_ID", tmp_path / "boot_id")
+    clone = await connect(start_redis(copy_of=original).url, known_as=local)
+    with pytest.raises(ClaimPending):
+        await clone.store.external.delete("values/a")
+
+
 # -- restarts and failovers
 
 
@@ -264,8 +274,12 @@ async def test_a_new_server_without_a_witness_becomes_the_owner_after_a_wait(sta
     storage = (await connect(redis.url, known_as=address)).store.external
     await storage.put("values/b", b"b")
     assert await storage.get("runs/a") == b"a"
+    tunnel = await connect(redis.url, known_as="redis://localhost:7000")
+    # An outage of the storage may have filled Redis.
+    ask(redis, "CONFIG", "SET", "maxmemory", "1")
     with pytest.raises(ClaimPending, match=r"Try again in \d+ s"):
         await storage.delete("runs/a")
+    assert await tunnel.store.external.get("runs/a") == b"a"
     monkeypatch.setattr(storage_ownership, "CLAIM_WAIT_S", 0.0)
     await storage.delete("runs/a")
     assert await storage.get("runs/a") is None
@@ -295,33 +309,56 @@ async def test_a_client_may_use_any_address_but_only_agents_are_remembered(conne
 # -- storages without a marker
 
 
-@pytest.mark.parametrize("stored", ["value", "run"])
+@pytest.mark.parametrize("stored", ["value", "run", "expired run"])
+@pytest.mark.parametrize("mistake", ["unmounted", "other path"])
 async def test_the_storage_of_release_0_3_is_adopted_but_an_empty_one_is_not(
-    connect, url, tmp_path, directory_url, namespace, stored
+    connect, url, tmp_path, directory_url, namespace, stored, mistake
 ):
-    earlier = await connect(url)
+    earlier, disk = await connect(url), tmp_path / "storage"
     earlier.store.external = open_storage(directory_url, namespace)
     if stored == "value":
         task = await earlier.enqueue("measure", text=TEXT)
     else:
-        agent = Agent("shop")
-
-        @agent.workflow("kept")
-        async def kept(run: Run) -> None: ...
-
-        async with working(earlier, agent):
-            await earlier.start("kept", id="order-7")
-            await eventually(lambda: is_done(earlier, "order-7"))
+        await earlier.start("invoice", customer="a customer", id="order-7", retention=3600 if stored == "run" else 0)
+        await shop().serve(earlier, burst=True)
+        await eventually(lambda: (is_done if stored == "run" else archived)(earlier, "order-7"))
+        await earlier.store.command("HDEL", earlier.keys.archive_state(0), "needs_marker")
     assert not list(tmp_path.rglob("mesh.json"))
 
-    (tmp_path / "empty").mkdir()
-    await assert_unavailable(await connect(url, (tmp_path / "empty").as_uri()), "lacks this mesh's marker")
+    disk.rename(tmp_path / "away")
+    (empty := disk if mistake == "unmounted" else tmp_path / "empty").mkdir()
+    await assert_unavailable(await connect(url, empty.as_uri()), "lacks this mesh's marker")
+    assert files(empty) == {}
+    (tmp_path / "away").replace(disk)
     mesh = await connect(url)
     async with working(mesh, shop()):
-        await eventually(lambda: list((tmp_path / "storage").rglob("mesh.json")))
+        await eventually(lambda: list(disk.rglob("mesh.json")))
         if stored == "value":
             assert await task.result(30) == len(TEXT)
-    assert files(tmp_path / "empty") == {}
+
+
+async def test_a_new_mesh_gets_its_marker_after_a_typo_in_the_url_is_corrected(connect, url, tmp_path):
+    typo = await connect(url, (tmp_path / "typo").as_uri())
+    await typo.start("invoice", customer="a customer", id="order-7")
+    await shop().serve(typo, burst=True)
+    await shop().serve(mesh := await connect(url), burst=True)
+    await eventually(lambda: archived(mesh, "order-7"))
+    assert await mesh.run("order-7").result(5) == "invoice for a customer"
+
+
+async def test_an_interrupted_adoption_is_completed_by_the_next_call(connect, url, monkeypatch):
+    storage = (await connect(url)).store.external
+    await storage.put("values/a", b"a")
+    note = storage.ownership.note
+
+    async def crash_before_the_identity(field, value):
+        assert field != "id"
+        await note(field, value)
+
+    monkeypatch.setattr(storage.ownership, "note", crash_before_the_identity)
+    with pytest.raises(AssertionError):
+        await storage.ownership.adopt()
+    assert await (await connect(url)).store.external.get("values/a") == b"a"
 
 
 async def is_done(mesh, id):

@@ -45,7 +45,7 @@ class StorageWatch:
         self._check_at = time.monotonic() + pause
         error = await self._current_error()
         if error:
-            await self._store.command("HSET", self._keys.storage, f"failing {self._me}", error)
+            await self._storage.ownership.note(f"failing {self._me}", error)
         elif self._error != "":
             await self._clear_reports()
         if error and not self._error:

@@ -23,15 +23,16 @@ def storage_command() -> None:
 
 @command(storage_command, epilog="A Redis restart or failover does not need this command.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--force", is_flag=True, help="Adopt the storage even if it lacks large values that are still in use.")
+@click.option("--force", is_flag=True, help="Adopt the storage even if it is empty or lacks large values in use.")
 async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
     """Make $STREAMMESH_STORAGE_URL the storage of this mesh, after a move or a restore.
 
     Any other mesh that uses this storage loses access to it. So do agents that still use this mesh's old storage.
     """
     from streammesh.errors import ConfigError, StorageUnavailable
+    from streammesh.store.external_storage import MARKER
     from streammesh.store.guarded_storage import GuardedStorage
-    from streammesh.store.storage_inventory import missing_values
+    from streammesh.store.storage_inventory import has_objects, missing_values
 
     storage = mesh.store.external
     if not isinstance(storage, GuardedStorage):
@@ -43,14 +44,20 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
             "the storage or finish copying it. If the values are lost, pass --force; work that needs them then fails",
             1,
         )
-    owner = ""
+    owner, has_marker = "", await storage.unguarded.get(MARKER) is not None
     with suppress(StorageUnavailable):
         owner = marker.addresses[-1] if (marker := await storage.ownership.marker()) else ""
+    if not (force or has_marker or await has_objects(storage.unguarded)):
+        raise Ended(
+            f"{storage.where} has no data in the folder {storage.folder}. Mount the storage, or check the path of your "
+            "copy. To start with an empty storage, pass --force; erase does not reach the runs in the old storage",
+            1,
+        )
+    archived = await anext(storage.unguarded.list("runs"), None) is not None
+    out.note(f"{storage.where} has {'archived runs' if archived else 'no archived runs'} of {mesh.namespace!r}")
+    if owner:
+        out.note(f"it belongs to the Redis at {owner}; if that is another mesh, that mesh loses its storage")
     if not yes:
-        archived = await anext(storage.unguarded.list("runs"), None) is not None
-        out.note(f"{storage.where} has {'archived runs' if archived else 'no archived runs'} of {mesh.namespace!r}")
-        if owner:
-            out.note(f"it belongs to the Redis at {owner}; if that is another mesh, that mesh loses its storage")
         if not (sys.stdin.isatty() and sys.stderr.isatty()):
             raise click.UsageError("pass --yes to adopt this storage")
         if not click.confirm(f"assign it to the Redis at {mesh.store.where}?", err=True):
