@@ -53,7 +53,6 @@ async def test_erase_needs_the_storage_and_no_agent(mesh: Mesh, ada: Customer, t
     assert await traces_of(ADA, mesh) == []
 
 
-@pytest.mark.usefixtures("served")
 async def test_the_unfinished_file_of_a_crashed_archiver_is_deleted(mesh: Mesh, ada: Customer, tmp_path: Path) -> None:
     await mesh.store.external.verify(owner=True)
     unfinished = tmp_path / "storage" / mesh.namespace / ".tmp" / "crashed.tmp"
@@ -63,6 +62,7 @@ async def test_the_unfinished_file_of_a_crashed_archiver_is_deleted(mesh: Mesh, 
     assert await traces_of(ADA, mesh) == []
 
 
+@pytest.mark.usefixtures("served")
 async def test_a_damaged_archived_run_is_erased_by_its_key_or_reported(mesh: Mesh, ada: Customer) -> None:
     storage = mesh.store.external
     assert storage is not None
@@ -237,7 +237,8 @@ async def test_descendants_are_found_after_a_kill_has_removed_their_parents(
 ) -> None:
     run = await mesh.start("order", {"text": ADA, "does": ["detach detach call fail"]}, id=ADA)
     await eventually(mesh.dead.counts)
-    for _ in range(4):
+    # Each call deletes one of the three runs or an archived copy. A fourth could reach the dead letter.
+    for _ in range(3):
         killed = script(KILLED.format(storage=directory_url, id=run.id))
         assert await asyncio.to_thread(killed.wait) == -9
     assert (await mesh.erase(runs=[run.id])).dead_letters == 1

@@ -139,7 +139,7 @@ async def test_signal_limit_is_enforced_at_the_sender(mesh: Mesh, monkeypatch: p
     assert await run.signal("go", 2) == "ok"
     with pytest.raises(HistoryFull, match="accepts no more signals"):
         await run.signal("go", 3)
-    with pytest.raises(InvalidPayload, match="too many"):
+    with pytest.raises(InvalidPayload, match="can start with at most 2 signals"):
         await mesh.start("kid", signals=[("go", n) for n in range(3)])
     assert await run.cancel() == "ok"
     await run.terminate()

@@ -88,6 +88,8 @@ async def make_due(mesh: Mesh, name: str) -> None:
 async def test_a_rollback_restores_schedules_and_limits(mesh: Mesh, checks: list[str], limit: dict[str, Any]) -> None:
     async with deployed(mesh, release(1, concurrency=2)) as stable:
         next_at = (await mesh.schedules.named("invoices").record()).next_at
+        # A check that overlaps the next agent's start can undo that agent's declarations until the following check.
+        await eventually(lambda: checks.count(stable) >= 2)
         async with deployed(mesh, release(2, **limit)):
             checks.clear()
             await eventually(lambda: stable in checks)
