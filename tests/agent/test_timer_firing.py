@@ -33,6 +33,6 @@ async def test_agent_fires_a_bounded_number_of_timer_batches_in_a_row(
 
     monkeypatch.setattr(maintenance, "time", SimpleNamespace(monotonic=lambda: len(shards) * round_trip))
     mesh, counters = Mock(timers=SimpleNamespace(fire=fire)), cast(Any, SimpleNamespace(fired=0))
-    mesh.store.external = None
+    mesh.store.external, mesh.keys.shards = None, 3
     await Maintenance(mesh, "ann.1", [], 10.0, Mock(), Mock(), counters, {}, Mock())._fire(2)
     assert (shards, counters.fired) == ([2] * calls, calls)
