@@ -230,7 +230,10 @@ class Agent:
                 f"agent starts, or use await agent.announce({capability!r}, function)"
             )
         if capability in self.handlers:
-            raise ConfigError(f"agent {self.name!r} already has a handler for capability {capability!r}")
+            raise ConfigError(
+                f"agent {self.name!r} already has a handler for capability {capability!r}; remove one of the "
+                "handlers, or rename its capability"
+            )
 
     def limit(
         self,
@@ -266,7 +269,7 @@ class Agent:
         """
         limit = Limit.make(name, concurrency, rate, burst, each, strict, on_dead)
         if limit.name in self.limits:
-            raise ConfigError(f"agent {self.name!r} already has a limit {name!r}")
+            raise ConfigError(f"agent {self.name!r} already has a limit {name!r}; declare each limit only once")
         self.limits[limit.name] = limit
 
     async def announce(self, capability: str, function: Callable[..., Any], **given: Unpack[CapabilityOptions]) -> None:
@@ -322,7 +325,9 @@ class Agent:
         def declare(function: _Function) -> _Function:
             check(function)
             if name in registry:
-                raise ConfigError(f"agent {self.name!r} already has a function for {description}")
+                raise ConfigError(
+                    f"agent {self.name!r} already has a function for {description}; declare only one function"
+                )
             registry[name] = function
             return function
 
@@ -397,7 +402,9 @@ class Agent:
         def declared(function: Any) -> Any:
             workflow = Workflow.make(name, version, function, retention, archive)
             if workflow.stream in self.workflows:
-                raise ConfigError(f"agent {self.name!r} already has version {version} of workflow {name!r}")
+                raise ConfigError(
+                    f"agent {self.name!r} already has version {version} of workflow {name!r}; pass a different version="
+                )
             self.workflows[workflow.stream] = workflow
             return declare(
                 function, Declaration("workflow", workflow.name, workflow.version, function, workflow.takes, skipped=1)

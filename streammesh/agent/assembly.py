@@ -98,8 +98,8 @@ class Declared:
             )
         for capability in self.predicates.keys() - self.handlers.keys():
             raise ConfigError(
-                f"agent {self.name!r} has @agent.can_handle({capability!r}) but no such capability; it has: "
-                f"{', '.join(sorted(self.handlers)) or 'none'}"
+                f"agent {self.name!r} has @agent.can_handle({capability!r}) but no such capability; its capabilities "
+                f"are: {', '.join(sorted(self.handlers)) or 'none'}"
             )
         for handler in self.handlers.values():
             gates_word(handler.capability, handler.limits, handler.fair, self.limits)

@@ -99,7 +99,8 @@ class DeclaredSchedule:
             if peer.name == owner and self.name in peer.schedules:
                 raise ConfigError(
                     f"agent {agent} declares the schedule {self.name} for {self.target.name}, but agent {owner} "
-                    f"declares it for {known.target}; give one of them another name=, or stop agent {owner} first"
+                    f"declares it for {known.target}; give one of the schedules another name=, or stop agent {owner} "
+                    "first"
                 )
 
 

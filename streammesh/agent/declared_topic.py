@@ -36,8 +36,8 @@ class DeclaredTopic:
         topic = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
         if any((other.name, other.target.name) == (topic.name, topic.target.name) for other in others):
             raise ConfigError(
-                f"the topic {topic.name!r} already starts {topic.target.name!r}, and each name receives a message only "
-                "once; put @agent.topic on only one version of a workflow, or rename the capability"
+                f"the topic {topic.name!r} already starts {topic.target.name!r}, and cannot start the same workflow "
+                "or capability twice; put @agent.topic on only one version of a workflow, or rename the capability"
             )
         return topic
 

@@ -89,12 +89,16 @@ class OfferedCapabilities:
         """Add a capability and wait until it is in the registry. Raises ConfigError if it is already offered."""
         name = handler.capability
         if name in self._handlers:
-            raise ConfigError(f"agent {self._me} offers {name!r} already; withdraw it first")
+            raise ConfigError(
+                f"agent {self._me} offers {name!r} already; call agent.withdraw({name!r}) before you announce it again"
+            )
         await self.limit(handler)
         for shard in range(self._mesh.keys.shards):
             await self._mesh.registry.open_streams(shard, self._lanes.of(name, shard), self._me)
         if name in self._handlers:
-            raise ConfigError(f"agent {self._me} offers {name!r} already; withdraw it first")
+            raise ConfigError(
+                f"agent {self._me} offers {name!r} already; call agent.withdraw({name!r}) before you announce it again"
+            )
         self._handlers[name] = handler
         await self.describe()
         self._claims.pause(self._lanes.paused | await self._mesh.registry.paused([name]))
@@ -112,7 +116,9 @@ class OfferedCapabilities:
         if capability not in self._handlers or capability in self._lanes.closed:
             raise ConfigError(f"agent {self._me} does not offer {capability!r}; it offers {', '.join(self._handlers)}")
         if self._handlers[capability].slots:
-            raise ConfigError(f"{capability!r} is a batch, which cannot be withdrawn; pause it instead")
+            raise ConfigError(
+                f"cannot withdraw {capability!r}, because it is a batch capability; pause the capability instead"
+            )
         self._lanes.close(capability)
         self._claims.wake()
         try:

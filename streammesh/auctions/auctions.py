@@ -174,8 +174,8 @@ class Auctions:
             self._replies.unwatch(f"auction {id}", on_reply)
         if status.startswith("conflict"):
             raise PayloadConflict(
-                f"auction {id} already exists ({status.partition(' ')[2]}) with a different capability or payload; "
-                "use another id"
+                f"auction {id} already exists (state: {status.partition(' ')[2]}) with a different capability or "
+                "payload; use another id"
             )
         return Auction(self, id, status == "ok")
 
@@ -207,7 +207,8 @@ class Auctions:
             )
         if isinstance(flat, Exception):
             raise AuctionError(
-                f"auction {id} cannot be read: {key} has the wrong type; inspect the key and DEL it", id=id
+                f"auction {id} cannot be read: the Redis key {key} has the wrong type; inspect the key, then delete it",
+                id=id,
             )
         fields = fields_of(flat)
         scores = codec.decode(fields["scores"]) if "scores" in fields else {}
@@ -260,7 +261,9 @@ class Auctions:
             bids = [answer for answer in record.bids if answer.kind == "bid"]
             scores = await on_loop(_call_scorer, score, await self._with_history(record, bids))
             if len(scores) != len(bids):
-                raise InvalidPayload(f"the scorer returned {len(scores)} scores for {len(bids)} bids")
+                raise InvalidPayload(
+                    f"the scorer returned {len(scores)} scores for {len(bids)} bids; return one score for each bid"
+                )
             flat = [item for bid, value in zip(bids, scores, strict=True) for item in (bid.agent, repr(float(value)))]
             status = await self._store.run("auction_score_bids", self._prefix(id), [id, *flat])
             if status == "invalid":

@@ -37,7 +37,8 @@ def find_agent(app: str, *, verbose: bool = False) -> Agent:
     if not attribute:
         attribute = next((candidate for candidate in ("agent", "app") if candidate in agents), "")
         if not attribute and len(agents) != 1:
-            raise Ended(f"module {name} has {_describe_agents(agents, name)}; select one with --app {name}:NAME", 2)
+            hint = f"; select one with --app {name}:NAME" if agents else ""
+            raise Ended(f"module {name} has {_describe_agents(agents, name)}{hint}", 2)
         attribute = attribute or next(iter(agents))
     found: Any = module
     for part in attribute.split("."):
@@ -49,7 +50,7 @@ def find_agent(app: str, *, verbose: bool = False) -> Agent:
             )
             hint = f", did you mean {close[0]}?" if close else ""
             raise Ended(
-                f"module {name} has no {attribute!r}{hint}; it has {_describe_agents(agents, name)}", 2
+                f"module {name} has no {attribute!r}{hint}; the module has {_describe_agents(agents, name)}", 2
             ) from None
     if not isinstance(found, Agent):
         raise Ended(
@@ -60,7 +61,7 @@ def find_agent(app: str, *, verbose: bool = False) -> Agent:
 
 def _describe_agents(agents: dict[str, Agent], module: str) -> str:
     if not agents:
-        return 'no Agent (define one: agent = Agent("name"))'
+        return 'no Agent; define one with agent = Agent("name")'
     return "the agents " + ", ".join(f"{module}:{candidate}" for candidate in sorted(agents))
 
 
@@ -78,7 +79,8 @@ def _import(name: str, verbose: bool) -> Any:
         missing = error.name or ""
         if missing and (name == missing or name.startswith(f"{missing}.")):
             raise Ended(
-                f"there is no module {missing!r} in {here} or on the path; change to its directory or set PYTHONPATH",
+                f"there is no module {missing!r} in {here} or on the Python path; change to the module's directory or "
+                "set PYTHONPATH",
                 2,
             ) from None
         raise Ended(f"module {name} needs {missing!r}, which is not installed in {sys.prefix}", 2) from None

@@ -25,7 +25,7 @@ def confirmed(verb: str, count: int, what: str, yes: bool) -> None:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise click.UsageError(f"{count} {what} match; pass --yes to {verb} them, or --dry-run to list them")
     if not click.confirm(f"{verb} {count} {what}?", err=True):
-        raise Ended("nothing was changed", 1)
+        raise Ended("the operation was not confirmed, so nothing was changed", 1)
 
 
 async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIterator[tuple[str, str]]:

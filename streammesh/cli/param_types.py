@@ -106,8 +106,8 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
         match = _FIELD.fullmatch(field)
         if not match:
             raise click.UsageError(
-                f"{field!r} is not a field; expected name=text, name:=json, name=@file or name:=@file (use -p for a "
-                "whole payload)"
+                f"{field!r} is not a field of a payload; expected name=text, name:=json, name=@file or name:=@file. "
+                "To pass a whole payload, use -p"
             )
         name, operator, text = match.groups()
         if name in seen:
@@ -133,6 +133,6 @@ def header_pairs(pairs: Sequence[str]) -> dict[str, str] | None:
         if not sign or not name:
             raise click.UsageError(f"invalid --header {pair!r}; expected name=value")
         if name in headers:
-            raise click.UsageError(f"the header {name!r} is given twice")
+            raise click.UsageError(f"the header {name!r} is given twice; give each header once")
         headers[name] = value
     return headers or None

@@ -119,4 +119,6 @@ def _report(
     if failed:
         raise Ended(f"{failed} of {checked} runs do not match the code", 1)
     if unreadable:
-        raise Ended(f"{len(unreadable)} of {checked + len(unreadable)} runs could not be read", 1)
+        raise Ended(
+            f"{len(unreadable)} of {checked + len(unreadable)} runs could not be read; see the warnings above", 1
+        )

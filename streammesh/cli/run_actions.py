@@ -174,7 +174,7 @@ class _Selection:
         if rejected and self.dry_run:
             out.note(f"{rejected} would be rejected")
         elif rejected:
-            raise WrongState(f"{rejected} of {count} runs could not be {action.done}")
+            raise WrongState(f"{rejected} of {count} runs could not be {action.done}; see the reasons above")
 
     def _print(self, id: str, verdict: str, about: str) -> None:
         if self.out.json:

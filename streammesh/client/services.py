@@ -405,8 +405,8 @@ class Services:
             )
         if not 1 <= whole(shards) <= MAX_SHARDS:
             raise MeshMismatch(
-                f"the shards field of {keys.meta} must be from 1 to {MAX_SHARDS}, got {shards!r}; "
-                f"fix it with: redis-cli HSET '{keys.meta}' shards …"
+                f"the shards field of the Redis key {keys.meta} must be from 1 to {MAX_SHARDS}, got {shards!r}; "
+                f"restore the mesh's number of shards with: redis-cli HSET '{keys.meta}' shards …"
             )
         if self._shards is not None and int(shards) != self._shards:
             raise MeshMismatch(
@@ -415,9 +415,9 @@ class Services:
             )
         if int(shards) > 1 and tags != " ".join(shard_tags(self.namespace, int(shards))):
             raise MeshMismatch(
-                f"the {shards} shards of mesh {self.namespace!r} have the hash tags {tags or None!r} (in {keys.meta}): "
-                "an earlier version created it, and this version cannot find its keys. Let that version finish its "
-                "work, or use another namespace"
+                f"mesh {self.namespace!r} was created by an earlier version of streammesh, and this version cannot "
+                f"find the keys of its {shards} shards: {keys.meta} lists the hash tags {tags or None!r}. Finish the "
+                "mesh's work with the earlier version, or use another namespace"
             )
         return Keys(self.namespace, int(shards)), clock == "movable"
 
@@ -467,8 +467,8 @@ class Services:
     def _reject_in_handler(self, action: str) -> None:
         if self.at_work and agent_loop.get() is not None:
             raise ConfigError(
-                f"this client belongs to the agent and cannot be {action} by a handler. Call it directly, as in "
-                "`await ctx.mesh.enqueue(…)`, without `async with` or close(). For a separate client, use "
+                f"this client belongs to the agent and cannot be {action} by a handler. Use the client directly, as "
+                "in `await ctx.mesh.enqueue(…)`, without `async with` or close(). For a separate client, use "
                 "Mesh.connect(…)"
             )
 

@@ -86,8 +86,8 @@ def check_takes(
     for name in given if count == 1 and not hasattr(_inner(function), "__wrapped__") else ():
         if _is_payload(function, signature.parameters[name].annotation):
             raise ConfigError(
-                f"{where}: the parameter {name!r} is annotated as a payload, but no payload is passed; expected a "
-                f"function that takes {takes}"
+                f"{where}: the type annotation of the parameter {name!r} suggests that it expects a payload, but this "
+                f"function does not receive one; expected a function that takes {takes}"
             )
 
 
@@ -144,8 +144,14 @@ def check_options(method: str, function: Any, args: Sequence[Any], options: Coll
         if name in signature.parameters and name not in bound:
             function_name = getattr(function, "__name__", "function")
             raise ConfigError(
-                f"{name}= is an option of {method}, and {function_name} has a parameter of that name; "
-                f"for the function write {method}(functools.partial({function_name}, {name}=…), …)"
+                error_message(
+                    "option-or-parameter",
+                    "{name}= is an option of {method} and also a parameter of {function}, so the call is ambiguous; "
+                    "to pass the value to {function}, write {method}(functools.partial({function}, {name}=…), …)",
+                    name=name,
+                    method=method,
+                    function=function_name,
+                )
             )
 
 

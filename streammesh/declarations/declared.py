@@ -122,7 +122,7 @@ class Declaration:
                 raise InvalidPayload(
                     error_message(
                         "too-many-arguments",
-                        "{name} takes {fields}, but got {count} positional arguments",
+                        "{name} got {count} positional arguments, which is too many; it takes {fields}",
                         name=self.name,
                         usage=self.takes.usage(),
                         fields=spelled_out(self.takes.usage()),
@@ -205,8 +205,8 @@ class Given:
             raise InvalidPayload(
                 error_message(
                     "result-type",
-                    "the result of {name} does not match its return annotation: {error}; the record still has the "
-                    "raw result",
+                    "the result of {name} does not match its return annotation: {error}; fix the annotation, or read "
+                    "the raw result with the handle's record()",
                     name=self.name,
                     error=error,
                 )
@@ -371,7 +371,8 @@ def _declared(kind: str, callee: Any) -> Declaration:
         raise ConfigError(
             error_message(
                 "callee-ambiguous",
-                "the function was declared as {names}; pass one of these names instead of the function",
+                "the function was declared under several names: {names}; pass one of these names instead of the "
+                "function",
                 names=names,
             )
         )

@@ -102,7 +102,14 @@ class Arguments:
         try:
             parameters = list(signature_of(function).parameters.values())[skip:]
         except ValueError:
-            raise ConfigError(f"{where}: its parameters cannot be read; declare a def that calls it") from None
+            raise ConfigError(
+                error_message(
+                    "no-signature",
+                    "{where}: the function's parameters cannot be read, as with some built-in functions; wrap the "
+                    "function in a def, and declare that def",
+                    where=where,
+                )
+            ) from None
         bound = function.keywords if isinstance(function, functools.partial) else ()
         for parameter in parameters:
             name = parameter.name

@@ -93,8 +93,8 @@ class Erasure:
                 break
         else:
             raise MeshError(
-                f"erase has deleted its matches {MAX_ROUNDS} times, but new ones keep arriving, such as {items[0].id}; "
-                "stop the clients and schedules that start this work, and erase again"
+                f"erase has deleted the matching tasks and runs {MAX_ROUNDS} times, but new ones keep arriving, such "
+                f"as {items[0].id}; stop the clients and schedules that start this work, and erase again"
             )
         warnings = await self._delete_remains()
         for shard, names in self._notes.items():
@@ -102,7 +102,7 @@ class Erasure:
             for batch in _batches(list(names), 1000):
                 await self._store.command("HDEL", key, *batch)
         if damage := self._damage():
-            raise MeshError(f"everything else is erased, but {damage}")
+            raise MeshError(f"the erasure is incomplete: everything else is erased, but {damage}")
         return self.summary(deleted, warnings)
 
     def summary(self, items: Iterable[Item], warnings: Sequence[str] = ()) -> Erased:
@@ -136,9 +136,9 @@ class Erasure:
             used = used or await has_values_in_storage(self._store, self._keys, shard)
         if used:
             raise ConfigError(
-                "the mesh keeps archived runs or large values in external storage, but this process has none, so it "
-                "cannot erase them; set STREAMMESH_STORAGE_URL. If that storage no longer exists, set it to an empty "
-                "directory and run `streammesh storage adopt --force`"
+                "erase cannot reach the mesh's archived runs or large values, because this process has no external "
+                "storage configured; set STREAMMESH_STORAGE_URL. If that storage no longer exists, set the variable "
+                "to an empty directory and run `streammesh storage adopt --force`"
             )
 
     def _take_note(self, shard: int, name: str, lease: float) -> None:
@@ -162,7 +162,10 @@ class Erasure:
                 break
         else:
             if not items:
-                raise MeshError("the connection to Redis broke during each search of erase; erase again")
+                raise MeshError(
+                    "erase could not finish searching, because the connection to Redis broke during every attempt; "
+                    "check Redis, then erase again"
+                )
         return items
 
     async def _search_once(self) -> list[Item]:

@@ -55,7 +55,10 @@ async def delete_unheld_values(store: Store, keys: Keys, shard: int, *, await_up
         if not deletable and (late or not (unheld and await_uploads)):
             return len(unheld)
         if time.monotonic() > until + PATIENCE_S:
-            raise MeshError(f"the large value {deletable[0]} has no holder, but could not be deleted; erase again")
+            raise MeshError(
+                f"the large value {deletable[0]} is no longer used by any task or run, but could not be deleted; "
+                "erase again"
+            )
         for id in deletable if late else ():
             await store.run("value_release", [reads.prefix], [id, unheld[id].get("in", "")])
         ids = list(unheld)

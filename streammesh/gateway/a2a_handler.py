@@ -98,7 +98,7 @@ class A2aHandler(RequestHandler):
             view = await self._calls.view(caller_of(request), params.id)
             # A client that resumes from a cursor still needs the chunks that it missed.
             if view.final and not request.headers.get("last-event-id"):
-                raise errors.UnsupportedOperationError(message="the task has ended: read it with GetTask")
+                raise errors.UnsupportedOperationError(message="the task has ended; read its result with GetTask")
             async with aclosing(self._events(request, view.id, None)) as events:
                 async for event in events:
                     yield event
@@ -112,7 +112,7 @@ class A2aHandler(RequestHandler):
         caller = caller_of(_request(context))
         with _protocol_errors(params):
             if (await self._calls.view(caller, params.id)).final:
-                raise errors.TaskNotCancelableError(message="the task has already ended")
+                raise errors.TaskNotCancelableError(message="the task has already ended and cannot be cancelled")
             await self._calls.cancel(caller, params.id)
             view = await self._calls.wait(caller, params.id, CANCEL_WAIT_S, until=lambda view: view.final)
             return await self._task(view, None)
@@ -163,7 +163,7 @@ class A2aHandler(RequestHandler):
         with _protocol_errors(params):
             config = (await self._configs(params.task_id, context)).get(params.id)
             if config is None:
-                raise errors.TaskNotFoundError(message="the task has no such push configuration")
+                raise errors.TaskNotFoundError(message="the task has no push notification configuration with this ID")
             return _shown(params.task_id, config)
 
     async def on_list_task_push_notification_configs(
@@ -215,14 +215,17 @@ class A2aHandler(RequestHandler):
         offers = await self._calls.offers(caller)
         if len(offers) != 1:
             names = ", ".join(offer.name for offer in offers) or "(no skills are available)"
-            raise InvalidInput(f"set metadata.skill to one of: {names}")
+            raise InvalidInput(f"the message does not select a skill; set metadata.skill to one of: {names}")
         return offers[0]
 
     async def _answer(self, params: a2a.SendMessageRequest, request: Request) -> CallView:
         message, caller = params.message, caller_of(request)
         view = await self._calls.view(caller, message.task_id)
         if message.context_id not in ("", convert.context_of(view)):
-            raise InvalidInput("the message's contextId differs from the task's contextId")
+            raise InvalidInput(
+                "the message's contextId differs from the task's contextId; send the task's contextId, or omit "
+                "contextId"
+            )
         attached = await self._attachments.read(view.id)
         if attached.has_message(message.message_id):
             return view
@@ -362,10 +365,14 @@ def _option(params: a2a.SendMessageRequest, name: str) -> str:
 def _question_key(view: CallView, chosen: str) -> str:
     keys = [question.key for question in view.questions]
     if not keys:
-        raise errors.UnsupportedOperationError(message=f"the task {'has ended' if view.final else 'needs no input'}")
+        raise errors.UnsupportedOperationError(
+            message=f"the task {'has ended' if view.final else 'needs no input'}, so it cannot accept this message"
+        )
     if chosen in keys or (not chosen and len(keys) == 1):
         return chosen or keys[0]
-    raise InvalidInput(f"set metadata.question to one of: {', '.join(keys)}")
+    raise InvalidInput(
+        f"the message does not select an open question; set metadata.question to one of: {', '.join(keys)}"
+    )
 
 
 def _matches(view: CallView, params: a2a.ListTasksRequest) -> bool:

@@ -134,7 +134,7 @@ def check_message(message: a2a.Message) -> None:
         raise InvalidInput("messageId and contextId can have at most 256 characters")
     kinds = {part.WhichOneof("content") for part in message.parts}
     if None in kinds:
-        raise InvalidInput("every part needs text or data")
+        raise InvalidInput("every part of the message needs text or data")
     if kinds - {"text", "data"}:
         raise ContentTypeNotSupportedError(message="file parts are not supported: send the file's URL in a data part")
     try:
@@ -150,7 +150,7 @@ def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
     payload: dict[str, Any] = {}
     for data in _data_of(message):
         if not isinstance(data, dict):
-            raise InvalidInput(f"a data part must be an object with the parameters of {offer.name}")
+            raise InvalidInput(f"a data part must be a JSON object with the parameters of {offer.name}")
         payload |= data
     if (text := _text_of(message)) is None:
         return payload

@@ -28,7 +28,9 @@ class Caller:
         if not _NAME.fullmatch(self.name):
             raise ConfigError("a caller's name must have 1 to 128 printable ASCII characters, without spaces or braces")
         if isinstance(self.patterns, str):  # type: ignore[unreachable]
-            raise ConfigError("a caller's patterns must be a tuple, such as ('digest*',)")
+            raise ConfigError(
+                "a caller's patterns must be a tuple of capability or workflow names, such as ('digest*',)"
+            )
 
 
 #: The caller of a public route who sent no token. It sees only public names and owns no calls.

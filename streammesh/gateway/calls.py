@@ -44,11 +44,15 @@ def _public_errors() -> Iterator[None]:
     except (errors.TaskNotFound, errors.RunNotFound):
         raise problems.UnknownCall from None
     except (errors.PayloadConflict, errors.RunConflict):
-        raise problems.KeyConflict("the idempotency key was already used for a different request") from None
+        raise problems.KeyConflict(
+            "the idempotency key was already used for a different request; use a new key"
+        ) from None
     except (errors.QuestionClosed, errors.QuestionNotFound):
         raise problems.NotAsked("the question is no longer open") from None
     except errors.HistoryFull:
-        raise problems.NotAsked("the call accepts no more signals") from None
+        raise problems.NotAsked(
+            "the call accepts no more signals, because its workflow has reached the limit for signals"
+        ) from None
     except (errors.PayloadError, errors.InvalidName):
         raise problems.InvalidInput("a value or cursor in the request is invalid or too large") from None
     except errors.MeshError as error:
@@ -110,7 +114,7 @@ class Calls:
     ) -> CallView:
         """Start a call. A repeat with the same ``key`` returns the first call, even if the caller is over quota."""
         if caller is UNAUTHENTICATED:
-            raise problems.UnknownName("send a token to start a call")
+            raise problems.UnknownName("starting a call requires authentication; send a token")
         exposed = await self.offer(caller, name)
         id, version = self.call_id(caller, exposed, key), exposed.version
         with _public_errors():
@@ -245,7 +249,9 @@ class Calls:
     async def _question(self, caller: Caller, id: str, key: str) -> Question:
         questions = (await self._record(caller, id)).questions
         if key not in questions:
-            raise problems.NotAsked("the call has no open question with this key")
+            raise problems.NotAsked(
+                "the call has no open question with this key; read the call to get the keys of its open questions"
+            )
         return questions[key]
 
     async def answer(self, caller: Caller, id: str, key: str, value: Any, *, via: str = "http") -> None:
@@ -276,7 +282,7 @@ class Calls:
         with _public_errors():
             once = key and _digest(caller, key)
             if record.kind != "run" or await self.mesh.run(id).signal(name, value, id=once) == "closed":
-                raise problems.NotAsked("only a workflow that has not ended accepts signals")
+                raise problems.NotAsked("this call cannot receive signals, because it has ended or is not a workflow")
 
     async def list(
         self,

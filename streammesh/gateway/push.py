@@ -32,9 +32,12 @@ async def check_config(targets: PushTargets, config: PushConfig) -> None:
     for name in ("token", "scheme", "credentials"):
         value = getattr(config, name)
         if not re.fullmatch(r"[ -~]{0,4096}", value) or value != value.strip():
-            raise InvalidInput(f"the push {name} must be at most 4,096 printable ASCII characters, without padding")
+            raise InvalidInput(
+                f"the {name} field of a push configuration must be at most 4,096 printable ASCII characters, without "
+                "leading or trailing spaces"
+            )
     if config.credentials and not config.scheme:
-        raise InvalidInput("push credentials need a scheme, such as Bearer")
+        raise InvalidInput("push credentials need an authentication scheme, such as Bearer")
     try:
         await targets.check(config.url)
     except OSError:
@@ -117,9 +120,9 @@ async def _send(mesh: Mesh, targets: PushTargets, id: str, config_id: str) -> No
         raise Reject(str(error)) from None
     except (OSError, httpx.TransportError) as error:
         # The error's text can quote the request or the receiver's reply.
-        raise ConnectionError(f"cannot deliver to {host}: {type(error).__name__}") from None
+        raise ConnectionError(f"cannot deliver the push notification to {host}: {type(error).__name__}") from None
     if status == 410 or 300 <= status < 400:
-        raise Reject(f"{host} answered with status {status}")
+        raise Reject(f"{host} answered with status {status} to a push notification")
     if not 200 <= status < 300:
-        raise ConnectionError(f"{host} answered with status {status}")
+        raise ConnectionError(f"{host} answered with status {status} to a push notification")
     await attachments.change(id, "sent", config_id, version)

@@ -81,7 +81,7 @@ class PushTargets:
             except (TypeError, ValueError):
                 raise ConfigError(
                     f"invalid push target {pattern!r}: use a host such as hooks.example.com, *.example.com:8443 or "
-                    "http://10.0.0.7:8000, or a network such as 10.0.0.0/8. Plain http cannot have a wildcard"
+                    "http://10.0.0.7:8000, or a network such as 10.0.0.0/8. An http:// target cannot have a wildcard"
                 ) from None
         if not self._origins:
             raise ConfigError("the push allow-list names no host: add one, such as hooks.example.com")

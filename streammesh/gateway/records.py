@@ -96,7 +96,7 @@ class CallRecords:
             if name != capability or not codec.same(stored, body):
                 raise PayloadConflict(f"task {id} already exists with a different capability or payload")
         elif not verdict.startswith(("ok", "duplicate")):
-            raise MeshError(f"task {id} was not enqueued: {verdict}")
+            raise MeshError(f"task {id} was not enqueued: Redis replied {verdict!r}")
         if isinstance(verdict, UnconfirmedReply):
             raise unconfirmed(self._mesh.task(id), f"task {id}")
         return verdict == "ok"

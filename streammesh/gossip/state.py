@@ -113,7 +113,7 @@ class GossipState:
         Raises `InvalidPayload` if the value is None or not JSON, and `PayloadTooLarge` if the namespace gets too large.
         """
         if value is None:
-            raise InvalidPayload(f"the value of {key!r} is None; delete the key instead")
+            raise InvalidPayload(f"cannot set the gossip key {key!r} to None; delete the key instead")
         known = self._own.entries.get(key)
         if known and not known.deleted and known.value == value:
             return

@@ -505,7 +505,10 @@ def one_task(batch: BatchHandler, gives: Collection[Any]) -> Callable[..., Any]:
         if parameter.default is not injected and annotation not in gives:
             raise ConfigError(f"{where}: unexpected parameter {parameter.name!r}; a batch takes one list of payloads")
         if any(parameter.name == field.name for field in fields):
-            raise ConfigError(f"{where}: {parameter.name!r} is both a parameter and a payload field; rename one")
+            raise ConfigError(
+                f"{where}: {parameter.name!r} is both a parameter and a payload field; rename the parameter or the "
+                "field"
+            )
         shared.append(
             inspect.Parameter(parameter.name, parameter.KEYWORD_ONLY, default=injected, annotation=annotation)
         )
@@ -578,7 +581,9 @@ def _names(kind: Any) -> set[str] | None:
 def _build_strictly(names: set[str], build: Callable[[Any], Any], fields: dict[str, Any]) -> Any:
     """Reject unknown fields, which Pydantic would silently drop."""
     if unknown := fields.keys() - names:
-        raise ValueMismatch(f"unknown fields: {', '.join(sorted(unknown))}; expected {', '.join(sorted(names))}")
+        raise ValueMismatch(
+            f"the payload has unknown fields: {', '.join(sorted(unknown))}; expected {', '.join(sorted(names))}"
+        )
     return build(fields)
 
 

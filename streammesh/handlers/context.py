@@ -214,8 +214,8 @@ class TaskContext:
         try:
             if running_loop() is self.loop:
                 raise ConfigError(
-                    "ctx.run(…) would deadlock the agent's event loop. It is for handlers in threads; use `await …` "
-                    "here"
+                    "ctx.run(…) would deadlock the agent's event loop, because it was called from async code; await "
+                    "the coroutine directly, and use ctx.run(…) only in handlers that run in a thread"
                 )
             if guard is not None:
                 guard.check_process()

@@ -229,7 +229,8 @@ def _isolation(where: str, isolation: Isolation | None, *, asynchronous: bool) -
         )
     if isolation == "thread" and asynchronous:
         raise ConfigError(
-            f"{where}: an async def cannot run in a thread; omit isolation, use 'process', or use a plain def"
+            f"{where}: an async def cannot run in a thread; omit isolation=, use isolation='process', or use a plain "
+            "def"
         )
     return isolation
 
@@ -238,7 +239,8 @@ def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> te
     """Return the retry policy, or None if the handler is not retried."""
     if retries and retry is not None:
         raise ConfigError(
-            f"{where}: retries= and retry= cannot be combined; put stop_after_attempt in the policy instead"
+            f"{where}: retries= and retry= cannot be combined; omit retries=, and put stop_after_attempt in the "
+            "retry= policy"
         )
     retries = option_checks.whole(retries, f"{where}: retries")
     if retry is not None:
@@ -275,8 +277,8 @@ def _check_policy(where: str, retry: Any) -> None:
     called = {name: getattr(retry, name) for name in ("before", "after", "before_sleep", "retry_error_callback")}
     if hooks := [name for name, hook in called.items() if hook not in _NO_HOOK]:
         raise ConfigError(
-            f"{where}: retry= has {hooks[0]}=…, but tenacity hooks are never called; remove it (the agent logs every "
-            "failed attempt), or catch the error in the handler"
+            f"{where}: retry= has {hooks[0]}=…, but tenacity hooks are never called; remove the hook. The agent logs "
+            "every failed attempt, and the handler can catch the error to do more"
         )
     for name, example in _POLICY_EXAMPLES.items():
         part = getattr(retry, name)
@@ -295,8 +297,8 @@ def _check_policy(where: str, retry: Any) -> None:
             )
         if isinstance(part, tenacity.retry_if_result | tenacity.retry_if_not_result):
             raise ConfigError(
-                f"{where}: retry= cannot depend on the result, because a result is final; raise Retry(after=…) in the "
-                "handler instead"
+                f"{where}: retry= cannot depend on the result, because a task that returns a result is never retried; "
+                "raise Retry(after=…) in the handler instead"
             )
         if _is_tenacity_object(part):
             _check_arguments(where, part)
@@ -313,7 +315,9 @@ def _check_arguments(where: str, part: Any) -> None:
     try:
         isinstance(None, getattr(part, "exception_types", getattr(part, "exception_cause_types", ())))
     except TypeError:
-        raise ConfigError(f"{where}: {name} in retry= takes an exception class or a tuple of them") from None
+        raise ConfigError(
+            f"{where}: {name} in retry= takes an exception class or a tuple of exception classes"
+        ) from None
 
 
 def _is_tenacity_object(part: object) -> bool:
@@ -328,8 +332,8 @@ def _skill(where: str, version: int, metadata: Mapping[str, str]) -> Skill:
         raise ConfigError(f"{where}: invalid metadata={metadata!r}; keys and values must be strings")
     if sum(len(name) + len(value) for name, value in metadata.items()) > MAX_METADATA_CHARS:
         raise ConfigError(
-            f"{where}: metadata is too long; the limit is {MAX_METADATA_CHARS} characters, because every heartbeat "
-            "carries it"
+            f"{where}: metadata is too long; the limit is {MAX_METADATA_CHARS} characters, because the agent sends "
+            "the metadata with every heartbeat"
         )
     return Skill(version, dict(metadata))
 
@@ -350,7 +354,7 @@ def is_shadowed(function: Callable[..., Any]) -> bool:
 #: The error for a shadowed function that is not declared when its module is imported.
 SHADOWED = (
     "that name refers to a different function, for example because a decorator was applied later; define the "
-    "function with its decorators at the top level of a module, and declare that"
+    "function with its decorators at the top level of a module, and declare the decorated function"
 )
 
 
@@ -374,8 +378,8 @@ def _check_importable(where: str, isolation: str, function: Callable[..., Any]) 
         if function.__module__ != "__main__" or getattr(main, "__spec__", None) or hasattr(main, "__file__"):
             return
         raise ConfigError(
-            f"{where}: with isolation={isolation!r} another process imports the function, so it cannot be defined at "
-            f"an interactive prompt; move {name} into a module"
+            f"{where}: with isolation={isolation!r} another process imports the function, so the function cannot be "
+            f"defined at an interactive prompt; move {name} into a module"
         )
     target = f"{getattr(function, '__module__', '?')}:{name or type(function).__name__}"
     raise ConfigError(
@@ -388,8 +392,8 @@ def _check_isolated(where: str, isolation: str, takes: Arguments, *, yields: boo
     """Reject features that are unavailable in a separate process."""
     if takes.injected and isolation in ("process", "rq"):
         raise ConfigError(
-            f"{where}: a handler in a separate process cannot take a lifespan resource ({takes.injected[0][0]}); use a "
-            "thread or remove the parameter"
+            f"{where}: a handler in a separate process cannot take a lifespan resource, but its parameter "
+            f"{takes.injected[0][0]!r} asks for one; use a thread or remove the parameter"
         )
     if isolation == "rq" and (takes.context or yields):
         feature = "take a TaskContext" if takes.context else "yield chunks"
@@ -407,7 +411,9 @@ def _check_result(where: str, function: Callable[..., Any]) -> None:
 
 def _check_result_function(where: str, result: Any, *, yields: bool) -> None:
     if not yields:
-        raise ConfigError(f"{where}: result= is for a handler that yields, and this handler does not; omit result=")
+        raise ConfigError(
+            f"{where}: result= is for a handler that yields chunks, but this handler does not yield; omit result="
+        )
     if not callable(result) or is_async(result) or is_generator(result):
         raise ConfigError(
             f"{where}: invalid result={result!r:.80}; expected a plain function that takes a list, such as ''.join"

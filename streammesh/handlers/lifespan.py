@@ -64,7 +64,10 @@ class Lifespan:
                     given[parameter.name] = earlier.of(kind)
                 except LookupError:
                     where = f"lifespan {getattr(self.function, '__name__', self.function)}"
-                    raise ConfigError(f"{_missing(where, {parameter.name: kind})} before it") from None
+                    raise ConfigError(
+                        f"{_missing(where, {parameter.name: kind})} before it; declare the lifespan that yields the "
+                        "resource first"
+                    ) from None
             else:
                 given[parameter.name] = mesh
         return partial(self.function, **given)

@@ -43,7 +43,7 @@ def next_delay(
     if inspect.isawaitable(verdict):
         if inspect.iscoroutine(verdict):
             verdict.close()
-        raise TypeError("its predicate returned an awaitable; make it a plain def")
+        raise TypeError("the predicate of the retry policy returned an awaitable; make the predicate a plain def")
     if not verdict:
         return "failed"
     delay: Any = policy.wait(state)

@@ -42,7 +42,9 @@ def call_with_hooks(hooks: Sequence[ThreadHook], work: Work, function: Callable[
     try:
         next(generator)
     except StopIteration:
-        raise RuntimeError(f"the around_thread hook {hooks[0]!r} returned without yielding") from None
+        raise RuntimeError(
+            f"the around_thread hook {hooks[0]!r} returned without yielding; it must yield exactly once"
+        ) from None
     try:
         result = call_with_hooks(hooks[1:], work, function)
     except BaseException as error:

@@ -27,7 +27,10 @@ def states_of(given: str | Collection[str] | None, kind: type[State]) -> frozens
     for name in names:
         if name != "open" and name not in known:
             what = kind.__name__.removesuffix("State").lower()
-            raise InvalidPayload(f"{name!r} is not a {what} state; expected open, {', '.join(known)}")
+            raise InvalidPayload(
+                f"{name!r} is not a {what} state; expected one of: {', '.join(known)}. Use 'open' for all unfinished "
+                f"{what}s"
+            )
     return frozenset(state for state in known if state in names or ("open" in names and not state.final))
 
 

@@ -163,7 +163,9 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
         raise ImproperlyConfigured(f"no backend in settings.TASKS uses streammesh; set BACKEND to '{__name__}.Backend'")
     known = sorted({queue for backend in backends for queue in backend.queues})
     if queues is not None and (not queues or not set(queues) <= set(known)):
-        raise ImproperlyConfigured(f"invalid queues={queues!r}; pass a list of names from settings.TASKS: {known}")
+        raise ImproperlyConfigured(
+            f"invalid queues={queues!r}; pass a list of queue names from settings.TASKS, which has: {known}"
+        )
     agent = Agent(name, **options)
     agent.around_thread(_close_connections)
     served = [backend for backend in backends if queues is None or backend.queues & set(queues)]

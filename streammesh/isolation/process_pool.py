@@ -189,13 +189,16 @@ class Workers:
                     continue
                 message = how_it_ended(gone.code, handler).replace("running this task", "loading the handler")
                 if gone.code == 1 and not worker.started:
-                    message = "its process could not start (see the agent's log); after an upgrade, restart the agent"
+                    message = (
+                        "the worker process could not start (see the agent's log); after an upgrade, restart the agent"
+                    )
                 raise WorkerDied(message) from None
             except TimeoutError:
                 await worker.end()
                 where = place(handler.function)
                 raise ConfigError(
-                    f"its process did not load {where} within {START_TIMEOUT_S:.0f} s; check what blocks the import"
+                    f"the worker process did not load {where} within {START_TIMEOUT_S:.0f} s; check what blocks the "
+                    "import"
                 ) from None
             except BaseException:
                 await worker.end()
@@ -218,8 +221,8 @@ class Workers:
         """
         if patched_by_gevent("threading"):
             raise ConfigError(
-                'isolation="process" needs threads, and gevent has patched them; call monkey.patch_all() only in the '
-                "web server, not in a module that the agent imports"
+                'isolation="process" needs real threads, but gevent has patched them; call monkey.patch_all() only '
+                "in the web server, not in a module that the agent imports"
             )
         self._killer = self._killer or OrphanKiller(command_for("streammesh.isolation.orphan_killer", self._mark))
         try:
@@ -227,7 +230,9 @@ class Workers:
                 self._me, f"{self._mark}-{secrets.token_hex(8)}", self._grace, self._program, self._recycling
             )
         except OSError as error:
-            raise Refuse(f"no process could be started: {error_text(error)}", retry_after=EXHAUSTED_RETRY_S) from None
+            raise Refuse(
+                f"no worker process could be started: {error_text(error)}", retry_after=EXHAUSTED_RETRY_S
+            ) from None
         self._all.add(worker)
         worker.ended.add_done_callback(lambda _: self._all.discard(worker))
         return worker

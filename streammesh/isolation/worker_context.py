@@ -59,8 +59,8 @@ class Outlet:
                 self._send(self._socket, {"end": kind}, body)
             except OSError:
                 raise ConfigError(
-                    "the agent cannot be reached from here: call ctx.emit and ctx.progress in the handler's process, "
-                    "not in a fork of it"
+                    "the agent cannot be reached from a process that the handler has forked; call ctx.emit and "
+                    "ctx.progress in the handler's own process"
                 ) from None
 
     def close(self) -> None:
@@ -74,8 +74,8 @@ class _NoMesh:
 
     def __getattr__(self, name: str) -> Any:
         raise ConfigError(
-            f"ctx.mesh.{name}: a handler with isolation='process' has no connection to the mesh; open one with "
-            "streammesh.sync.Mesh.connect(), or make the call in the agent's process"
+            f"ctx.mesh.{name} is unavailable, because a handler with isolation='process' has no connection to the "
+            "mesh; open a connection with streammesh.sync.Mesh.connect(), or use another isolation mode"
         )
 
 

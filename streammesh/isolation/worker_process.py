@@ -151,7 +151,7 @@ def find(order: Head, declared: list[Handler], main: Head | None) -> tuple[Handl
         return replace(handler, thread_hooks=hooks), False
     except BaseException as error:
         hint = "" if module in ("__main__", "__mp_main__") else IMPORT_HINT
-        raise ConfigError(f"its process cannot load {where}: {error_text(error)}{hint}") from error
+        raise ConfigError(f"the worker process cannot load {where}: {error_text(error)}{hint}") from error
     finally:
         declaring.reset(token)
 

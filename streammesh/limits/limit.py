@@ -48,9 +48,14 @@ class Limit:
             raise ConfigError(f"{where}: each={shown(each)} is invalid: expected 'key' or None")
         if option_checks.switch(strict, f"{where}: strict"):
             if each != "key":
-                raise ConfigError(f"{where}: strict=True orders tasks per key; add each='key'")
+                raise ConfigError(
+                    f"{where}: strict=True requires each='key', because it orders the tasks of each key; add each='key'"
+                )
             if concurrency not in (None, 1):
-                raise ConfigError(f"{where}: strict=True runs one task per key at a time; omit concurrency=")
+                raise ConfigError(
+                    f"{where}: strict=True cannot be combined with concurrency={shown(concurrency)}, because a strict "
+                    "limit runs one task per key at a time; omit concurrency="
+                )
             concurrency = 1
         stops = option_checks.one_of(on_dead, f"{where}: on_dead", ("next", "stop")) == "stop"
         if stops and not strict:

@@ -89,7 +89,10 @@ class Message:
         still responsible for the answer.
         """
         if self.mesh is None:
-            raise ConfigError("only the handler of a message can forward it")
+            raise ConfigError(
+                "cannot forward this message, because it was not delivered to a handler; call forward() on the "
+                "message that an @agent.on handler receives"
+            )
         await self.mesh.messages.forward(self, (await self.mesh.registry.resolve(to)).id)
         return FORWARDED
 

@@ -48,7 +48,8 @@ def check_type(type: str) -> str:
     """Validate and return a message type. Raises `InvalidName` if it is malformed or reserved."""
     if check_id(type, "message type").startswith(RESERVED):
         raise InvalidName(
-            f"message type {type!r} is reserved for the mesh; use a type that starts with none of: {' '.join(RESERVED)}"
+            f"message type {type!r} is reserved for the mesh's own messages; choose a type without any of these "
+            f"prefixes: {', '.join(map(repr, RESERVED))}"
         )
     return type
 
@@ -91,10 +92,14 @@ class Messages:
         )
         if status.startswith("unusable "):
             raise MeshError(
-                f"WRONGTYPE: the key {status[9:]} has the wrong type or has exhausted its stream IDs; nothing was sent"
+                f"WRONGTYPE: the message was not sent, because the Redis key {status[9:]} has the wrong type or is a "
+                "stream that has run out of IDs; inspect the key, then delete it"
             )
         if status == "missing":
-            raise UnknownAgent(f"no live agent has the id {where.removeprefix('agent ')!r}; it left or died")
+            raise UnknownAgent(
+                f"no live agent has the id {where.removeprefix('agent ')!r}; the agent has stopped or crashed. See "
+                "`streammesh agents ls`"
+            )
         if status == "nobody":
             raise NoCapableAgent(f"{where} has no subscribers; nothing was published", reason="no_subscriber")
         if status.startswith("full "):
@@ -102,8 +107,8 @@ class Messages:
             wait = min(30.0, max(0.1, int(oldest_age_ms) / 2000))
             raise Backpressure(
                 f"message {type!r} was not sent: {length} messages are waiting for {where.removeprefix('agent ')}, "
-                f"the oldest for {int(oldest_age_ms) / 1000:.1f} s; try again in {wait:.1f} s, "
-                "or raise mesh.boundaries.mail",
+                f"and the oldest has waited {int(oldest_age_ms) / 1000:.1f} s; try again in {wait:.1f} s, or increase "
+                "the limit mesh.boundaries.mail",
                 length=int(length),
                 retry_after=wait,
             )
@@ -174,7 +179,7 @@ class Messages:
             case "not_understood":
                 raise NotUnderstood(text)
             case "expired":
-                raise DeadlinePassed(f"{to}: {text}; the handler for {type!r} was not started")
+                raise DeadlinePassed(f"the request to {to} expired: {text}; the handler for {type!r} was not started")
             case "boundary":
                 raise rebuild_refusal(text)
             case _:

@@ -87,8 +87,9 @@ class Registry:
         )
         if id == "unreadable":
             raise MeshMismatch(
-                f"the field epoch of {self._keys.meta} is {now!r}, but must be the epoch number of the newest agent; "
-                f"correct it: redis-cli HSET '{self._keys.meta}' epoch …"
+                f"the agent cannot join, because the field epoch of the Redis key {self._keys.meta} is {now!r}, not a "
+                "valid counter; set the field to the highest number that ends an agent ID: redis-cli HSET "
+                f"'{self._keys.meta}' epoch …"
             )
         return str(id), int(now)
 
@@ -174,7 +175,7 @@ class Registry:
         matches = [agent for agent in everyone if to in (agent.id, agent.name)]
         if not matches:
             names = ", ".join(sorted(agent.id for agent in everyone)[:8]) or "none"
-            raise UnknownAgent(f"no live agent has the id or name {to!r}; alive: {names}")
+            raise UnknownAgent(f"no live agent has the id or name {to!r}; live agents: {names}")
         return min(matches, key=lambda agent: (agent.load, agent.id))
 
     async def card(self, agent: str) -> dict[str, Any]:

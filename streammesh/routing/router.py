@@ -104,8 +104,8 @@ class Router:
             strategy, affinity = "affinity", check_text(affinity, "affinity")
         if strategy not in STRATEGIES[1:] or (strategy == "affinity" and affinity is None):
             raise ConfigError(
-                f"invalid strategy={strategy!r}: expected one of {', '.join(STRATEGIES)}; 'affinity' requires "
-                "affinity=KEY, and requests cannot use 'pull'"
+                f"invalid strategy={strategy!r} for choosing an agent: expected one of {', '.join(STRATEGIES[1:])}; "
+                "'affinity' also requires affinity=KEY"
             )
         offering: list[AgentInfo] = []
         for fresh in (True,) if strategy == "least-loaded" else (False, True):
@@ -153,7 +153,10 @@ class Router:
         retries, type, idempotent = whole(retries, "retries"), check_type(type), switch(idempotent, "idempotent")
         deadline = asyncio.get_running_loop().time() + timeout
         if capability is None and (version is not None or metadata):
-            raise ConfigError("version= and metadata= filter a capability, so they require capability=")
+            raise ConfigError(
+                "version= and metadata= require capability=, because they are properties of a capability; pass "
+                "capability= too"
+            )
         failure = f"no live agent can answer {type!r}"
         if capability is not None:
             capability = check_name(capability, "capability")

@@ -182,7 +182,7 @@ def crons(file: Path) -> list[Cron]:
     from rq.cron import CronScheduler
 
     if not file.is_file():
-        raise ConfigError(f"there is no file {file}")
+        raise ConfigError(f"there is no file {file}; pass the path of an RQ cron file")
     scheduler = CronScheduler(connection=_NullConnection(), logging_level=logging.CRITICAL)  # type: ignore[arg-type]
     try:
         scheduler.load_config_from_file(str(file.resolve()))

@@ -192,7 +192,7 @@ class Bridge:
                 return
             url = self._url or mesh.url
             if url.startswith("memory://"):
-                raise ConfigError("RQ needs a real server, and this mesh is in memory; use embedded:// or redis://")
+                raise ConfigError("RQ needs a real server, but this mesh uses memory://; use embedded:// or redis://")
             self._client = blocking_client(url, patient=not self.elsewhere)
             self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self.elsewhere else mesh.store
             self._stream = mesh.keys.rq
@@ -377,7 +377,10 @@ class Bridge:
         try:
             value = known.return_value()
             if value == UNSERIALIZABLE_RETURN_VALUE_PAYLOAD:
-                raise InvalidPayload("RQ's workers write results as plain JSON: strings, numbers, lists and objects")
+                raise InvalidPayload(
+                    "the RQ worker could not store the job's result as plain JSON; return only strings, numbers, "
+                    "lists and dicts"
+                )
             # A private work-horse's result is nested JSON, in which escaping makes each quote four times as long.
             codec.encode(value, limit=5 * codec.MAX_BYTES, what="result")
         except Exception as error:

@@ -142,7 +142,7 @@ class RqWorkers:
             self._start_workers()
             if self._ended - max(ended_before, self._ended_before) >= MAX_STARTS * self._limit:
                 raise WorkerDied(
-                    f"the RQ workers exit before they start a job, most recently with exit code "
+                    "the RQ workers keep exiting before they start a job, most recently with exit code "
                     f"{self._last_exit_code}; see the agent's log for their errors"
                 )
             if self._ended > ended_before:
@@ -151,7 +151,7 @@ class RqWorkers:
                 unclaimed_polls = unclaimed_polls + 1 if worker is None else 0
                 if (worker in self._died or unclaimed_polls > MAX_UNCLAIMED_POLLS) and not work.done():
                     code = self._died.get(worker or "", self._last_exit_code)
-                    raise WorkerDied(f"its RQ worker exited: {how_it_ended(code, handler)}")
+                    raise WorkerDied(f"the task's RQ worker exited: {how_it_ended(code, handler)}")
             await asyncio.wait([work], timeout=POLL_INTERVAL_S)
 
     def _verified_answer(self, id: str, answer: Any) -> tuple[dict[str, Any], bytes]:
@@ -163,7 +163,10 @@ class RqWorkers:
                 return reply["head"], reply["body"].encode()
         except (TypeError, KeyError, ValueError):
             pass
-        raise RqJobFailed(f"the result of job {id} of RQ's queue {self._queue} is not from a worker of this agent")
+        raise RqJobFailed(
+            f"the result of job {id} in the RQ queue {self._queue} was rejected, because it is not from a worker of "
+            "this agent; stop any other RQ workers that serve this queue"
+        )
 
     def _start_workers(self) -> None:
         """Start one worker per job, up to the limit, and replace workers that have exited."""

@@ -205,7 +205,7 @@ async def _texts(lines: LineReader, first: ArchivedHead, source: str) -> AsyncIt
         yield _record(await lines.line(), seq, first.head.id, source)
     while line := await lines.line():
         if line.strip():
-            raise InvalidPayload(f"{source} is damaged: it continues after the last record of run {first.head.id}")
+            raise InvalidPayload(f"{source} is damaged: it has extra data after the last record of run {first.head.id}")
 
 
 async def read_record_at(storage: ExternalStorage, head: RunRecord, seq: int, offset: int) -> str:

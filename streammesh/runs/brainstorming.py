@@ -132,7 +132,7 @@ async def _vote_phase(
         raise VoteError(
             error_message(
                 "solve-vote",
-                "run {run} could not choose an idea: vote {vote} ended with {outcome} ({reason})",
+                "run {run} could not choose an idea: vote {vote} ended with the outcome {outcome}; reason: {reason}",
                 run=run.id,
                 vote=decision.id,
                 outcome=decision.outcome,

@@ -28,8 +28,9 @@ def json_rows(text: str) -> Iterator[Any]:
         if line := found[0].removeprefix("\ufeff").strip():
             if MARK in line:
                 raise InvalidPayload(
-                    f"line {number} of the journal has a reference in place of a large value, which could not be read "
-                    "when the file was written; export the run again, with STREAMMESH_STORAGE_URL if the mesh has one"
+                    f"line {number} of the journal lacks a large value, because the value could not be read during "
+                    "the export; export the run again, and set STREAMMESH_STORAGE_URL if the mesh uses external "
+                    "storage"
                 )
             yield codec.decode(line, what=f"line {number} of the journal", limit=_MAX_BYTES, depth=_DEPTH)
 

@@ -187,7 +187,9 @@ class Inbox:
             return await self.question(f"{run}/{paths[0]}")
         if paths:
             several = ", ".join(f"{run}/{path}" for path in paths[:5])
-            raise QuestionNotFound(f"run {run} has {len(paths)} open questions; specify one: {several}")
+            raise QuestionNotFound(
+                f"run {run} has {len(paths)} open questions; specify one of these question IDs: {several}"
+            )
         raise QuestionNotFound(f"run {run} has no open question; see streammesh run explain {run}")
 
     async def answer(

@@ -61,7 +61,10 @@ def journal_of(text: str) -> list[dict[str, Any]]:
     """Parse a journal, or an export of one run, from JSON Lines or a JSON array. Raises InvalidPayload."""
     (_, records), *others = journals_of(text)
     if others:
-        raise InvalidPayload(f"the export has {len(others) + 1} runs; export one: streammesh run export ID")
+        raise InvalidPayload(
+            f"the export has {len(others) + 1} runs, but a replay takes only one; export a single run: streammesh run "
+            "export ID"
+        )
     return records
 
 
@@ -76,7 +79,10 @@ def journals_of(text: str) -> list[tuple[RunRecord | None, list[dict[str, Any]]]
 def _checked(records: Any) -> list[dict[str, Any]]:
     valid = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
     if not valid or not records or records[0]["what"] != "start":
-        raise InvalidPayload("not a journal: expected records with a `what` field, beginning with a `start` record")
+        raise InvalidPayload(
+            "the input is not a journal: expected records with a `what` field, beginning with a `start` record; "
+            "create a journal with: streammesh run export ID"
+        )
     found: list[dict[str, Any]] = records
     return found
 

@@ -278,8 +278,8 @@ class Run:
             raise ConfigError(
                 error_message(
                     "auction-score",
-                    "score= cannot be a function in a workflow, because any agent may decide the auction; pass "
-                    "weights, such as {{'eta': 1}}",
+                    "score= cannot be a function in a workflow, because the auction may be decided by an agent that "
+                    "lacks the function; pass weights, such as {{'eta': 1}}",
                 )
             )
         callee, capability = capability, check_name(capability, "capability")
@@ -921,15 +921,16 @@ class TaskCalls(NamedTuple):
             raise InvalidPayload(
                 error_message(
                     "emit-to-shared",
-                    "emit_to= cannot be combined with unique= or debounce=, because other callers may share the task",
+                    "emit_to= cannot be combined with unique= or debounce=, because other callers may share the "
+                    "task; omit one of these options",
                 )
             )
         if self.keys.shard_of(once.key) != self.keys.shard_of(self.run):
             raise InvalidPayload(
                 error_message(
                     "unique-shard",
-                    "the unique key {key!r} belongs to a different shard than this run; call mesh.call(…, unique=…) "
-                    "in a run.step instead",
+                    "the unique key {key!r} belongs to a different shard than this run, so the workflow cannot "
+                    "enqueue the task directly; call mesh.call(…, unique=…) in a run.step instead",
                     key=once.key,
                 )
             )

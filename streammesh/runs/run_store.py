@@ -345,7 +345,7 @@ class Journal:
         reply: str = await uploading_again(self._store.run, "run_skip_step", [self._keys.prefix(shard)], args)
         if reply == "not_open":
             open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"
-            raise StepNotFound(f"run {id} has no open step at path {path!r}; open: {open_paths}")
+            raise StepNotFound(f"run {id} has no open step at path {path!r}; open steps: {open_paths}")
         return await self._closed_if_archived(id, reply)
 
     async def _closed_if_archived(self, id: str, reply: str) -> str:
@@ -619,8 +619,8 @@ def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -
     """Raise the matching exception if a `run_start` reply is an error."""
     if reply.startswith("conflict"):
         raise RunConflict(
-            f"run {id} already exists ({reply.partition(' ')[2]}); use a different ID, or attach to the run "
-            "(on_conflict='attach', --on-conflict attach)"
+            f"run {id} already exists ({reply.partition(' ')[2]}); use a different ID, or attach to the run with "
+            "on_conflict='attach' in Python or --on-conflict attach in the CLI"
         )
     if reply.startswith("other workflow "):
         raise PayloadConflict(
@@ -643,7 +643,10 @@ def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -
             "ID, or on_conflict='replace'"
         )
     if reply.startswith("unusable"):
-        raise MeshError(f"WRONGTYPE: the key {reply.partition(' ')[2]} has the wrong type, so run {id} was not started")
+        raise MeshError(
+            f"WRONGTYPE: the key {reply.partition(' ')[2]} has the wrong type, so run {id} was not started; inspect "
+            "the key in Redis, then delete it"
+        )
     if reply.startswith("refused due "):
         raise InvalidPayload(
             f"run {id} would start {int(reply.split(' ')[2]) / 1000:.1f} s after its deadline; use a shorter delay or "

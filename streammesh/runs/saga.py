@@ -114,8 +114,8 @@ class Saga:
             raise ConfigError(
                 error_message(
                     "saga-finished",
-                    "saga.undo(…) was called after the saga had succeeded; await all tasks that use the saga inside "
-                    "its block",
+                    "saga.undo(…) was called after the saga had succeeded; before the `async with run.saga()` block "
+                    "ends, await all tasks that use the saga",
                 )
             )
         if isinstance(step, str):

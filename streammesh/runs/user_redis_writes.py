@@ -77,7 +77,8 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
         raise InvalidPayload(
             error_message(
                 "redis-size",
-                "the writes have {size} bytes, but the limit is {limit}; store large values in a step",
+                "the writes of this run.redis call have {size} bytes, but the limit is {limit}; write large values "
+                "from a step instead",
                 size=size,
                 limit=MAX_BYTES,
             )

@@ -86,14 +86,15 @@ class Workflow:
         check_unions(f"workflow {name!r}", function, takes)
         if takes.injected:
             raise ConfigError(
-                f"workflow {name!r}: {takes.injected[0][0]!r} is injected, which a workflow does not allow because "
-                "the value could differ in a replay; inject it into a step instead"
+                f"workflow {name!r}: the parameter {takes.injected[0][0]!r} is injected, but workflow code cannot use "
+                "injected resources, because they could differ in a replay; inject the resource into a step instead"
             )
         for parameter, shape in takes.shapes:
             if check := next(filter(None, map(lapsing_check, shape.pydantic)), ""):
                 raise ConfigError(
-                    f"workflow {name!r}: {parameter!r} has a {check}; each replay validates the input again, so the "
-                    "check would fail later. Annotate it with datetime, date or Path, and check it before the start"
+                    f"workflow {name!r}: the parameter {parameter!r} has a {check}, which could fail later, because "
+                    "each replay validates the input again. Annotate the parameter with datetime, date or Path, and "
+                    "check the value before you start the run"
                 )
         return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive)
 

@@ -386,9 +386,9 @@ class _Copies:
             raise ConfigError(
                 error_message(
                     "step-asyncio-object",
-                    "a step cannot use the workflow's asyncio object ({kind}), because a replay skips the "
-                    "step and would miss its changes; return a value from the step, and update the object in "
-                    "the workflow",
+                    "a step cannot use the workflow's asyncio object ({kind}), because a replay skips the step and "
+                    "would miss the step's changes to the object; return a value from the step, and update the "
+                    "object in the workflow",
                     kind=type(value).__name__,
                 )
             )

@@ -42,7 +42,11 @@ class Raised(Exception):
         super().__init__()
         self.error = error
         if isinstance(error, asyncio.CancelledError):
-            note = error_message("self-cancelled", "the code cancelled itself; streammesh did not cancel it")
+            note = error_message(
+                "self-cancelled",
+                "the code cancelled itself or awaited a cancelled asyncio task; streammesh did not request the "
+                "cancellation",
+            )
             if note not in getattr(error, "__notes__", ()):
                 error.add_note(note)
         _shorten(error)

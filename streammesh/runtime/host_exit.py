@@ -51,8 +51,9 @@ def serving(name: str, grace: float, stop: Callable[[], None]) -> Iterator[None]
     """
     if patched_by_gevent("queue") and not patched_by_gevent("threading"):
         raise ConfigError(
-            f"agent {name!r} needs threads, but gevent has patched their queues (`import grequests` does this), so "
-            "tasks would hang; remove that import from the modules that the agent loads"
+            f"agent {name!r} needs threads, but gevent has patched Python's thread queues, so tasks would hang; "
+            "remove the import that applies the patch, such as `import grequests`, from the modules that the agent "
+            "loads"
         )
     loop = asyncio.get_running_loop()
     agent = _ServingAgent(name, grace, stop, loop, threading.current_thread(), threading.Event())

@@ -174,8 +174,8 @@ class Schedules:
         options, dedup = task_options(task, input or {}, key, cost, unique, debounce)
         if dedup is not None and self._keys.shard_of(dedup.key) != self._keys.shard_of(name):
             raise InvalidSchedule(
-                f"the unique key {dedup.key!r} is in another shard than schedule {name} and its tasks; "
-                f"use the key {name!r}, or a key that starts with '{name}:'"
+                f"the unique key {dedup.key!r} belongs to a different shard than the schedule {name}, but both must "
+                f"be in the same shard; use the key {name!r}, or a key that starts with '{name}:'"
             )
         now, stored = await self._read_fields(name)
         # An interval restarts only if its length changes.

@@ -205,7 +205,11 @@ def _convert(value: Any) -> Any:
         case timedelta():
             seconds = value.total_seconds()
             if kind is not timedelta and timedelta(seconds=seconds) != value:
-                raise TypeError("it is finer than a microsecond; round it, as by value.round('us')")
+                raise TypeError(
+                    error_message(
+                        "json-nanoseconds", "the duration is finer than a microsecond; round it with value.round('us')"
+                    )
+                )
             if value.microseconds and abs(seconds) >= _EXACT_SECONDS:
                 # A float would lose microseconds here, so write a decimal string.
                 whole, rest = divmod(abs(value) // timedelta(microseconds=1), 10**6)
@@ -223,7 +227,7 @@ def _convert(value: Any) -> Any:
     if kind.__module__ == "numpy":
         raise TypeError("convert it to Python values, as with value.tolist()")
     if hasattr(kind, "__await__"):
-        raise TypeError("it was not awaited")
+        raise TypeError(error_message("json-awaitable", "it was not awaited; add the missing await"))
     raise TypeError(error_message("json-type", "use str, int, float, bool, None, list, dict, or a dataclass of these"))
 
 
@@ -233,8 +237,8 @@ def _check_offset(value: datetime | time) -> None:
         raise TypeError(
             error_message(
                 "json-fold",
-                "it is an ambiguous local time (fold=1 without a time zone) and would arrive one hour early; "
-                "add a time zone with .astimezone()",
+                "it is an ambiguous local time (fold=1 without a time zone) and would be deserialized as one hour "
+                "earlier; add a time zone with .astimezone()",
             )
         )
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
@@ -343,8 +347,8 @@ def _check_rebuilds_unchanged(value: Any) -> None:
             raise TypeError(
                 error_message(
                     "json-constructor",
-                    "its {code} would change {name!r} again when {kind} is deserialized; compute the value in a "
-                    "property, or in a field with init=False",
+                    "the {code} of {kind} would change the field {name!r} again when the value is deserialized; "
+                    "compute the value in a property, or in a field with init=False",
                     code=code,
                     name=name,
                     kind=type(value).__name__,

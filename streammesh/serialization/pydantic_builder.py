@@ -40,7 +40,7 @@ def is_bare_model(kind: Any) -> bool:
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
-        raise Unbuildable(error_message("bare-model", "BaseModel has no fields; use your own subclass of it"))
+        raise Unbuildable(error_message("bare-model", "BaseModel has no fields; use your own subclass of BaseModel"))
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:
@@ -60,8 +60,8 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
         raise Unbuildable(
             error_message(
                 "nested-table",
-                "Pydantic does not validate the table model {table} inside {annotation}; use a model without "
-                "table=True there",
+                "Pydantic does not validate the table model {table} inside {annotation}; replace {table} with a "
+                "model that does not have table=True",
                 table=inner.__name__,
                 annotation=name_of(annotation),
             )

@@ -79,7 +79,7 @@ def as_shown(value: Any) -> Any:
     if hasattr(type(value), "__pydantic_validator__"):
         write = partial(type(value).__pydantic_serializer__.to_python, value, warnings=False)
         if has_non_finite(shown := write(by_alias=False)) or _loses(value, shown):
-            raise TypeError("a part of it would be lost")
+            raise TypeError("the Pydantic dump of the model would lose data")
         return write(mode="json", by_alias=True)
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__post_init__"):
         return {field.name: as_shown(getattr(value, field.name)) for field in dataclass_fields(value)}
@@ -371,8 +371,8 @@ def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
         )
     return error_message(
         "model-changed",
-        "{place} would be deserialized as a different value; make the field's serializer and validators "
-        "preserve it, or pass value.model_dump(mode='json') instead of the model",
+        "{place} would be deserialized as a different value; make the field's serializer and validators preserve the "
+        "value, or pass value.model_dump(mode='json') instead of the model",
         place=place or "it",
     )
 
@@ -414,8 +414,8 @@ def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], p
     if (more or {}).keys() != (others or {}).keys():
         return error_message(
             "model-extra",
-            "{place} would gain or lose extra fields when it is deserialized; make the model serialize "
-            "the same fields that it has, or pass value.model_dump(mode='json') instead of the model",
+            "{place} would gain or lose extra fields when it is deserialized; make the model serialize exactly its "
+            "own fields, or pass value.model_dump(mode='json') instead of the model",
             place=place or "it",
         )
     _check_lossless(more)

@@ -61,7 +61,7 @@ def _decimal(value: Any) -> Decimal:
     except InvalidOperation:
         found = None
     if found is None or not found.is_finite():
-        raise expected("a number, as a string, for Decimal", value)
+        raise expected("a finite decimal number, such as '9.99'", value)
     if type(value) is float and float(f"{value:.15g}") != value:
         raise ValueMismatch(
             error_message(
@@ -79,7 +79,7 @@ def _timedelta(value: Any) -> timedelta:
             return timedelta(microseconds=int(value.replace(".", "")))
         if type(value) in (int, float):
             return timedelta(seconds=value)
-    raise expected("seconds for timedelta", value)
+    raise expected("a number of seconds for a timedelta", value)
 
 
 SIMPLE: Mapping[Any, Callable[[Any], Any]] = {
@@ -99,12 +99,19 @@ def whole_key(name: str) -> int:
     except ValueError:
         number = None
     if number is None or str(number) != name:
-        raise expected("an integer as key", name)
+        raise expected("a key that contains an integer, such as '7'", name)
     return number
 
 
 def member_key(kind: type[Enum], members: Mapping[str | None, Enum], name: str) -> Enum:
     """Return the enum member for an object key, or raise ValueMismatch."""
     if name not in members:
-        raise expected(f"one of {', '.join(map(str, members))} as key for {kind.__name__}", name)
+        raise ValueMismatch(
+            error_message(
+                "enum-key",
+                "the key is not a value of the enum {kind}; expected one of: {members}",
+                kind=kind.__name__,
+                members=", ".join(map(str, members)),
+            )
+        )
     return members[name]

@@ -89,9 +89,12 @@ def unless_changed(kind: Any, build: Callable[[Any], Any]) -> Callable[[Any], An
     def checked(value: Any) -> Any:
         built = build(value)
         if type(value) is str and isinstance(built, UUID | Decimal | PurePath) and str(built) != value:
-            raise ValueMismatch("the conversion would change the string")
+            raise ValueMismatch(
+                f"the string is not in the standard form of a {type(built).__name__}, so converting it "
+                "would change its text; pass the standard form"
+            )
         if type(value) is str and isinstance(built, date | time) and "-" not in value and ":" not in value:
-            raise ValueMismatch("a date or time must contain '-' or ':'")
+            raise ValueMismatch("a date or time in a union with str must contain '-' or ':', as in 2026-11-22 or 10:30")
         return built
 
     return (

@@ -478,7 +478,7 @@ def _union_error(errors: list[str]) -> ValueMismatch:
     return ValueMismatch(
         error_message(
             "union",
-            "it matches no member of the union: {members}",
+            "the value matches no member of the union: {members}",
             negated=", no ".join(errors),
             members=", ".join(errors),
         )

@@ -66,8 +66,8 @@ class Confirmations:
         for where, reply in (await self._ask_each(*probe)).items():
             if isinstance(reply, ResponseError):
                 raise (Forbidden if forbidden(reply) else ConfigError)(
-                    f"durability={level.name} needs the {probe[0]} command, which the server at {where} rejects "
-                    f"({reply}); use durability=primary, or a server and user that allow {probe[0]}"
+                    f"durability={level.name} needs the {probe[0]} command, but the server at {where} rejects it with "
+                    f'"{reply}"; use durability=primary, or a server and user that allow {probe[0]}'
                 )
 
     async def confirm(

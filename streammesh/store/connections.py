@@ -342,7 +342,7 @@ def connections_for(url: str, *, asking: bool = False) -> Connections:
     if not separator:
         suggestion = redacted("redis://" + url)
         raise InvalidURL(
-            f"{suggestion.removeprefix('redis://')} is not a server URL, which starts with redis://, rediss://, "
+            f"{suggestion.removeprefix('redis://')} is not a server URL; a URL starts with redis://, rediss://, "
             f"unix://, memory:// or embedded://; did you mean {suggestion}?"
         )
     if scheme == "memory":

@@ -144,7 +144,7 @@ class Credentials:
         except NotImplementedError:
             raise ConfigError(f"{expected}; get_credentials_async() alone is not enough") from None
         if not isinstance(auth, tuple | list) or len(auth) not in (1, 2) or not all(map(_is_text, auth)):
-            raise ConfigError(f"{expected}, as strings")
+            raise ConfigError(f"{expected}, and each item must be a string")
         return (self._username, *auth) if len(auth) == 1 and self._username else tuple(auth)
 
 

@@ -58,7 +58,7 @@ class Embedded:
         port = query.removeprefix("port=") if query.startswith("port=") else "0"
         if not folder or not port.isdigit():
             raise ConfigError(
-                "embedded:// needs a directory and accepts a port: embedded://DIR or embedded://DIR?port=6379"
+                "embedded:// needs a directory, optionally with a port; use embedded://DIR or embedded://DIR?port=6379"
             )
         return Embedded(folder, port=int(port))
 
@@ -109,7 +109,7 @@ class Embedded:
             if self.port and f"tcp_port:{self.port}\r".encode() not in self._command(b"INFO server\r\n"):
                 raise ConfigError(
                     f"the embedded server in {self.folder} is already running and does not listen on port "
-                    f"{self.port}; stop the processes that use it, then try again"
+                    f"{self.port}; stop the processes that use this server, then try again"
                 )
             return
         binary = find_server(self.folder)
@@ -266,7 +266,9 @@ def _open_private(path: Path, *, create: bool = True) -> IO[str]:
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise ConfigError(f"{path} cannot be used: {error.strerror} (symlinks are not followed); remove it") from None
+        raise ConfigError(
+            f"{path} cannot be used: {error.strerror}; remove the file. The embedded server does not follow symlinks"
+        ) from None
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
         os.close(fd)

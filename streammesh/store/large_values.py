@@ -187,7 +187,7 @@ class LargeValues:
         if large["stored_in"] == "storage" and self._store.external is None:
             # While the setting is being rolled out, another agent can do the work.
             raise (StorageUnavailable if self._agent else StorageNotConfigured)(
-                f"the large value {large.id} is in external storage, but this process has none; set "
+                f"the large value {large.id} is in external storage, but this process has no storage configured; set "
                 "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
             )
         patience = AGENT_READ_PATIENCE_S if self._agent or self._store.patience is None else self._store.patience
@@ -237,8 +237,8 @@ class LargeValues:
                         break
         if (body := unpacker.body()) is None:
             raise LargeValueMissing(
-                f"the large value {large.id} ({large.size} bytes) {problem} {where}; unless its task or run has just "
-                "expired, restore it from a backup"
+                f"the large value {large.id} ({large.size} bytes) {problem} {where}; if the task or run that uses the "
+                "value has not expired, restore the value from a backup"
             )
         return body
 

@@ -55,5 +55,6 @@ def legible(what: str) -> Iterator[None]:
     except (PayloadError, LookupError, ValueError, TypeError, AttributeError, OverflowError) as error:
         problem = f"it has no {error}" if isinstance(error, KeyError) else f"{type(error).__name__}: {error}"
         raise MeshError(
-            f"{what} cannot be read: {problem}; inspect its key with redis-cli (see `streammesh keys`), then delete it"
+            f"{what} cannot be read: {problem}; find its Redis key with `streammesh keys`, inspect the key with "
+            "redis-cli, then delete the key"
         ) from error

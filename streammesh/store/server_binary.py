@@ -56,10 +56,12 @@ def find_server(folder: Path | None = None) -> str:
     listed = ", ".join(f"{build} at {program}" for program, build in found.items()) or "none"
     if writer is not None:
         raise ConfigError(
-            f"the data in {folder} was written by {writer}, and no server here can load it (found: {listed}); put "
-            f"{writer} or newer on the PATH, or use another directory"
+            f"the data in {folder} was written by {writer}, and no installed server can load it (found: {listed}); "
+            f"put {writer} or newer on the PATH, or use another directory"
         )
-    raise ConfigError(f"no server to start: Redis 7.0 or Valkey 8 or newer is needed (found: {listed}); {_INSTALL}")
+    raise ConfigError(
+        f"the embedded server cannot start: Redis 7.0 or Valkey 8 or newer is needed (found: {listed}); {_INSTALL}"
+    )
 
 
 def _programs() -> Iterator[str]:

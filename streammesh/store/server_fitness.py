@@ -56,10 +56,10 @@ def check_fit(
     policy = info.get("maxmemory_policy", "noeviction")
     if policy != "noeviction" and not unsafe:
         raise ServerUnfit(
-            f"the server at {where} has maxmemory-policy {policy}: when memory runs out it would silently "
-            "delete tasks; run CONFIG SET maxmemory-policy noeviction, or on a hosted server choose noeviction in the "
-            "provider's settings (parameter group, eviction policy). "
-            "STREAMMESH_UNSAFE=1 or unsafe=True accepts the risk"
+            f"the server at {where} has maxmemory-policy {policy}, so it would silently delete tasks when memory runs "
+            "out; run CONFIG SET maxmemory-policy noeviction. On a hosted server, choose noeviction in the "
+            "provider's settings, such as the parameter group on AWS. To accept the risk, set STREAMMESH_UNSAFE=1 or "
+            "pass unsafe=True"
         )
     if level.disk and level.replicas and _redis_version(info) < (7, 2, 0):
         raise ConfigError(

@@ -86,8 +86,8 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
         )
     if not plain.startswith(("redis://", "rediss://", "unix://")):
         raise InvalidURL(
-            f"RQ cannot use {redacted(url)}: expected redis:// rediss:// unix://, or redis+sentinel:// without map="
-            '; pass such a URL as agent.rq(url=…), and use isolation="process" instead of "rq"'
+            f"RQ cannot use {redacted(url)}; RQ supports only redis://, rediss://, unix://, and redis+sentinel:// "
+            'without map=. Pass such a URL as agent.rq(url=…), and use isolation="process" instead of "rq"'
         )
     return Redis.from_url(plain, **options)
 
@@ -121,6 +121,7 @@ def check_for_rq(url: str, *, workers: bool) -> None:
                 client.publish("rq:pubsub:streammesh", "")
         except exceptions.NoPermissionError:
             raise Forbidden(
-                f"the user of {redacted(url)} lacks permissions that RQ needs; add the ACL rules {_RQ_ACL_RULES}, or "
-                'use isolation="process" instead of "rq" and pass the URL of a permitted user as agent.rq(url=…)'
+                f"the user of {redacted(url)} lacks permissions that RQ needs; add the ACL rules {_RQ_ACL_RULES}. "
+                'Alternatively, use isolation="process" instead of "rq", and pass the URL of a permitted user as '
+                "agent.rq(url=…)"
             ) from None

@@ -91,7 +91,10 @@ class ThreadLink:
 
     def _send(self, server: Address | None, command: Sequence[Any]) -> None:
         if server is None and self._store.servers.primaries is not None:
-            raise ConnectionError("no server is known to serve this shard")
+            raise ConnectionError(
+                "the primary Redis server of this shard is not known; check that the cluster or the sentinels are "
+                "reachable"
+            )
         if server not in self._open:
             connections = self._store.servers.connections
             connection = connections.synchronous(self._name, server, self._timeout)

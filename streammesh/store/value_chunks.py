@@ -68,7 +68,9 @@ async def _compressed(
                 return
             yield piece.encode(errors="surrogateescape")
     if storage is None:
-        raise UnreadableValue(large, "is in external storage, but this process has none; set STREAMMESH_STORAGE_URL")
+        raise UnreadableValue(
+            large, "is in external storage, but this process has no storage configured; set STREAMMESH_STORAGE_URL"
+        )
     if (blocks := await storage.read(f"values/{large.id}.json.gz")) is None:
         raise UnreadableValue(large, f"is missing from {storage.where}")
     async with aclosing(blocks):

@@ -242,7 +242,10 @@ class Mesh:
         for item in tasks:
             if isinstance(item, Task | RunHandle) and item._portal is not self._portal:
                 method = "task" if isinstance(item, Task) else "run"
-                raise ConfigError(f"the handle of {item.id} belongs to another Mesh; use mesh.{method}({item.id!r})")
+                raise ConfigError(
+                    f"the handle of {item.id} belongs to another Mesh; get a handle from this Mesh with "
+                    f"mesh.{method}({item.id!r})"
+                )
         handles = [
             item._task if isinstance(item, Task) else item if isinstance(item, MeshError) else item._run
             for item in tasks

@@ -359,9 +359,9 @@ class Portal:
             raise ConfigError(
                 error_message(
                     "sync-on-loop",
-                    "a streammesh.sync call would block the agent's event loop; use `await "
-                    "ctx.mesh.enqueue(…)` in an async handler and run.call(…) in a workflow, or make the "
-                    "handler or step a plain def, which runs in a thread",
+                    "a streammesh.sync call would block the agent's event loop. In an async handler, use `await "
+                    "ctx.mesh.enqueue(…)`. In a workflow, use run.call(…). Alternatively, make the handler or step a "
+                    "plain def, which runs in a thread",
                 )
             )
         # An async web route can share its loop with an agent. A call that waits for that agent would deadlock.
@@ -385,7 +385,10 @@ class Portal:
 
         async def step() -> tuple[_Result, ...]:
             if loop.process != os.getpid():
-                raise ConfigError("this iterator was created by the parent process before a fork; create a new one")
+                raise ConfigError(
+                    "this iterator was created by the parent process before a fork; create a new iterator in this "
+                    "process"
+                )
             async for item in stream:
                 return (item,)
             return ()

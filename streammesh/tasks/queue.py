@@ -275,8 +275,8 @@ class Tasks:
             return id
         if explicit_id:
             raise InvalidName(
-                f"task ID {id} is in a different shard than its unique key {key!r}; omit id=, or "
-                f"prefix it with the key and a colon, such as {key}:{id}"
+                f"task ID {id} is in a different shard than its unique key {key!r}; omit id=, or start the ID with "
+                f"the key and a colon, such as {key}:{id}"
             )
         return self._keys.new_id(shard)
 
@@ -314,7 +314,9 @@ class Tasks:
         if verdict.startswith("unusable"):
             key = verdict.partition(" ")[2]
             if key == "headers":
-                raise InvalidPayload(f"task {id} has too many headers")
+                raise InvalidPayload(
+                    f"task {id} has too many headers; pass fewer headers, or move the data into the payload"
+                )
             raise MeshError(
                 f"WRONGTYPE: task {id} was not enqueued, because the key {key} has the wrong type or is a stream that "
                 "has run out of IDs; inspect the key, then delete it"

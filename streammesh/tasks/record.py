@@ -80,8 +80,8 @@ class TaskRecord:
         # A full record always has a payload.
         if "payload" not in self.fields:
             raise MeshError(
-                f"task {self.id} comes from a listing, which omits payload, result and headers; read them with "
-                f"await mesh.task({self.id!r}).record()"
+                f"this record of task {self.id} comes from a listing, which omits the payload, result and headers; "
+                f"read them with await mesh.task({self.id!r}).record()"
             )
         return self.fields
 

@@ -200,7 +200,9 @@ class _Reader:
     def __init__(self, id: str, after: str) -> None:
         found = _CURSOR.fullmatch(after)
         if after and found is None:
-            raise InvalidPayload(f"after must be the cursor of a chunk or '', got {after!r:.80}")
+            raise InvalidPayload(
+                f"after must be the cursor of a chunk, or '' to read from the start; got after={after!r:.80}"
+            )
         self._id = id
         #: The last entry read. The next page starts with it, which proves that nothing was trimmed in between.
         self.entry, self._offset = (found[1], int(found[2])) if found else ("", -1)

@@ -313,7 +313,9 @@ def _update_outcome(answer: Answer, text: str) -> Any:
     run = answer.id.removeprefix("update ").rpartition("/")[0]
     if answer.state == "failed":
         raise UpdateFailed(text, id=run, error_type=error_type_of(text))
-    raise UpdateFailed(f"the reply to {answer.id} is no longer retained", id=run)
+    raise UpdateFailed(
+        f"the reply to {answer.id} is no longer retained in Redis, so the update's outcome is unknown", id=run
+    )
 
 
 def _outcome(answer: Answer) -> Any:

@@ -78,8 +78,9 @@ class MeshClock:
                 break
             if steps == MAX_ADVANCE_STEPS:
                 raise RuntimeError(
-                    f"advance() stopped after {MAX_ADVANCE_STEPS:,} due times, at {timer!r}, with "
-                    f"{timedelta(milliseconds=target - due)} remaining; skip ahead with jump(), then call advance()"
+                    f"advance() stopped after firing timers at {MAX_ADVANCE_STEPS:,} due times, with "
+                    f"{timedelta(milliseconds=target - due)} remaining; the latest timer was {timer!r}. Skip ahead "
+                    "with jump(), then call advance()"
                 )
             steps += 1
             await self._move(max(0, int(due) - await self._move(0)))

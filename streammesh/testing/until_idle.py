@@ -62,7 +62,10 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
             for task in serving:
                 if task.done():
                     task.result()
-                    raise RuntimeError("an agent stopped before its work was done")
+                    raise RuntimeError(
+                        "an agent stopped before its work was done; check whether the test or a handler calls "
+                        "agent.stop()"
+                    )
             if not ready:
                 ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
             else:
@@ -82,7 +85,8 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
                 remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
                 details = ", ".join(remaining) or "new work keeps arriving"
                 raise TimeoutError(
-                    f"not idle after {timeout:g} s: {details}; check for a handler that blocks or enqueues endlessly"
+                    f"the mesh is not idle after {timeout:g} s: {details}; check for a handler that blocks or "
+                    "enqueues endlessly"
                 )
             # Each poll takes several round trips, so poll less often as the wait grows.
             await asyncio.sleep(min(0.05, max(0.005, (clock() - started) / 20)))
@@ -108,8 +112,8 @@ async def _check_sleep() -> None:
         from streammesh.errors import ConfigError
 
         raise ConfigError(
-            "asyncio.sleep is replaced, but the agents depend on it: use `from asyncio import sleep` in the "
-            "handler's module and patch `sleep` there"
+            "asyncio.sleep is replaced by a mock, but the agents need the real function; use `from asyncio import "
+            "sleep` in the handler's module and patch `sleep` there"
         )
 
 

@@ -75,8 +75,8 @@ class Collection:
             raise InvalidVote(
                 error_message(
                     "collect-agents",
-                    "at_least={at_least} exceeds the number of agents to ask, which is {agents}; lower it or start "
-                    "more agents",
+                    "at_least={at_least} exceeds the number of agents to ask, which is {agents}; lower at_least= or "
+                    "start more agents",
                     at_least=self.at_least,
                     agents=len(asked),
                 )

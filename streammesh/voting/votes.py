@@ -95,7 +95,9 @@ class Votes:
         flat = [item for pair in {**fields, **context}.items() for item in pair]
         status, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
         if status == "conflict":
-            raise VoteConflict(f"vote {id} already exists ({state}) with a different question or rules; use another id")
+            raise VoteConflict(
+                f"vote {id} already exists (state: {state}) with a different question or rules; use another id"
+            )
         return str(text), int(fields["lasts"]) / 1000 if status == "ok" else 0.0
 
     async def electorate(self, voters: Voters, *, topic: str = "", type: str = "") -> dict[str, int]:
@@ -133,7 +135,7 @@ class Votes:
         for who, weight in chosen.items():
             agent = (await self._registry.resolve(who)).id
             if agent in found:
-                raise InvalidVote(f"{who} resolves to {agent}, which is already listed; list each agent once")
+                raise InvalidVote(f"{who} refers to the agent {agent}, which is already listed; list each agent once")
             found[agent] = weight
         return weighed(found)
 
@@ -233,7 +235,9 @@ class Votes:
         if not head:
             raise _missing(id)
         if isinstance(head, Exception):
-            raise VoteError(f"vote {id} cannot be read: {key} has the wrong type; inspect the key and DEL it")
+            raise VoteError(
+                f"vote {id} cannot be read: the Redis key {key} has the wrong type; inspect the key, then delete it"
+            )
         return VoteRecord(id, fields_of(head), fields_of(ballots), tuple(fields for _, fields in entries_of(audit)))
 
     async def listed(self, limit: int = 50) -> list[tuple[str, dict[str, str]]]:

@@ -114,8 +114,8 @@ def deduplication(
         raise ConfigError(
             error_message(
                 "unique-type",
-                "invalid unique={value}: expected a string or Unique(…); unique= is an option, so put a payload "
-                "field with that name in a dict",
+                "invalid unique={value}: expected a string or Unique(…). To send a payload field named unique, pass "
+                "the payload as a dict, because unique= is an option of the call",
                 value=shown(unique),
             )
         )
@@ -131,7 +131,8 @@ def _check_list(payload: Mapping[str, Any]) -> None:
     raise InvalidPayload(
         error_message(
             "collect-payload",
-            "collect=True needs a payload with exactly one field, a list such as docs=[…], got {payload}",
+            "collect=True needs a payload with exactly one field, whose value is a list, such as docs=[…]; got "
+            "{payload}",
             payload=shown(dict(payload)),
         )
     )

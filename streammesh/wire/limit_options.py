@@ -29,7 +29,7 @@ def check_key(key: object) -> str:
         error_message(
             "key",
             "invalid key={value}: expected 1 to 128 printable ASCII characters without spaces or braces, such as a "
-            "customer ID; key= is an option, so put a payload field with that name in a dict",
+            "customer ID. Because key= is an option of the call, a payload field named key must be passed in a dict",
             value=shown(key),
         )
     )

@@ -33,9 +33,8 @@ def addressee(to: object) -> str:
         raise InvalidName(
             error_message(
                 "to-option",
-                "invalid to={value}: expected an agent's ID or name, with 1 to 128 letters, digits or "
-                "characters of '_.:-'; to send a payload field called to, pass a dict, as in call(\"send\", "
-                '{{"to": …}})',
+                "invalid to={value}: expected an agent's ID or name, with 1 to 128 characters of A-Z a-z 0-9 _ . : "
+                '-; to send a payload field named \'to\', pass a dict, as in call("send", {{"to": …}})',
                 error=error,
                 value=shown(to),
             )

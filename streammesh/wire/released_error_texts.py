@@ -335,9 +335,26 @@ RELEASED_TEXTS = {
     "collect-answers": "{count} of at least {at_least} answers came",
     # runs/user_redis_writes.py
     "redis-delete": "run.redis deletes one key with each DEL",
+    # declarations/declaration_checks.py
+    "option-or-parameter": (
+        "{name}= is an option of {method}, and {function} has a parameter of that name; for the function write "
+        "{method}(functools.partial({function}, {name}=…), …)"
+    ),
+    # declarations/signature.py
+    "no-signature": "{where}: its parameters cannot be read; declare a def that calls it",
+    # serialization/codec.py
+    "json-nanoseconds": "it is finer than a microsecond; round it, as by value.round('us')",
+    "json-awaitable": "it was not awaited",
+    # serialization/scalar_builders.py
+    "enum-key": "expected one of {members} as key for {kind}, got a string",
 }
 
-_JSON_KINDS = {"an integer": "a whole number", "an integer as key": "a whole number as key"}
+_JSON_KINDS = {
+    "an integer": "a whole number",
+    "a key that contains an integer, such as '7'": "a whole number as key",
+    "a finite decimal number, such as '9.99'": "a number, as a string, for Decimal",
+    "a number of seconds for a timedelta": "seconds for timedelta",
+}
 
 #: The phrases that callers fill into a text and that were reworded too: ID -> current phrase -> released phrase.
 RELEASED_PHRASES = {

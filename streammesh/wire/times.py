@@ -95,5 +95,7 @@ def milliseconds(text: str) -> float:
     except ValueError:
         value = -1
     if value < 0:
-        raise InvalidPayload(f"the entry's deadline {text[:40]!r} is invalid: expected Unix time in milliseconds")
+        raise InvalidPayload(
+            f"the stream entry's deadline {text[:40]!r} is invalid: expected Unix time in milliseconds"
+        )
     return float(value)

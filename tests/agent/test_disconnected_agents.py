@@ -142,7 +142,9 @@ async def test_new_agent_does_not_take_over_from_a_frozen_agent(url: str, namesp
 
 
 @pytest.mark.full
-async def test_frozen_agent_is_not_declared_dead(url: str, namespace: str) -> None:
+async def test_agent_paused_by_sigstop_is_not_declared_dead_while_its_connections_stay_open(
+    url: str, namespace: str
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         await held_by_the_victim(mesh)
         async with peer(mesh) as agent:

@@ -33,10 +33,10 @@ agent.run()
         ("nowhere:agent", "there is no module 'nowhere' in "),
         (
             "tests.cli.task_app:agnt",
-            "has no 'agnt', did you mean agent?; it has the agents tests.cli.task_app:agent, tests.cli.task_app:other",
+            "has no 'agnt', did you mean agent?; the module has the agents tests.cli.task_app:agent, tests.cli.task_app:other",
         ),
         ("tests.cli.task_app:number", "is a int, not an Agent; the module has the agents tests.cli.task_app:agent"),
-        ("tests.cli.conftest", "has no Agent (define one: agent = Agent"),
+        ("tests.cli.conftest", "has no Agent; define one with agent = Agent"),
         ("tests/cli/task_app.py:agent", "--app takes a module, not a file; use --app tests.cli.task_app:agent"),
         (":agent", "invalid --app ':agent'; expected module:agent"),
         ("tests.cli.task_app:silent", "agent 'silent' has no handler"),
@@ -127,7 +127,7 @@ def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn
         cli.ok("enqueue", name, "--id", name, "-q")
     process = spawn("agent", "--app", "green:agent", "--burst", cwd=tmp_path)
     assert (process.ends(), cli.state("x"), cli.state("y")) == (0, "succeeded", "dead"), process.err
-    assert 'isolation="process" needs threads, and gevent has patched them' in process.err
+    assert 'isolation="process" needs real threads, but gevent has patched them' in process.err
     assert "gevent has patched threading" in process.err
 
 

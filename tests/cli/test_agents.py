@@ -43,7 +43,7 @@ def test_unknown_agent_exits_4(cli: Cli, shop: Cli) -> None:
     for verb in ("show", "ping", "drain"):
         outcome = shop("agents", verb, "shpo")
         assert (outcome.code, outcome.out) == (4, "")
-        assert "no live agent has the id or name 'shpo'; alive: shop.1" in outcome.err
+        assert "no live agent has the id or name 'shpo'; live agents: shop.1" in outcome.err
     assert cli("agents", "ping").code == 4
     nobody = cli("agents", "ls")
     assert (nobody.code, nobody.out) == (0, "")

@@ -65,7 +65,7 @@ def test_unique_and_debounce_options_merge_calls_into_one_task(cli: Cli) -> None
         (["-p", "@nowhere.json"], "cannot be read from nowhere.json"),
         (["--header", "x"], "expected name=value"),
         (["--id-from", "x"], "--id-from requires --lines"),
-        (["--lines", "a=b"], "cannot be combined with fields"),
+        (["--lines", "a=b"], "cannot be combined with name=value arguments"),
         (["--within", "5m"], "require --unique KEY"),
         (["--collect"], "require --debounce DURATION"),
         (["--lines", "--unique", "a"], "cannot be combined with --unique"),
@@ -110,14 +110,14 @@ def test_invalid_line_is_reported_and_the_others_are_enqueued(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin='{"n": 1}\n\n{"n": 2}\n[3]\n{"n": 4}\n')
     assert (outcome.code, len(outcome.lines)) == (2, 3)
     assert "line 4: the payload is a JSON array" in outcome.err
-    assert "not enqueued: line 4; fix and resubmit only these" in outcome.err
+    assert "not enqueued: line 4 of the input; fix and resubmit only that part" in outcome.err
     assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
 def test_every_invalid_line_number_is_reported(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin="[]\n" * 30 + "{}\n[]\n")
     assert outcome.err.count("the payload is a JSON array") == 20
-    assert "not enqueued: line 1-30, 32; fix and resubmit only these" in outcome.err
+    assert "not enqueued: line 1-30, 32 of the input; fix and resubmit only that part" in outcome.err
 
 
 def test_line_with_an_existing_id_and_a_different_payload_exits_6(cli: Cli) -> None:
@@ -173,7 +173,7 @@ def test_to_option_addresses_an_agent_by_id_or_name(shop: Cli) -> None:
     assert shop.ok("call", "greet", "name=b", "--to", "shop").json == {"hello": "b"}
     outcome = shop("call", "greet", "name=c", "--to", "shpo")
     assert outcome.code == 4
-    assert f"no live agent has the id or name 'shpo'; alive: {agent}" in outcome.err
+    assert f"no live agent has the id or name 'shpo'; live agents: {agent}" in outcome.err
 
 
 def test_ctrl_c_exits_call_with_130_and_reports_that_the_task_continues(spawn: Spawner, cli: Cli) -> None:

@@ -127,7 +127,7 @@ def test_disabled_gossip_exits_6_with_a_hint_to_enable_it(cli: Cli, spawn: Spawn
         outcome = cli("gossip", *verb)
         assert (outcome.code, outcome.out) == (6, "")
         assert (
-            "gossip is off at mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)"
+            "gossip is off at the agents mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)"
             in outcome.err
         )
     assert cli.ok("gossip", "peers").out == ""

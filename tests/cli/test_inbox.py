@@ -90,7 +90,7 @@ def test_invalid_answers_exit_with_the_matching_code(cli: Cli, spawn: Spawner) -
     asked(cli, "r7/ask.0")
     for words, says in [
         (["perhaps"], "expected one of refund, refuse"),
-        ([], "expected one answer:\n  streammesh inbox answer r7/ask.0 refund\n"),
+        ([], "expected one answer, as in these examples:\n  streammesh inbox answer r7/ask.0 refund\n"),
         (["refund", "refuse"], "expected one answer"),
         (["-p", "{"], "answer"),
     ]:

@@ -66,7 +66,7 @@ def test_payload_merges_fields_files_and_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("field", "says"),
     [
-        ("name", "is not a field; expected name=text"),
+        ("name", "is not a field of a payload; expected name=text"),
         ("=x", "is not a field"),
         ("text=@nowhere.txt", "there is no file nowhere.txt; for text that starts with @, use text:="),
         ("data:=@nowhere.json", "cannot be read from nowhere.json: No such file"),

@@ -44,4 +44,4 @@ def test_advice_fits_a_missing_setting_and_a_missing_value(
         shell.delenv("STREAMMESH_STORAGE_URL")
         check("set STREAMMESH_STORAGE_URL")
     shutil.rmtree(next((tmp_path / "storage").rglob("values")))
-    check("restore it from a backup")
+    check("restore the value from a backup")

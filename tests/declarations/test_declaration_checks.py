@@ -134,7 +134,7 @@ def test_positional_only_parameters_raise_config_error(isolation: Any) -> None:
 
 
 def test_function_without_a_signature_raises_config_error() -> None:
-    with pytest.raises(ConfigError, match="its parameters cannot be read; declare a def that calls it"):
+    with pytest.raises(ConfigError, match="the function's parameters cannot be read, as with some built-in"):
         Agent("confused").capability("x")(max)
 
 
@@ -173,7 +173,7 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     ("retry", tenacity.retry(stop=tenacity.stop_after_attempt(3)), "decorator is not supported"),
     ("retry", tenacity.retry, "decorator is not supported"),
     ("retry", tenacity.stop_after_attempt(3), "is not a retry policy"),
-    ("retry", tenacity.Retrying(retry=tenacity.retry_if_result(bool)), "a result is final; raise Retry"),
+    ("retry", tenacity.Retrying(retry=tenacity.retry_if_result(bool)), "is never retried; raise Retry"),
     ("retry", tenacity.Retrying(before_sleep=print), "before_sleep=…, but tenacity hooks are never called"),
     (
         "retry",
@@ -445,7 +445,7 @@ def test_payload_annotation_on_a_non_payload_parameter_raises_config_error(decor
 
     getattr(Agent("shop"), decorator)("order")(hear)
     hear.__annotations__["it"] = annotation
-    with pytest.raises(ConfigError, match="'it' is annotated as a payload, but no payload is passed; expected"):
+    with pytest.raises(ConfigError, match="'it' suggests that it expects a payload, but this function does not"):
         getattr(Agent("shop"), decorator)("order")(hear)
 
     @functools.wraps(hear)

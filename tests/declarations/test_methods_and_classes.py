@@ -350,7 +350,7 @@ async def test_invalid_workflow_or_can_handle_declaration_raises_config_error(me
     def willing(payload: dict[str, Any], load: Load) -> bool:
         return True
 
-    with pytest.raises(ConfigError, match=r"can_handle\('drwa'\) but no such capability; it has: draw"):
+    with pytest.raises(ConfigError, match=r"can_handle\('drwa'\) but no such capability; its capabilities are: draw"):
         await agent.serve(mesh)
 
 

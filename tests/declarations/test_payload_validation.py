@@ -160,7 +160,7 @@ class Name(str, Enum):  # noqa: UP042 (as users write it)
     BAD = "bad"
 
 
-async def test_listings_accept_an_enum_member_as_the_name(mesh: Mesh) -> None:
+async def test_runs_and_dead_letters_can_be_filtered_by_a_name_given_as_an_enum_member(mesh: Mesh) -> None:
     agent = Agent("named")
 
     @agent.capability(Name.BAD)

@@ -245,7 +245,7 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "a header that is not UTF-8": ({"headers": {"a": "\ud800"}}, InvalidPayload, "invalid value .* for header 'a'"),
     "an endless header": ({"headers": {"a": "x" * MIB}}, InvalidPayload, "headers"),
     "endless headers": ({"headers": {f"h{n}": "x" for n in range(5000)}}, InvalidPayload, "headers"),
-    "no such agent": ({"to": "nobody"}, UnknownAgent, "'nobody'; alive: none"),
+    "no such agent": ({"to": "nobody"}, UnknownAgent, "'nobody'; live agents: none"),
 }
 
 

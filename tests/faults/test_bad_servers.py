@@ -224,7 +224,7 @@ async def test_shards_created_by_an_earlier_version_raise_mesh_mismatch(own: Ser
         await mesh.store.command("HDEL", mesh.keys.meta, "tags")
         for looking in (False, True):
             later = Mesh(own.url, namespace, shards=None, patience=5, name="t", unsafe=False, looking=looking)
-            with pytest.raises(MeshMismatch, match="an earlier version created it"):
+            with pytest.raises(MeshMismatch, match="was created by an earlier version"):
                 await later.open()
 
 

@@ -150,7 +150,7 @@ async def test_exposed_functions_keep_their_schemas_and_docstrings_after_their_a
 
 
 @pytest.mark.parametrize(("kind", "name"), [("task", "add"), ("run", "confirm")])
-async def test_repeated_submit_returns_the_same_call_which_only_its_owner_can_read(
+async def test_submitting_a_call_twice_creates_one_record_that_only_its_owner_can_read(
     mesh: Mesh, kind: Any, name: str
 ) -> None:
     calls, offer = CallRecords(mesh), Offer(kind, name)

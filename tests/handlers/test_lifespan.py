@@ -88,7 +88,7 @@ async def test_agent_fails_to_start_if_a_lifespan_resource_is_missing_or_broken(
     assert await mesh.agents() == []
     with pytest.raises(ConfigError, match="one yield"):
         agent.lifespan(a)  # type: ignore[type-var]
-    with pytest.raises(ConfigError, match=r"cannot take a lifespan resource \(pool\)"):
+    with pytest.raises(ConfigError, match=r"cannot take a lifespan resource, but its parameter 'pool'"):
         agent.capability("b", isolation="process")(at_the_top)
 
 

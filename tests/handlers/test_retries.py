@@ -158,7 +158,9 @@ async def test_policy_wait_may_be_a_timedelta_or_negative(mesh: Mesh, wait: Any)
     assert (await run_until_idle(mesh, agent)).attempts == 3
 
 
-async def test_policy_can_stop_on_the_total_backoff_time(mesh: Mesh, serve: Serve) -> None:
+async def test_retries_stop_when_the_total_backoff_exceeds_the_limit_of_the_retry_policy(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("fetcher")
     policy = tenacity.Retrying(stop=lambda on: on.idle_for > 0.1 or on.attempt_number > 9, wait=lambda _: 0.1)
     agent.capability("fetch", retry=policy)(unreachable)

@@ -207,7 +207,7 @@ def test_handler_import_error_in_a_worker_is_reported_in_the_task_error(url: str
     )
     with (
         at_work(url, tmp_path, "library.py") as agent,
-        pytest.raises(TaskDead, match="its process cannot load __main__:hidden: ImportError: not here"),
+        pytest.raises(TaskDead, match="the worker process cannot load __main__:hidden: ImportError: not here"),
     ):
         agent.mesh.call("hidden", timeout=30)
 

@@ -69,7 +69,7 @@ def test_task_error_reports_that_its_rq_worker_was_killed(url: str, tmp_path: Pa
     with at_work(url, tmp_path, "app.py") as agent:
         task, file = agent.mesh.enqueue("long"), tmp_path / "worker"
         os.kill(int(eventually_sync(lambda: file.exists() and file.read_text())), signal.SIGKILL)
-        with pytest.raises(TaskDead, match="its RQ worker exited: its process was killed by SIGKILL"):
+        with pytest.raises(TaskDead, match="the task's RQ worker exited: its process was killed by SIGKILL"):
             task.result(20)
         assert agent.mesh.call("brief", seconds=0, word="next", timeout=30) == "next"
 
@@ -124,7 +124,7 @@ def test_agent_without_rq_permissions_fails_to_start_and_suggests_the_acl_rules(
             client.execute_command("ACL SETUSER", "a", *role, "on", ">secret")
             said = run([sys.executable, "app.py"]).stderr
             assert "secret" not in said
-            cure = said.partition("RQ needs; add the ACL rules ")[2].partition(", or use")[0]
+            cure = said.partition("RQ needs; add the ACL rules ")[2].partition(". Alternatively")[0]
             assert cure, said
             # With the keys of every mesh.
             client.execute_command("ACL SETUSER", "a", *cure.split(), "~{*")

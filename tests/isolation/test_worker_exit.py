@@ -96,7 +96,7 @@ AT_WORK = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("deed", AT_WORK.values(), ids=AT_WORK)
-def test_agent_atexit_function_gets_the_grace_period_despite_leftover_work(
+def test_slow_atexit_function_finishes_even_if_a_handler_left_a_thread_or_process_running(
     url: str, namespace: str, tmp_path: Path, deed: str
 ) -> None:
     said = burst(url, namespace, tmp_path, isolation="thread", takes=3, deed=deed)

@@ -85,7 +85,7 @@ async def test_task_fails_if_no_rq_worker_can_start(mesh: Mesh, monkeypatch: pyt
     agent = Agent("mailer", slots=1)
     agent.capability("rq", isolation="rq")(where)
     async with working(mesh, agent):
-        with pytest.raises(TaskDead, match="exit before they start a job, most recently with exit code 3"):
+        with pytest.raises(TaskDead, match="keep exiting before they start a job, most recently with exit code 3"):
             await mesh.call("rq", timeout=30)
 
 
@@ -185,4 +185,4 @@ def test_agent_fails_to_start_if_gevent_has_patched_the_queues(url: str, namespa
     code = "import gevent.monkey as m; m.patch_all(thread=False, select=False); import streammesh as s, sys; "
     code += "a = s.Agent('a'); a.capability('b')(lambda: 1); a.run(sys.argv[1], namespace=sys.argv[2], burst=True)"
     ended = subprocess.run([sys.executable, "-c", code, url, namespace], capture_output=True, timeout=60, check=False)
-    assert b"gevent has patched their queues" in ended.stderr
+    assert b"gevent has patched Python's thread queues" in ended.stderr

@@ -124,7 +124,7 @@ async def test_request_to_an_agent_without_the_handler_raises_not_understood(mes
 
 async def test_request_to_a_missing_agent_raises_unknown_agent(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
-    with pytest.raises(UnknownAgent, match=f"'nobody'; alive: {id}"):
+    with pytest.raises(UnknownAgent, match=f"'nobody'; live agents: {id}"):
         await mesh.send("nobody", "news")
     with pytest.raises(UnknownAgent):
         await mesh.request("ask", to="gossip.999")
@@ -202,7 +202,9 @@ async def test_reserved_message_types_raise_invalid_name(mesh: Mesh, type: str) 
     await mesh.publish(type, {"a": "topic may have that name"})
 
 
-async def test_a_slow_answer_outlasts_the_poll_of_task_records(mesh: Mesh, serve: Serve, monkeypatch) -> None:
+async def test_request_still_gets_a_slow_answer_while_the_client_polls_for_task_results(
+    mesh: Mesh, serve: Serve, monkeypatch
+) -> None:
     monkeypatch.setattr(reply_listener, "FIRST_POLL_DELAY_S", 0.01)
     monkeypatch.setattr(reply_listener, "POLL_INTERVAL_S", 0.01)
     agent, polls, poll = Agent("slow"), [], mesh.replies.look

@@ -67,7 +67,7 @@ async def test_run_method_called_from_a_step_raises_and_is_not_journaled(
     await serve(agent)
     run = await mesh.start("asks")
     said = await run.result(30)
-    assert {name for name, text in said.items() if "only workflow code may use it" in text} == set(WISHES)
+    assert {name for name, text in said.items() if "only workflow code may use the Run" in text} == set(WISHES)
     history = await run.history()
     assert {record["what"] for record in history} == {"start", "step", "end"}
     assert (await run.head()).fields.get("status") in (None, "{}")

@@ -83,7 +83,7 @@ def test_assert_replays_reports_the_mismatch_and_its_location(tmp_path: Path) ->
 def test_assert_replays_fails_if_the_agent_lacks_the_workflow() -> None:
     agent = Agent("tester")
     journal = journal_of_sequence()
-    with pytest.raises(pytest.fail.Exception, match="has no workflow sequence; it has none"):
+    with pytest.raises(pytest.fail.Exception, match="has no workflow sequence; its workflows are: none"):
         assert_replays(agent, journal)
     agent.workflow("sequence")(SHAPES["sequence"].function)
     assert_replays(agent, journal)

@@ -171,7 +171,7 @@ class Settings(dict[str, Any]):
 config = Settings()
 
 
-def test_run_record_set_as_a_shared_attribute_is_still_copied() -> None:
+def test_step_gets_a_copy_of_an_argument_that_the_workflow_also_stored_on_a_global_object() -> None:
     async def keeps(run: Run) -> Any:
         space.state.last = record = Record([*config["keys"]])
         await run.step(add, record, 1)

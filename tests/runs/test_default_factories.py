@@ -280,5 +280,5 @@ def test_input_type_with_time_dependent_validation_raises_config_error(kind: Any
 
     Agent("fine").workflow("remind")(remind)
     remind.__annotations__["what"] = kind
-    with pytest.raises(ConfigError, match=r"'what' has a (Future|NewPath).*check it before the start"):
+    with pytest.raises(ConfigError, match=r"'what' has a (Future|NewPath).*check the value before"):
         Agent("clock").workflow("remind")(remind)

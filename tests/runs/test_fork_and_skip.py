@@ -131,7 +131,7 @@ async def test_fork_accepts_new_input_and_rejects_an_unknown_step_or_run(mesh: M
     run = await mesh.start("add", more=2)
     assert await run.result(10) == 6
     assert await (await run.fork("double.1", input={"more": 5})).result(10) == 12
-    with pytest.raises(StepNotFound, match=r"the run has: double\.0, double\.1"):
+    with pytest.raises(StepNotFound, match=r"the run has these steps: double\.0, double\.1"):
         await run.fork("double.7")
     with pytest.raises(RunNotFound):
         await mesh.run("no-such-run").fork("double.0")
@@ -184,7 +184,7 @@ async def test_stuck_run_resumes_with_fixed_code_after_a_skip(mesh: Mesh, serve:
     await run.signal("go", 1)
     await reaches(run, "stuck")
     path = "0:nobody-does-this.0"
-    with pytest.raises(StepNotFound, match=f"open: {path}"):
+    with pytest.raises(StepNotFound, match=f"open steps: {path}"):
         await run.skip("double.0")
     assert await run.skip(path, 7) == "ok"
     assert (await run.head()).state == "stuck"

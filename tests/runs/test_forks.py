@@ -159,7 +159,7 @@ def test_fork_of_a_fork_replays_with_the_same_times_and_random_numbers() -> None
 
 
 def test_unknown_step_error_lists_the_existing_steps() -> None:
-    with pytest.raises(StepNotFound, match=r"'echo\.9'; the run has: echo\.0, echo\.1, echo\.2, echo\.3"):
+    with pytest.raises(StepNotFound, match=r"'echo\.9'; the run has these steps: echo\.0, echo\.1, echo\.2, echo\.3"):
         taken_over(ended("sequence", 0).journal, "echo.9")
 
 

@@ -49,7 +49,7 @@ async def test_runs_are_listed_newest_first_and_by_state(mesh: Mesh, serve: Serv
 
 
 async def test_invalid_filter_raises_invalid_payload(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match=r"'done' is not a run state; expected open, queued"):
+    with pytest.raises(InvalidPayload, match=r"'done' is not a run state; expected one of: queued"):
         await mesh.runs("done")
     with pytest.raises(InvalidPayload, match="no time zone"):
         await mesh.runs(since=datetime(2026, 1, 1))  # noqa: DTZ001

@@ -285,7 +285,7 @@ def test_finalizers_during_an_activation_cannot_affect_the_run() -> None:
     assert (state, value[1]) == ("succeeded", True)
     assert value[0] == str(uuid.uuid5(uuid.NAMESPACE_URL, "streammesh:r1:uuid.0"))
     assert [seen[0], seen[-1]] == [None, "no running event loop"]
-    assert len([one for one in seen if "only workflow code may use it" in str(one)]) == 3
+    assert len([one for one in seen if "only workflow code may use the Run" in str(one)]) == 3
 
 
 def test_unreferenced_task_is_not_garbage_collected() -> None:

@@ -76,7 +76,7 @@ def basket(name: str, count: bool) -> Callable[..., Any]:
 
 @pytest.mark.parametrize(
     ("name", "count", "why"),
-    [("put", False, "the code has no handler for it; keep @run.update('add')"), ("add", True, "is missing count")],
+    [("put", False, "no handler for that update; keep @run.update('add')"), ("add", True, "is missing count")],
     ids=["renamed", "new parameter"],
 )
 @pytest.mark.leaves_work
@@ -131,7 +131,7 @@ async def test_awaiting_a_previously_cancelled_command_makes_the_run_stuck(mesh:
     async with release(mesh, ordering(new=True)):
         await run.signal("sent")
         await reaches(run, "stuck")
-        assert "which an earlier execution cancelled" in (await run.head()).fields["error"]
+        assert "the journal records it as cancelled" in (await run.head()).fields["error"]
 
 
 @dataclass

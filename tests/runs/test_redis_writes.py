@@ -157,7 +157,7 @@ async def test_endless_write_loop_makes_the_run_stuck_but_not_the_agent(mesh: Me
         return (await run.head()).state == "stuck"
 
     await eventually(stuck, timeout=30)
-    assert "turns without waiting" in (error := (await run.head()).fields["error"])
+    assert "turns of its event loop without waiting" in (error := (await run.head()).fields["error"])
     assert f"[{__file__}:" in error
     key, left, _ = await (await mesh.start("sale", name="after")).result(10)
     await mesh.store.command("DEL", key)

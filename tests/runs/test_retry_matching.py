@@ -232,7 +232,7 @@ async def test_retry_does_not_repeat_an_at_most_once_step_whose_counter_changed(
         await each("abc", process)
 
     run = await bank.fail(mesh, serve, flow)
-    await assert_stopped(run, await bank.retry(run), "at most once")
+    await assert_stopped(run, await bank.retry(run), "at-most-once step")
     assert bank.effects == ["b", "c", "a"]
 
 
@@ -269,7 +269,7 @@ async def test_retry_does_not_repeat_a_later_item_because_an_accumulated_argumen
         await each("abcd", process)
 
     run = await bank.fail(mesh, serve, flow)
-    await assert_stopped(run, await bank.retry(run), "it is about the same item")
+    await assert_stopped(run, await bank.retry(run), "an argument that identifies the item")
     assert sorted(bank.effects) == list("abcd")
 
 

@@ -500,7 +500,7 @@ BANK = Bank()
         (lambda: awaited, "awaited"),
     ],
 )
-async def test_module_function_as_a_compensation_runs_as_a_step(
+async def test_module_level_compensation_function_runs_once_and_is_not_repeated_by_a_replay(
     mesh: Mesh, serve: Serve, tmp_path: Path, undo: Any, name: str
 ) -> None:
     """In the workflow's own code it would be done again by each replay."""

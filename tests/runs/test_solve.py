@@ -121,7 +121,7 @@ async def test_solve_fails_with_a_reason_without_ideas_or_a_majority(mesh: Mesh,
     for name in ("bob", "eve"):
         await serve(thinker(name, f"{name}'s boat"))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
-    with pytest.raises(RunFailed, match="ended with no_majority"):
+    with pytest.raises(RunFailed, match="ended with the outcome no_majority"):
         await run.result(20)
 
 

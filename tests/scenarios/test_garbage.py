@@ -244,7 +244,9 @@ TYPED = (
 
 
 @pytest.mark.parametrize("word", TYPED)
-async def test_wrong_type_key_blocks_only_the_work_that_needs_it(url: str, namespace: str, word: str) -> None:
+async def test_redis_key_of_the_wrong_type_does_not_block_tasks_that_do_not_use_that_key(
+    url: str, namespace: str, word: str
+) -> None:
     """An agent works, another one joins, calls are answered; what needs the key says which it is."""
     heard: list[str] = []
     async with Mesh.connect(url, namespace=namespace) as mesh, Redis.from_url(url) as redis, at_work(mesh, heard):

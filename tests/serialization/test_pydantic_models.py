@@ -262,7 +262,7 @@ class Cents:
 def test_round_trip_check_does_not_rely_on_methods_of_the_value() -> None:
     with pytest.raises(InvalidPayload, match="balance has exclude=True"):
         codec.encode(Entity(id=1, balance=5))
-    with pytest.raises(InvalidPayload, match="its constructor would change 'amount' again"):
+    with pytest.raises(InvalidPayload, match=r"the constructor of .* would change the field 'amount' again"):
         codec.encode(Cents(1))
     node = Node()
     node._parent = node
@@ -356,7 +356,7 @@ def test_dataclass_whose_descriptor_converts_a_field_is_rejected() -> None:
     class Price:
         amount: Cents = Cents()  # noqa: RUF009
 
-    with pytest.raises(InvalidPayload, match="would change 'amount' again"):
+    with pytest.raises(InvalidPayload, match="would change the field 'amount' again"):
         codec.encode(Price(3))
 
 

@@ -499,7 +499,7 @@ def test_dataclass_that_would_arrive_changed_is_rejected() -> None:
             self.mail = self.mail.strip().lower()
 
     assert codec.encode(Address(" Ann@Example.org")) == b'{"mail":"ann@example.org"}'
-    with pytest.raises(InvalidPayload, match="its __post_init__ would change 'net' again"):
+    with pytest.raises(InvalidPayload, match=r"__post_init__ of .* would change the field 'net' again"):
         codec.encode({"price": Price(100.0)})
 
     @dataclass
@@ -512,7 +512,7 @@ def test_dataclass_that_would_arrive_changed_is_rejected() -> None:
         def begin(self) -> None:
             self.stops.insert(0, "home")
 
-    with pytest.raises(InvalidPayload, match="its __post_init__ would change 'stops' again"):
+    with pytest.raises(InvalidPayload, match=r"__post_init__ of .* would change the field 'stops' again"):
         codec.encode(Route(["shop"]))
 
 

@@ -140,7 +140,7 @@ def test_symlinks_in_the_directory_are_not_followed(tmp_path: Path, name: str) -
     folder.mkdir()
     victim.write_text("precious")
     (folder / name).symlink_to(victim)
-    with pytest.raises(ConfigError, match=rf"{folder}/{name} cannot be used: .* remove it"):
+    with pytest.raises(ConfigError, match=rf"{folder}/{name} cannot be used: .* remove the file"):
         Embedded(folder, port=free_port()).start()
     assert victim.read_text() == "precious"
 

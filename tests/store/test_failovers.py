@@ -208,7 +208,7 @@ async def test_work_continues_when_all_sentinels_are_down(sentinels: Sentinels, 
         await steady
         assert await work.judged() == (0, 0)
         assert work.gap(0) < 1.5
-        with pytest.raises(StoreUnavailable, match="none of the 3 sentinels"):
+        with pytest.raises(StoreUnavailable, match="each of the 3 sentinels"):
             await Mesh.connect(sentinels.url, namespace=namespace, patience=0.5).open()
 
 

@@ -57,7 +57,9 @@ def test_existing_data_directory_selects_a_server_that_can_load_it(
     if chosen:
         assert Path(find_server(folder)).name == chosen
     else:
-        with pytest.raises(ConfigError, match=rf"was written by \w+ {version[:3]}, and no server here can load it"):
+        with pytest.raises(
+            ConfigError, match=rf"was written by \w+ {version[:3]}, and no installed server can load it"
+        ):
             find_server(folder)
 
 

@@ -87,7 +87,7 @@ async def test_wrong_kind_of_server_is_reported_on_connect(
         with pytest.raises((ConfigError, ServerUnfit), match=cause):
             async with asyncio.timeout(5):
                 await Mesh.connect(url, namespace=namespace).open()
-    with pytest.raises(StoreUnavailable, match="none of the 2 sentinels"):
+    with pytest.raises(StoreUnavailable, match="each of the 2 sentinels"):
         await Mesh.connect(f"redis+sentinel://{CLOSED},{closed_address()}/mesh", patience=0.2).open()
 
 

@@ -286,6 +286,6 @@ async def test_record_names_the_cause_of_an_unreadable_payload(
     (found,) = [found async for found in mesh.store.external.list("values")]
     await mesh.store.external.delete(found.key)
     record = await task.record()
-    with pytest.raises(LargeValueMissing, match="restore it") as raised:
+    with pytest.raises(LargeValueMissing, match="restore the value") as raised:
         _ = record.payload
     assert isinstance(raised.value, InvalidPayload)

@@ -162,7 +162,7 @@ async def test_invalid_deduplication_options_raise_with_a_fix(mesh: Mesh, serve:
         await mesh.enqueue("report", unique=True)  # type: ignore[call-overload]
     with pytest.raises(ConfigError, match="finished, started"):
         await mesh.enqueue("report", unique=Unique("a", until="dead"))
-    with pytest.raises(InvalidPayload, match="one field, a list"):
+    with pytest.raises(InvalidPayload, match="one field, whose value is a list"):
         await mesh.enqueue("index", docs=[1], more=2, debounce=Debounce(1, collect=True))
     with pytest.raises(InvalidSchedule, match="only to task="):
         await mesh.schedule("s", workflow="year", every=60, key="ada")
@@ -176,7 +176,7 @@ async def _other_shards(mesh: Mesh, serve: Serve) -> None:
     with pytest.raises(InvalidName, match=f"such as {far}:a"):
         await mesh.enqueue("report", id="a", unique=far)
     assert (await mesh.enqueue("report", quarter="q3", id=f"{far}:a", unique=far)).created
-    with pytest.raises(InvalidSchedule, match="another shard"):
+    with pytest.raises(InvalidSchedule, match="a different shard"):
         await mesh.schedule("a", task="report", every=60, unique=far)
     desk = Desk()
     desk.go_on.set()

@@ -75,7 +75,7 @@ async def test_tasks_are_listed_newest_first_with_every_filter(mesh: Mesh, serve
 
 
 async def test_invalid_filter_raises_invalid_payload(mesh: Mesh) -> None:
-    with pytest.raises(InvalidPayload, match=r"'done' is not a task state; expected open, queued"):
+    with pytest.raises(InvalidPayload, match=r"'done' is not a task state; expected one of: queued"):
         await mesh.tasks("done")
     with pytest.raises(InvalidPayload, match="no time zone"):
         await mesh.tasks(since=datetime(2026, 1, 1))  # noqa: DTZ001
@@ -90,7 +90,7 @@ async def test_listed_task_omits_its_payload_and_points_to_the_record(mesh: Mesh
     task = await mesh.enqueue("read", {"page": 7}, headers={"user": "ada"})
     (listed,) = await mesh.tasks()
     for name in ("payload", "result", "headers"):
-        with pytest.raises(MeshError, match=f"omits payload.*mesh.task.'{task.id}'..record"):
+        with pytest.raises(MeshError, match=f"omits the payload.*mesh.task.'{task.id}'..record"):
             getattr(listed, name)
     whole = await task.record()
     assert (whole.payload, whole.result, whole.headers) == ({"page": 7}, None, {"user": "ada"})

@@ -39,7 +39,9 @@ async def test_workflows_are_counted_by_version_and_failures_need_attention(
     assert ("/runs/old" in listed, "/runs/new" in listed) == (True, False)
 
 
-async def test_first_page_load_shows_rates_and_ages(mesh: Mesh, browser: Browser) -> None:
+async def test_overview_shows_task_rates_and_the_oldest_task_age_on_the_first_page_load(
+    mesh: Mesh, browser: Browser
+) -> None:
     await mesh.enqueue("read")
     assert re.search(r"read no agent 1 0 0 0 [\d.]+s 0.0 0.0 0", (await browser.get("/")).words)
 

@@ -95,7 +95,8 @@ class TaskClaim(Claim):
             if given != self.id:
                 # The claim script replaced an invalid ID with one derived from the stream and entry.
                 raise InvalidPayload(
-                    f"the entry's id {given[:80]!r} is invalid: expected 1 to 128 characters of A-Z a-z 0-9 _ . : -"
+                    f"the stream entry's id {given[:80]!r} is invalid: expected 1 to 128 characters of A-Z a-z 0-9 _ "
+                    ". : -"
                 )
             text = fields.get("payload", "")
             self.large = reference_in(text) if text.startswith(MARK) else None

@@ -99,7 +99,7 @@ class VanishedAgents:
         self._link.client_id = int(await self._command("CLIENT", "ID"))
         # If names are not listed, recording this agent as seen would make the others declare it dead.
         if self._me not in self._named.findall(await self._command("CLIENT", "LIST", "ID", self._link.client_id)):
-            raise MeshError("connection names are not listed")
+            raise MeshError("CLIENT LIST does not show connection names on this Redis server")
         await self._record_seen([self._me])
 
     async def _record_seen(self, agents: Sequence[str]) -> None:

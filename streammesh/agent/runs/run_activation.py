@@ -265,8 +265,8 @@ class RunActivation:
         unread = {} if self._execution.cursor.fork else unread_updates(self._execution.commands)
         for id in await self._mesh.journal.closed(self._id, "update", unread) if unread else ():
             raise NonDeterminism(
-                f"an earlier execution answered the update {unread[id]!r} ({id}), but the code has no handler for it; "
-                f"keep @run.update({unread[id]!r}) for runs that have received it"
+                f"the run has already answered the update {unread[id]!r} (ID {id}), but the current code has no "
+                f"handler for that update; keep @run.update({unread[id]!r}) for runs that have received it"
             )
 
     async def _run_with_middleware(self) -> None:
@@ -333,9 +333,9 @@ class RunActivation:
                         # The answer may have just arrived.
                         continue
                     raise NonDeterminism(
-                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, "
-                        "which an earlier execution cancelled, so the wait would never end; guard the change with "
-                        "run.patched(…)"
+                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, but "
+                        "the journal records it as cancelled, so the wait would never end; guard the code change "
+                        "with run.patched(…)"
                     )
                 status, _ = await self._commit("park", encode_waits(execution))
                 if status not in ("more", "part"):
@@ -578,9 +578,9 @@ class RunActivation:
         count = self._execution.cursor.command_count
         if count > MAX_COMMANDS and then in ("continue", "succeeded"):
             raise HistoryFull(
-                f"the workflow has issued {count} commands, but a journal holds {MAX_COMMANDS}; the latest commands "
-                "were not started. Split the work among children (run.child) of about 1,000 steps each, or call "
-                "run.continue_as_new(…) earlier"
+                f"the workflow has issued {count} commands (steps, calls and timers), but a journal holds "
+                f"{MAX_COMMANDS} at most; the latest commands were not started. Split the work among children "
+                "(run.child) of about 1,000 steps each, or call run.continue_as_new(…) earlier"
             )
         if count > WARN_COMMANDS and not self._warned_of_length:
             self._warned_of_length = True

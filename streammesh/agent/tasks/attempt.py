@@ -211,7 +211,7 @@ class Attempt:
         if self._claim.stopping:
             # The handler swallowed its cancellation, so its work may be incomplete. Middleware such as a transaction
             # has to see that too.
-            raise asyncio.CancelledError("the code was asked to stop, and returned")
+            raise asyncio.CancelledError("the handler was cancelled, but ignored the cancellation and returned")
         return result
 
     async def _flush(self, context: TaskContext) -> None:

@@ -86,8 +86,8 @@ class ChunkWriter:
             return
         if os.getpid() != self._process:
             raise ConfigError(
-                "ctx.emit was called in a process that the handler has started, which cannot reach the agent; pass "
-                "the chunk back to the handler and emit it there"
+                "ctx.emit was called in a child process of the handler, and that process cannot reach the agent; "
+                "pass the chunk back to the handler and emit it there"
             )
         self._loop.call_soon_threadsafe(self._add, context, chunk)
         context.stride += len(chunk)

@@ -97,7 +97,9 @@ class RefusedTasks:
         if handler is None:
             raise Raised(Refuse(f"{self._me} has no handler for capability {claim.capability!r}"))
         if claim.capability in self._closed and claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
-            raise Raised(Refuse(f"{self._me} withdraws {claim.capability!r}"))
+            raise Raised(
+                Refuse(f"{self._me} is withdrawing the capability {claim.capability!r} and accepts no new tasks for it")
+            )
         predicate = self._predicates.get(claim.capability)
         if predicate is None:
             return
@@ -121,8 +123,8 @@ class RefusedTasks:
             raise Raised(Refuse() if verdict is False else verdict)
         if verdict is not None and verdict is not True:
             raise TypeError(
-                f"can_handle of {claim.capability} returned {verdict!r}; expected True, False, None, Refuse(reason) "
-                "or Defer(seconds)"
+                f"the can_handle function of {claim.capability} returned {verdict!r}; expected True, False, None, "
+                "Refuse(reason) or Defer(seconds)"
             )
 
     async def hand_on(self, claim: TaskClaim, refuse: Refuse | Defer) -> Outcome:

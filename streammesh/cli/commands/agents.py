@@ -301,5 +301,9 @@ async def drain(mesh: Mesh, out: Output, agents: tuple[str, ...], waits: bool, t
             id if out.quiet else f"{id}  {out.state(state)}"
         )
     if waits and len(left) < len(set(ids)):
-        raise Ended(f"still draining after {duration(timeout)}: {', '.join(id for id in ids if id not in left)}", 5)
+        raise Ended(
+            f"these agents are still draining after {duration(timeout)}: "
+            f"{', '.join(id for id in ids if id not in left)}",
+            5,
+        )
     return 0

@@ -57,7 +57,11 @@ async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: A
     if len(runs) < len(found):
         out.note(f"showing the newest {limit}; use --limit or --all for more")
     if damaged:
-        raise Ended(f"the list omits {damaged} damaged {'object' if damaged == 1 else 'objects'}", 1)
+        raise Ended(
+            f"the list omits {damaged} damaged {'object' if damaged == 1 else 'objects'} of the archive; see the "
+            "warnings above",
+            1,
+        )
 
 
 def _listed_json(run: ArchivedHead) -> dict[str, Any]:

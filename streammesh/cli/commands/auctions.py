@@ -123,7 +123,11 @@ async def _print_outcome(out: Output, auction: Auction, timeout: float | None) -
         state = (await auction.record()).state
         if out.json:
             out.object({"id": auction.id, "state": state})
-        raise Ended(f"auction {auction.id} is {state} after {timeout:g} s and continues", 5) from None
+        raise Ended(
+            f"stopped waiting after {timeout:g} s: auction {auction.id} is {state} and continues; check it with "
+            f"`streammesh auction show {auction.id}`",
+            5,
+        ) from None
     except AuctionError as error:
         state = (await auction.record()).state
         if out.json:

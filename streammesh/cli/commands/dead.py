@@ -240,7 +240,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
             }
             refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")
     if refused:
-        raise WrongState(f"not replayed: {', '.join(refused)}")
+        raise WrongState(f"these dead letters were not replayed: {', '.join(refused)}")
     if letters:
         out.note(f"{done} replayed")
 

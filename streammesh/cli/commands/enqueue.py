@@ -77,7 +77,10 @@ def enqueue(session: Session, lines: bool, id_from: str | None, **options: Any) 
         task = _task_arguments(options)
         return session.run(lambda mesh: _enqueue_one(mesh, session.output, task), unsafe=False)
     if options.pop("fields"):
-        raise click.UsageError("--lines reads payloads from its input and cannot be combined with fields")
+        raise click.UsageError(
+            "--lines cannot be combined with name=value arguments, because --lines reads whole payloads from stdin "
+            "or -p @FILE; put those fields into each line"
+        )
     if options.pop("id"):
         raise click.UsageError("--lines cannot be combined with --id; use --id-from FIELD")
     source = options.pop("payload") or "-"
@@ -91,7 +94,7 @@ def enqueue(session: Session, lines: bool, id_from: str | None, **options: Any) 
 
 def _task_arguments(options: dict[str, Any]) -> dict[str, Any]:
     if options["delay"] is not None and options["at"] is not None:
-        raise click.UsageError("--in cannot be combined with --at")
+        raise click.UsageError("--in cannot be combined with --at; give either a delay or a time")
     options["payload"] = payload_of(options["payload"], options.pop("fields"))
     options["headers"] = header_pairs(options["headers"])
     return options
@@ -170,9 +173,12 @@ async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | Non
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} already existed" if known else ""))
     if bad:
-        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)}; fix and resubmit only these", 2)
+        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)} of the input; fix and resubmit only that part", 2)
     if conflicts:
-        raise WrongState(f"{conflicts} IDs already exist with a different payload; those tasks were not changed")
+        raise WrongState(
+            f"{conflicts} IDs already exist with a different payload; those tasks were not changed. Use new IDs for "
+            "the new payloads"
+        )
     if total:
         await warn_if_unserved(mesh, out, capability, options["delay"] or options["at"])
     else:

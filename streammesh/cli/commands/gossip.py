@@ -94,7 +94,7 @@ def _gossiping(answers: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     active = [reply for reply in answers if reply.get("active")]
     if not active and any("error" not in reply for reply in answers):
         off = ", ".join(reply["agent"] for reply in answers if "error" not in reply)
-        raise WrongState(f"gossip is off at {off}: {ENABLE_HINT}")
+        raise WrongState(f"gossip is off at the agents {off}: {ENABLE_HINT}")
     return active
 
 

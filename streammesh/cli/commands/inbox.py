@@ -166,7 +166,7 @@ async def link(mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path,
     try:
         from streammesh.web.access import Access, QuestionLink
     except ModuleNotFoundError as error:
-        raise Ended(f"links need {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
+        raise Ended(f"answer links need {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if not console.startswith(("http://", "https://")):
         raise click.UsageError(f"invalid --console {console!r}; expected a URL such as https://mesh.example.com")
     question = await mesh.inbox.question(id)
@@ -195,6 +195,8 @@ def _answer(question: Question, arguments: Sequence[str], payload: str | None) -
     if "properties" in schema:
         return payload_of(payload, arguments)
     if len(arguments) != 1 or payload is not None:
-        raise click.UsageError("expected one answer:\n  " + "\n  ".join(_example_commands(question)))
+        raise click.UsageError(
+            "expected one answer, as in these examples:\n  " + "\n  ".join(_example_commands(question))
+        )
     # A question without a schema accepts any string.
     return typed(arguments[0], schema) if schema else arguments[0]

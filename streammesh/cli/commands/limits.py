@@ -102,7 +102,7 @@ async def _get(mesh: Mesh, name: str) -> LimitState:
     limit = await mesh.limits.get(name)
     if limit is None:
         known = ", ".join(state.name for state in await mesh.limits.all()) or "none"
-        raise Missing(f"this mesh has no limit {name}; known: {known}")
+        raise Missing(f"this mesh has no limit {name}; known limits: {known}")
     return limit
 
 

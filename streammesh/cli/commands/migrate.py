@@ -70,7 +70,7 @@ def _confirm(namespace: str) -> None:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
         raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes, or --dry-run to preview")
     if not click.confirm(f"The old release will no longer open mesh {namespace}. Migrate it?", err=True):
-        raise Ended("nothing was changed")
+        raise Ended("the migration was not confirmed, so nothing was changed")
 
 
 async def _run(migration: Migration, plan: Plan, out: Output) -> list[str]:

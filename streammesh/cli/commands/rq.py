@@ -229,7 +229,9 @@ async def drain(
 def _pair(argument: str) -> tuple[str, str]:
     function, equals, capability = argument.partition("=")
     if not (function and equals and capability):
-        raise click.BadParameter(f"{argument!r} is not FUNCTION=CAPABILITY, as in reports.build=build-report")
+        raise click.BadParameter(
+            f"invalid argument {argument!r}; expected FUNCTION=CAPABILITY, such as reports.build=build-report"
+        )
     return function, capability
 
 

@@ -212,7 +212,7 @@ async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: s
     found = await mesh.schedules.stale(await mesh.agents()) if stale else []
     for name in names or [record.name for record in found]:
         if not await mesh.schedules.named(name).remove(by=by):
-            raise Missing(f"there is no schedule {name}")
+            raise Missing(f"there is no schedule {name}; see `streammesh schedule ls`")
         out.lines([{"name": name, "verdict": "ok"}]) if out.json else out.line(name)
 
 

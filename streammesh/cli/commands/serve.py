@@ -62,7 +62,10 @@ def serve(
     if anonymous == (tokens_file is not None):
         raise click.UsageError("use either --tokens-file FILE or, for local development, --anonymous")
     if anonymous and (not is_loopback(host) or public_url or hosts):
-        raise click.UsageError("--anonymous works on loopback only, without a proxy; use --tokens-file FILE")
+        raise click.UsageError(
+            "--anonymous works on loopback only, so it cannot be combined with --public-url, --allow-host or a "
+            "non-loopback --host; use --tokens-file FILE"
+        )
     if tokens_file is not None:
         options["tokens"] = parse_tokens(read_text(f"@{tokens_file}", "tokens"))
     if secret_file is not None:

@@ -40,8 +40,9 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
     missing = await missing_values(mesh.store, mesh.keys, storage.unguarded)
     if missing and not force:
         raise Ended(
-            f"{storage.where} lacks {len(missing)} of the large values that are in use, such as {missing[0]}. Mount "
-            "the storage or finish copying it. If the values are lost, pass --force; work that needs them then fails",
+            f"the storage {storage.where} lacks {len(missing)} of the large values that are in use, such as "
+            f"{missing[0]}. Mount the storage or finish copying it. If the values are lost, pass --force; the tasks "
+            "and runs that need them will then fail",
             1,
         )
     owner, has_marker = "", await storage.unguarded.get(MARKER) is not None
@@ -61,7 +62,7 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
         if not (sys.stdin.isatty() and sys.stderr.isatty()):
             raise click.UsageError("pass --yes to adopt this storage")
         if not click.confirm(f"assign it to the Redis at {mesh.store.where}?", err=True):
-            raise Ended("nothing was changed", 1)
+            raise Ended("the adoption was not confirmed, so nothing was changed", 1)
     await storage.ownership.adopt()
     if out.json:
         out.object({"storage": storage.where, "previous_owner": owner or None, "missing_values": missing})

@@ -60,7 +60,11 @@ async def _live(mesh: Mesh) -> str:
     agents = await mesh.agents()
     names = sorted({name for agent in agents for name in agent.capabilities})
     if not agents:
-        raise Ended("no live agents; start one, or read its code: streammesh stubs --app MODULE:AGENT", 4)
+        raise Ended(
+            "no live agents to generate stubs from; start an agent, or generate the stubs from its code: streammesh "
+            "stubs --app MODULE:AGENT",
+            4,
+        )
     cards = await mesh.registry.capabilities(names)
     found = [
         Offered("capability", name, 1, cards[name].get("description", ""), registered=cards[name].get("takes", "…"))

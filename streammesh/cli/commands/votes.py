@@ -110,7 +110,7 @@ def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
         if weight and not weight.isdigit():
             raise click.UsageError(f"--voter {voter!r}: the weight must be an integer")
         if name in weights:
-            raise click.UsageError(f"--voter {name!r} is given twice")
+            raise click.UsageError(f"--voter {name!r} is given twice; list each voter once")
         weights[name] = int(weight or 1)
     return weights
 
@@ -251,7 +251,9 @@ async def cast(
     from streammesh.voting.ballot import Veto
 
     if abstain == bool(choice) or (veto and len(choice) != 1):
-        raise click.UsageError("expected one CHOICE (several for approval and ranked), or --abstain")
+        raise click.UsageError(
+            "expected one CHOICE or --abstain; only approval votes and ranked votes accept several choices"
+        )
     given: Any = None if abstain else Veto(choice[0]) if veto else choice[0] if len(choice) == 1 else list(choice)
     receipt = await mesh.votes.choose(id, agent, given)
     if receipt.word == "invalid":
@@ -272,7 +274,10 @@ async def close(mesh: Mesh, out: Output, id: str) -> int:
     if state == "open":
         raise Ended(f"vote {id} is open for another {left:.1f} s; to end it now: streammesh vote cancel {id}", 5)
     if record.decision is None:
-        raise VoteError(f"{id} is a collection of answers ({state}) and has no decision")
+        raise VoteError(
+            f"{id} has no decision, because it is a collection of answers from collect(), not a vote; its state is "
+            f"{state}"
+        )
     return _report_decision(out, record.decision)
 
 

@@ -29,7 +29,10 @@ class RemoteAgent(RemoteServer):
         async def check_origin(sent: httpx.Request) -> None:
             own = httpx.URL(self.url)
             if (sent.url.scheme, sent.url.netloc) != (own.scheme, own.netloc):
-                raise ConfigError("the agent's card names another scheme, host or port; use that address as the url")
+                raise ConfigError(
+                    "the remote agent's card names another scheme, host or port than the configured url; set url to "
+                    "the address in the card"
+                )
 
         async with attempt.client(httpx.AsyncClient) as http:
             # The card must not redirect the credentials or the input to another server.
@@ -42,7 +45,10 @@ class RemoteAgent(RemoteServer):
             try:
                 client = ClientFactory(config).create(card)
             except ValueError:
-                raise ConfigError("the agent's card offers neither JSON-RPC nor HTTP+JSON") from None
+                raise ConfigError(
+                    "cannot call the remote agent, because its card offers neither JSON-RPC nor HTTP+JSON as a "
+                    "transport"
+                ) from None
             try:
                 attempt.reply = await self._reply(client, request)
             except A2AClientError:

@@ -130,7 +130,10 @@ def _questions(fields: Json) -> list[Json]:
     questions = []
     for key, request in (fields.get("inputRequests") or {}).items():
         if (form := (request.get("params") or {}).get("requestedSchema")) is None:
-            raise ConfigError("the tool asks for sampling, roots or a URL visit; only forms are supported")
+            raise ConfigError(
+                "the MCP tool asks the client for sampling, roots or a URL visit, but streammesh can answer only "
+                "requests to fill in a form"
+            )
         text, properties = request["params"]["message"], form.get("properties") or {}
         questions.append({"key": key, "text": text, "fields": properties, "required": form.get("required") or []})
     return questions

@@ -126,7 +126,10 @@ class RemoteServer(ABC):
     def _checked(self, headers: Any) -> dict[str, str]:
         texts = [*headers, *headers.values()] if isinstance(headers, Mapping) else [None]
         if not all(isinstance(text, str) and text.isascii() and text.isprintable() for text in texts):
-            raise ConfigError(f"outbound call {self.name!r}: headers must map ASCII strings, without line breaks")
+            raise ConfigError(
+                f"outbound call {self.name!r}: headers must be a dict whose names and values are ASCII strings "
+                "without line breaks"
+            )
         return dict(headers)
 
     def _failure(self, error: BaseException | None, attempt: RemoteAttempt, unavailable_for: float) -> Json:

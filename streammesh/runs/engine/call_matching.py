@@ -121,7 +121,7 @@ class CallMatcher:
         if compare(call.record, fields) is not Match.DIFFERENT:
             return call
         if self._is_at_stake(call) and call.record.get("run") not in self._children:
-            raise Ambiguous(call, "its arguments have changed")
+            raise Ambiguous(call, "the arguments have changed since then, so the recorded result may be wrong")
         if "run" in fields and fields["run"] != call.record["run"]:
             self._changed_names.add(name)
             return None
@@ -147,7 +147,11 @@ class CallMatcher:
             return equal
         for call in similar:
             if self._is_at_stake(call):
-                raise Ambiguous(call, "their arguments cannot be compared, or differ only in a default or a module")
+                raise Ambiguous(
+                    call,
+                    "the arguments of the two calls cannot be compared, or differ only in a default value or a "
+                    "module name",
+                )
         # Only the ID depends on this choice. An error handler may run again, and so may a failed call.
         return next((call for call in similar if call.outcome is None and not call.in_handler), None)
 
@@ -172,7 +176,11 @@ class CallMatcher:
         scope = scope_of(path)
         following = self._following(scope) if once else None
         if following and following.once and following.succeeded and following.name == name:
-            raise Ambiguous(following, "its arguments differ, and the step must run at most once")
+            raise Ambiguous(
+                following,
+                "the arguments differ, so the recorded result cannot be reused, and an at-most-once step must not "
+                "run again",
+            )
         fixed = name in self._changed_names
         if scope in self._catching_up or not (fixed or self._change):
             return
@@ -186,7 +194,9 @@ class CallMatcher:
         for call in namesakes:
             if scope_of(call.path) not in running:
                 reason = "the arguments of the failed call have changed too" if fixed else self._change
-                raise Ambiguous(call, f"its arguments differ, but {reason}")
+                raise Ambiguous(
+                    call, f"the arguments differ, but the retry may have caused that difference, because {reason}"
+                )
 
     def _check_same_item(self, path: str, name: Name, fields: Record) -> None:
         """Raise Ambiguous if a command shares an argument with the task's next successful call, and with no other.
@@ -215,7 +225,9 @@ class CallMatcher:
             if any(later.precedes(call) for later in later_items) or (parts & made[-1][1]) - earlier:
                 continue
             if any(all(part not in others for _, others in made) for part in parts & earlier):
-                raise Ambiguous(call, "it is about the same item, but another argument has changed")
+                raise Ambiguous(
+                    call, "both calls share an argument that identifies the item, but another argument has changed"
+                )
 
     def _following(self, scope: str) -> RecordedCall | None:
         """Return the task's next call from before the retry, unless the tasks above it have not come that far."""

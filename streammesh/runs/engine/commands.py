@@ -114,8 +114,8 @@ class Commands:
                 cursor.retry.identify(path, (what, name), fields, cursor.consumed, once, self._unfinished_scopes)
             except Ambiguous as doubt:
                 self._stop_retry(
-                    f"{what} {name!r} at path {path!r} may repeat the one that succeeded at {doubt.earlier.path!r} "
-                    f"before the retry: {doubt}"
+                    f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
+                    f"{doubt.earlier.path!r} before the retry; {doubt}"
                 )
 
     def _check_not_moved(self, what: str, name: str, path: str, recorded_at: str) -> None:
@@ -399,7 +399,7 @@ class Commands:
             self.mismatch(f"a value that an earlier execution accepted now fails validation: {reason}", fix)
         if self.defers_invalid_values():
             self.broken = UnreadInvalidValue(f"a value fails validation: {reason}; {fix}{self.lifecycle.where()}")
-            raise asyncio.CancelledError("bypasses the workflow's `except Exception` blocks")
+            raise asyncio.CancelledError("stops the workflow code without entering its `except Exception` blocks")
 
     def check_progress(self) -> None:
         """Raise NonDeterminism if the code, now idle, has not come as far as the journal."""

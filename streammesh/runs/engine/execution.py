@@ -218,7 +218,9 @@ class Execution:
                 self.lifecycle.cancel(record)
             case "end" if record["state"] != "cancelled" and (not done or self.outbox.records):
                 action = f"issues {named(self.outbox.records[0])}" if self.outbox.records else "continues"
-                raise NonDeterminism(f"the journal ends here, but the code {action}{self.lifecycle.where()}")
+                raise NonDeterminism(
+                    f"the journal ends here because the run finished, but the code {action}{self.lifecycle.where()}"
+                )
 
     def _settling(self, first: Callable[[], object]) -> Iterator[None]:
         """Call ``first``, run everything that is ready, and check that the code has kept up with the journal."""

@@ -32,8 +32,8 @@ class ContinueAsNew(BaseException):
         super().__init__(
             error_message(
                 "continue-elsewhere",
-                "only the workflow function can call run.continue_as_new(…); set a flag or an asyncio.Event here, "
-                "and let the workflow wait for it",
+                "only the workflow function can call run.continue_as_new(…); set an asyncio.Event here, and let the "
+                "workflow function wait for the event and then make the call",
             )
         )
         self.fields = fields

@@ -45,7 +45,7 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
     if path not in order:
         listed = ", ".join(list(order)[:_MAX_LISTED_PATHS]) or "none"
         more = f" and {len(order) - _MAX_LISTED_PATHS} more" if len(order) > _MAX_LISTED_PATHS else ""
-        raise StepNotFound(f"there is no step at path {path!r}; the run has: {listed}{more}")
+        raise StepNotFound(f"there is no step at path {path!r}; the run has these steps: {listed}{more}")
     after, at = order[path]
     kept = {earlier for earlier, index in order.items() if index < order[path]}
     numbers, number = [0], 0

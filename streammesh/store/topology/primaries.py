@@ -97,11 +97,15 @@ class Primaries:
         found = self.owner(key)
         if found is None and self._view.unnamed:
             raise ConnectionError(
-                f"no address is known for the slot {slot_of(key)}: the cluster reports a hostname as '?'; set "
-                "cluster-announce-hostname on every node, or cluster-preferred-endpoint-type ip"
+                f"no address is known for the slot {slot_of(key)} of the Redis Cluster, because the cluster reports a "
+                "hostname as '?'; on every node, set cluster-announce-hostname, or set "
+                "cluster-preferred-endpoint-type to ip"
             )
         if found is None:
-            raise ConnectionError(f"no server serves the slot {slot_of(key)}")
+            raise ConnectionError(
+                f"no node of the Redis Cluster serves the slot {slot_of(key)}; check the cluster with redis-cli "
+                "--cluster check"
+            )
         return found
 
     def serve(self, running: bool) -> None:
@@ -183,7 +187,10 @@ class Primaries:
                 raise reply
         name = "sentinels" if self._url.kind == "sentinel" else "nodes"
         first = next((str(reply) for reply in replies.values() if str(reply)), "no answer")
-        raise ConnectionError(f"none of the {len(candidates)} {name} reported the primaries ({first})")
+        raise ConnectionError(
+            f"cannot find the primary Redis servers, because the request to each of the {len(candidates)} {name} "
+            f"failed; check that the {name} in the URL are running and reachable. The first error was: {first}"
+        )
 
     async def _query_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
         """Return each server's view or error. Once one has answered, a frozen server must not delay a failover."""

@@ -105,7 +105,10 @@ async def _linked(console: Console, request: Request) -> Question:
     """Return the linked question. Raises `QuestionClosed` or `QuestionNotFound`."""
     question = await console.mesh.inbox.question(request.path_params["id"])
     if question.asked_ms != link_of(request).asked:
-        raise QuestionClosed("a run with this ID has since asked a different question")
+        raise QuestionClosed(
+            "this link is no longer valid, because a run with this ID has since asked a different question; ask for "
+            "a new link"
+        )
     return question
 
 

@@ -83,5 +83,8 @@ def _number(form: dict[str, str], name: str) -> float | None:
     except ValueError:
         number = math.nan
     if number is not None and not (0 <= number < 1e9 and (name == "per" or number == int(number))):
-        raise InvalidPayload(f"nothing was changed: {text!r:.40} is not a valid {name}")
+        raise InvalidPayload(
+            f"nothing was changed: {text!r:.40} is not a valid value for the field {name!r}; enter "
+            f"{'a number' if name == 'per' else 'an integer'} from 0 to 999,999,999"
+        )
     return number

@@ -21,6 +21,7 @@ from zoneinfo import ZoneInfo
 from streammesh import Agent, Debounce, Mesh, Run, injected
 from streammesh.testing import run_until_idle
 from tests.runs.released_errors.more_mistakes import value_mistakes, workflow_mistakes
+from tests.runs.released_errors.rare_mistakes import rare_mistakes
 
 agent = Agent("errors")
 #: Two shards, so that a unique key can belong to another shard than the run.
@@ -221,6 +222,11 @@ async def caught(run: Run) -> None:
 @agent.workflow("caught-more")
 async def caught_more(run: Run) -> None:
     await report_errors(run, [*value_mistakes(run), *workflow_mistakes(run)])
+
+
+@agent.workflow("caught-rare")
+async def caught_rare(run: Run) -> None:
+    await report_errors(run, rare_mistakes(run))
 
 
 async def report_errors(run: Run, calls: list[Callable[[], Any]]) -> None:

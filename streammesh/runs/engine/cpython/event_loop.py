@@ -158,7 +158,7 @@ class RunLoop(asyncio.AbstractEventLoop):
             raise WorkflowRunaway(self.overdue)
         if self._failure is not None:
             failure, self._failure = self._failure, None
-            raise RuntimeError(f"asyncio could not step a task of the run: {failure}") from failure
+            raise RuntimeError(f"asyncio failed to resume one of the workflow's asyncio tasks: {failure}") from failure
 
     def _turns(self, first: Callable[[], object]) -> Iterator[None]:
         self.drives += 1
@@ -181,8 +181,8 @@ class RunLoop(asyncio.AbstractEventLoop):
                 task = _task_of(handle)
                 at = place(cast(Any, task.get_coro()), False) if task is not None else "?"
                 raise WorkflowRunaway(
-                    f"the workflow ran for {MAX_TURNS} turns without waiting for a step, a timer or a signal; look for "
-                    f"a loop around asyncio.sleep(0) [{at}]"
+                    f"the workflow ran for {MAX_TURNS} turns of its event loop without waiting for a step, a timer or "
+                    f"a signal; look for a loop around asyncio.sleep(0) [{at}]"
                 )
             if not handle.cancelled():
                 try:

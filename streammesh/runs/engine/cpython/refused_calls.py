@@ -56,8 +56,8 @@ def refuse_outside() -> NoReturn:
     raise RuntimeError(
         error_message(
             "run-outside",
-            "the Run was used in a step, a thread or a finalizer, but only workflow code may use it; pass the "
-            "step what it needs as arguments, and use the step's result in the workflow",
+            "the Run was used in a step, a thread or a finalizer, but only workflow code may use the Run; pass plain "
+            "values to the step as arguments, and use the step's result in the workflow",
         )
     )
 
@@ -66,7 +66,8 @@ def refuse(what: str) -> NoReturn:
     raise RuntimeError(
         error_message(
             "forbidden-operation",
-            "a workflow cannot {what}, because a replay could not repeat that; do it in run.step(…) or a capability",
+            "a workflow cannot {what}, because a replay could not repeat that operation; move the operation into "
+            "run.step(…) or a capability",
             what=what,
         )
     )

@@ -120,9 +120,9 @@ def _checking_hashes(wait: Any) -> Any:
                     raise TypeError(
                         error_message(
                             "wait-order",
-                            "in a workflow, asyncio.wait cannot order a directly constructed {kind} among "
-                            "other awaitables; create it with asyncio.create_task(…) or "
-                            "get_running_loop().create_future()",
+                            "in a workflow, asyncio.wait cannot mix a directly constructed {kind} with other "
+                            "awaitables, because their order could differ in a replay; use asyncio.create_task(…) or "
+                            "get_running_loop().create_future() instead",
                             kind=kind.__name__,
                         )
                     )
