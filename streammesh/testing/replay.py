@@ -37,7 +37,8 @@ def assert_replays(
         stream = name if version == 1 else f"{name}@{version}"
         if stream not in workflow.workflows:
             pytest.fail(
-                f"agent {workflow.name} has no workflow {stream}; it has {', '.join(workflow.workflows) or 'none'}"
+                f"agent {workflow.name} has no workflow {stream}; its workflows are: "
+                f"{', '.join(workflow.workflows) or 'none'}"
             )
         code = workflow.workflows[stream]
     else:
