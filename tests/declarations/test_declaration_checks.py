@@ -183,7 +183,7 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     (
         "retry",
         tenacity.Retrying(retry=tenacity.retry_unless_exception_type() | tenacity.retry_if_not_result(bool)),
-        "final",
+        "never retried",
     ),
     ("metadata", [1], "expected a dict of strings"),
     ("metadata", {"a": 1}, "keys and values must be strings"),

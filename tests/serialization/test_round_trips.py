@@ -376,7 +376,7 @@ async def test_step_with_an_unbuildable_or_violated_return_type_fails_the_run(me
         ),
         (
             {"order": {"id": str(UUID(int=1)), "lines": [{"sku": "a", "price": []}]}, "n": 1},
-            ("is invalid: order.lines[0].price: expected a number"),
+            ("is invalid: order.lines[0].price: expected a finite decimal number"),
         ),
         (
             {"order": None, "n": 1},
