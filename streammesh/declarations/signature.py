@@ -102,14 +102,7 @@ class Arguments:
         try:
             parameters = list(signature_of(function).parameters.values())[skip:]
         except ValueError:
-            raise ConfigError(
-                error_message(
-                    "no-signature",
-                    "{where}: the function's parameters cannot be read, as with some built-in functions; wrap the "
-                    "function in a def, and declare that def",
-                    where=where,
-                )
-            ) from None
+            raise _unreadable_parameters(where) from None
         bound = function.keywords if isinstance(function, functools.partial) else ()
         for parameter in parameters:
             name = parameter.name
@@ -388,6 +381,17 @@ def written(
                 name = getattr(function, "__name__", "a function")
                 _warn_once(f"{name} returns a different class than it declares: {current_wording(problem)}")
     return body
+
+
+def _unreadable_parameters(where: str) -> ConfigError:
+    return ConfigError(
+        error_message(
+            "no-signature",
+            "{where}: the function's parameters cannot be read, as with some built-in functions; wrap the function in "
+            "a def, and declare that def",
+            where=where,
+        )
+    )
 
 
 def _as_shown(function: Callable[..., Any], result: Any, what: str, error: InvalidPayload) -> bytes:

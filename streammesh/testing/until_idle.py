@@ -62,10 +62,7 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
             for task in serving:
                 if task.done():
                     task.result()
-                    raise RuntimeError(
-                        "an agent stopped before its work was done; check whether the test or a handler calls "
-                        "agent.stop()"
-                    )
+                    raise RuntimeError("an agent stopped before its work was done; look for a call of agent.stop()")
             if not ready:
                 ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
             else:
@@ -85,8 +82,7 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
                 remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
                 details = ", ".join(remaining) or "new work keeps arriving"
                 raise TimeoutError(
-                    f"the mesh is not idle after {timeout:g} s: {details}; check for a handler that blocks or "
-                    "enqueues endlessly"
+                    f"not idle after {timeout:g} s: {details}; check for a handler that blocks or enqueues endlessly"
                 )
             # Each poll takes several round trips, so poll less often as the wait grows.
             await asyncio.sleep(min(0.05, max(0.005, (clock() - started) / 20)))

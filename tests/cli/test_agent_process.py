@@ -33,7 +33,10 @@ agent.run()
         ("nowhere:agent", "there is no module 'nowhere' in "),
         (
             "tests.cli.task_app:agnt",
-            "has no 'agnt', did you mean agent?; the module has the agents tests.cli.task_app:agent, tests.cli.task_app:other",
+            (
+                "has no 'agnt', did you mean agent?; the module has the agents "
+                "tests.cli.task_app:agent, tests.cli.task_app:other"
+            ),
         ),
         ("tests.cli.task_app:number", "is a int, not an Agent; the module has the agents tests.cli.task_app:agent"),
         ("tests.cli.conftest", "has no Agent; define one with agent = Agent"),

@@ -162,10 +162,7 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     from streammesh.runs.replay import replay, replay_every_prefix
 
     if (journal is None and id is None) != any(filters.values()):
-        raise click.UsageError(
-            "select the runs to replay in one way: give a run ID or --journal FILE, or use a filter such as --state "
-            "open"
-        )
+        raise click.UsageError("select runs either by a run ID or --journal, or by a filter such as --state open")
     agent = find_agent(app, verbose=bool(session.verbose))
     if any(filters.values()):
         session.run(
@@ -181,9 +178,7 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     first = records[0]
     name = first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
     if name not in agent.workflows:
-        raise Ended(
-            f"{app} has no workflow {name}; its workflows are: {', '.join(sorted(agent.workflows)) or 'none'}", 2
-        )
+        raise Ended(f"{app} has no workflow {name}; it declares: {', '.join(sorted(agent.workflows)) or 'none'}", 2)
     label, out = id or journal, session.output
     try:
         report = (replay_every_prefix if prefixes else replay)(agent.workflows[name], records, id=id, rested=rested)
