@@ -624,6 +624,7 @@ class Agent:
             raise ConfigError(
                 f"agent {self.name!r} is already running; create a second Agent or start a second process"
             )
+        tracing = [mesh.spans.middleware(mesh.journal)] if mesh.spans else []
         declared = Declared(
             self.name,
             dict(self.handlers),
@@ -639,9 +640,7 @@ class Agent:
             gossip=self.gossiping,
             ready_file=ready_file,
             lifespans=self.lifespans,
-            around=Around(
-                [*([mesh.spans.middleware(mesh.journal)] if mesh.spans else []), *self.surroundings], self.thread_hooks
-            ),
+            around=Around([*tracing, *self.surroundings], self.thread_hooks),
             recycling=self.recycling,
             journal_budget=self.journal_budget,
             schedules=self.schedules,
