@@ -324,6 +324,8 @@ def test_terminal_transition_frees_the_unique_key(shard: Shard, arrow: Arrow) ->
 def test_script_writes_only_its_documented_states(path: Path) -> None:
     if path.stem.startswith(("run_", "vote_", "auction_", "schedule_", "bulk_begin")):
         return  # they move other things than tasks, with states of their own
+    if path.stem == "erase_records":
+        return  # it deletes each task that it cancels
     assert written(path.read_text()) == {end for _, end, script in table() if script == path.stem} - only_kept(
         path.stem
     )

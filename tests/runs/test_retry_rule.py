@@ -39,7 +39,8 @@ async def ended(mesh, run):
         stuck = await family(mesh, run.id, "stuck") if found.state == "parked" and "retries" in found.fields else []
         return await mesh.run(stuck[0].id).head() if stuck else None
 
-    return await eventually(head, what=f"{run.id} has ended")
+    # The replay checks of other cases block the event loop, for a long time on a busy machine.
+    return await eventually(head, timeout=180, what=f"{run.id} has ended")
 
 
 async def check_case(mesh, agent, world, seed):

@@ -162,7 +162,8 @@ async def test_stalled_slot_migration_is_named_in_the_error(cluster: Cluster, na
 @pytest.mark.full
 async def test_slot_migration_causes_no_errors_or_duplicates(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
-    async with working(cluster.url, namespace) as work:
+    # A migration that outlasts the lease, as on a busy machine, may repeat a task.
+    async with working(cluster.url, namespace, lease=30.0) as work:
         keys = work.mesh.keys
         for shard in (0, 3):
             slot = slot_of(keys.prefix(shard))

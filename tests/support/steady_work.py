@@ -106,7 +106,7 @@ class Work:
 
 @asynccontextmanager
 async def working(
-    url: str, namespace: str, durability: str = "primary", second: str = "", patience: float = 30.0
+    url: str, namespace: str, durability: str = "primary", second: str = "", patience: float = 30.0, lease: float = 2.0
 ) -> AsyncIterator[Work]:
     """Run a client and two agents, each with separate connections. ``second`` is the URL for the second agent."""
 
@@ -119,7 +119,7 @@ async def working(
         connect(second or url, None) as other,
     ):
         work = Work(mesh)
-        agents = [Agent("first", lease=2.0), Agent("second", lease=2.0)]
+        agents = [Agent("first", lease=lease), Agent("second", lease=lease)]
         for agent in agents:
 
             @agent.capability("note")
