@@ -587,7 +587,8 @@ class Agent:
             for name in theirs:
                 if name in mine:
                     raise ConfigError(
-                        f"cannot include agent {other.name!r}: agent {self.name!r} already has a handler for {name!r}"
+                        f"cannot include agent {other.name!r}: agent {self.name!r} already has a handler for "
+                        f"{name!r}; remove or rename one of the two handlers"
                     )
         for theirs, mine in registries:
             mine.update(theirs)
@@ -622,7 +623,8 @@ class Agent:
         ready_file = check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:
             raise ConfigError(
-                f"agent {self.name!r} is already running; create a second Agent or start a second process"
+                f"agent {self.name!r} is already running; to run another copy, create a second Agent or start a "
+                "second process"
             )
         tracing = [mesh.spans.middleware(mesh.journal)] if mesh.spans else []
         declared = Declared(

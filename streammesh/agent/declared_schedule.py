@@ -33,12 +33,15 @@ def interval(
 ) -> timedelta:
     """Return the interval given to ``@agent.every``. Raises ConfigError."""
     if unnamed:
-        raise ConfigError("@agent.every takes keyword arguments: write @agent.every(minutes=5), or seconds=…")
+        raise ConfigError(
+            f"@agent.every takes keyword arguments, but got the positional argument {unnamed[0]!r:.80}; name the "
+            "unit, as in @agent.every(minutes=5)"
+        )
     try:
         span = seconds if isinstance(seconds, timedelta) else timedelta(seconds=seconds)
         return timedelta(days=days, hours=hours, minutes=minutes) + span
     except (TypeError, ValueError, OverflowError) as error:
-        raise ConfigError(f"@agent.every takes numbers, such as minutes=5: {error}") from None
+        raise ConfigError(f"invalid interval ({error}); @agent.every takes numbers, such as minutes=5") from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,10 @@ class OfferedCapabilities:
         Raises ConfigError if the capability is not offered or is a batch.
         """
         if capability not in self._handlers or capability in self._lanes.closed:
-            raise ConfigError(f"agent {self._me} does not offer {capability!r}; it offers {', '.join(self._handlers)}")
+            raise ConfigError(
+                f"cannot withdraw the capability, because agent {self._me} does not offer {capability!r}; it offers "
+                f"{', '.join(self._handlers)}"
+            )
         if self._handlers[capability].slots:
             raise ConfigError(
                 f"cannot withdraw {capability!r}, because it is a batch capability; pause the capability instead"

@@ -267,7 +267,10 @@ class Auctions:
             flat = [item for bid, value in zip(bids, scores, strict=True) for item in (bid.agent, repr(float(value)))]
             status = await self._store.run("auction_score_bids", self._prefix(id), [id, *flat])
             if status == "invalid":
-                raise InvalidPayload(f"the scorer returned a score that is not a valid number: {list(scores)}")
+                raise InvalidPayload(
+                    f"the scorer returned a score that is not a valid number: {list(scores)}; return a number from "
+                    "-10**12 to 10**12 for each bid"
+                )
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as error:

@@ -123,7 +123,8 @@ def terms_of(
             raise ConfigError(
                 error_message(
                     "score-term",
-                    "invalid score={{{term!r}: {weight!r}}}: expected keys among {terms}",
+                    "invalid score={{{term!r}: {weight!r}}}: bids cannot be scored by {term!r}; expected one of these "
+                    "keys: {terms}",
                     term=term,
                     weight=weight,
                     terms=", ".join(sorted(TERMS)),

@@ -83,7 +83,10 @@ def _import(name: str, verbose: bool) -> Any:
                 "set PYTHONPATH",
                 2,
             ) from None
-        raise Ended(f"module {name} needs {missing!r}, which is not installed in {sys.prefix}", 2) from None
+        raise Ended(
+            f"module {name} needs {missing!r}, which is not installed in {sys.prefix}; install it in that environment",
+            2,
+        ) from None
     except KeyboardInterrupt:
         raise
     except BaseException as error:

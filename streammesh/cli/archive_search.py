@@ -23,7 +23,9 @@ async def archived_runs(
 ) -> tuple[list[ArchivedHead], int]:
     """Return the newest ``limit`` runs that match, and the number of damaged objects, each of which is reported."""
     if mesh.store.external is None:
-        raise ConfigError("this command reads the archive, but has no external storage; set STREAMMESH_STORAGE_URL")
+        raise ConfigError(
+            "cannot read the archive, because no external storage is configured; set STREAMMESH_STORAGE_URL"
+        )
     damaged: list[str] = []
 
     def report(key: str, error: InvalidPayload) -> None:

@@ -106,8 +106,8 @@ def payload_of(payload: str | None, fields: Sequence[str]) -> dict[str, Any]:
         match = _FIELD.fullmatch(field)
         if not match:
             raise click.UsageError(
-                f"{field!r} is not a field of a payload; expected name=text, name:=json, name=@file or name:=@file. "
-                "To pass a whole payload, use -p"
+                f"invalid payload argument {field!r}; expected name=text, name:=json, name=@file or name:=@file. To "
+                "pass a whole payload, use -p"
             )
         name, operator, text = match.groups()
         if name in seen:

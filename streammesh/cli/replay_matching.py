@@ -65,7 +65,7 @@ def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
         elif id in (None, head.id):
             runs.append(stored_run(head, records))
     if not runs:
-        raise Missing(f"the export has no run {id}")
+        raise Missing(f"the export has no run {id}; check the run ID, or omit it to replay every run in the file")
     return runs
 
 
@@ -117,7 +117,7 @@ def _report(
     for id, error in unreadable.items():
         out.warn(f"run {id} was not checked: {error}")
     if failed:
-        raise Ended(f"{failed} of {checked} runs do not match the code", 1)
+        raise Ended(f"{failed} of {checked} runs do not match the code; see the mismatches above", 1)
     if unreadable:
         raise Ended(
             f"{len(unreadable)} of {checked + len(unreadable)} runs could not be read; see the warnings above", 1

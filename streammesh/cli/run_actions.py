@@ -60,7 +60,8 @@ async def apply_action(
 
     if bool(ids) == (everything or any(filters.values())):
         raise click.UsageError(
-            f"select the runs to {action.verb} by IDs, a filter (such as --state --workflow --header --since) or --all"
+            f"select the runs to {action.verb} in one way only: give their IDs, a filter (such as --state, "
+            "--workflow, --header or --since), or --all"
         )
     selection = _Selection(mesh, out, action, perform, dry_run)
     if ids:

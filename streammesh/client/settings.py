@@ -88,4 +88,7 @@ def _read_url_file(environ: Mapping[str, str], name: str) -> str:
     try:
         return URLInFile.read(Path(path))
     except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"the file {path} in {name} cannot be read: {describe_read_error(error)}") from None
+        raise ConfigError(
+            f"the file {path}, which the environment variable {name} points to, cannot be read: "
+            f"{describe_read_error(error)}"
+        ) from None

@@ -36,7 +36,8 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
         raise ConfigError(
             error_message(
                 "handler-class",
-                "{where}: {name} is a class; declare a function that creates and uses an instance",
+                "{where}: {name} is a class, but a function is required; declare a function that creates and uses an "
+                "instance",
                 where=where,
                 name=name,
             )
@@ -78,7 +79,9 @@ def check_takes(
         signature = signature_of(function)
         given = signature.bind(*range(count)).arguments
     except TypeError:
-        raise ConfigError(f"{where}: expected a function that takes {takes}") from None
+        raise ConfigError(
+            f"{where}: the function has the wrong parameters; expected a function that takes {takes}"
+        ) from None
     except ValueError:
         # C functions may have no signature.
         return

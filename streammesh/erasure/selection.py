@@ -41,7 +41,9 @@ class Selection:
             frozenset(known_id(id, "task id") for id in several(tasks, "tasks")),
         )
         if not (selection.header or selection.runs or selection.tasks):
-            raise ConfigError("the filter of erase is empty; pass header={'customer': 'ada'}, runs=[…] or tasks=[…]")
+            raise ConfigError(
+                "cannot erase, because the selection is empty; pass header={'customer': 'ada'}, runs=[…] or tasks=[…]"
+            )
         if selection.header and (selection.runs or selection.tasks):
             raise ConfigError("erase takes either headers or IDs, but got both; erase them in two calls")
         for name, value in selection.header.items():

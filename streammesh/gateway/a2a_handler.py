@@ -321,7 +321,9 @@ class A2aHandler(RequestHandler):
 
     def _require_push(self) -> PushTargets:
         if self._targets is None:
-            raise errors.PushNotificationNotSupportedError(message="push notifications are off at this gateway")
+            raise errors.PushNotificationNotSupportedError(
+                message="push notifications are off at this gateway; an operator can enable them with --push-to"
+            )
         return self._targets
 
     async def _configs(self, id: str, context: ServerCallContext) -> dict[str, PushConfig]:

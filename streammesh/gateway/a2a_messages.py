@@ -131,10 +131,10 @@ def check_message(message: a2a.Message) -> None:
     if message.role != a2a.ROLE_USER:
         raise InvalidInput("the message's role must be ROLE_USER")
     if len(message.message_id) > 256 or len(message.context_id) > 256:
-        raise InvalidInput("messageId and contextId can have at most 256 characters")
+        raise InvalidInput("the messageId or contextId is too long; each can have at most 256 characters")
     kinds = {part.WhichOneof("content") for part in message.parts}
     if None in kinds:
-        raise InvalidInput("every part of the message needs text or data")
+        raise InvalidInput("a part of the message is empty; every part needs text or data")
     if kinds - {"text", "data"}:
         raise ContentTypeNotSupportedError(message="file parts are not supported: send the file's URL in a data part")
     try:
@@ -142,7 +142,10 @@ def check_message(message: a2a.Message) -> None:
     except (ValueError, TypeError):
         fits = False
     if not fits:
-        raise InvalidInput("the message is nested too deeply, or has a number that is not finite")
+        raise InvalidInput(
+            "the message is nested too deeply, or has a number that is not finite; reduce the nesting, and remove NaN "
+            "and Infinity"
+        )
 
 
 def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
@@ -165,14 +168,17 @@ def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
         return {**payload, missing[0]: text}
     if not payload and (missing or any(map(_allows_string, properties.values()))):
         # Running with the defaults would ignore what the caller asked for.
-        raise InvalidInput(f"{offer.name} takes the parameters {', '.join(properties)}: send them in a data part")
+        raise InvalidInput(
+            f"cannot convert the message's text to input: {offer.name} takes the parameters {', '.join(properties)}; "
+            "send them as a JSON object in a data part"
+        )
     return payload
 
 
 def answer_of(message: a2a.Message, question: CallerQuestion) -> Any:
     if data := _data_of(message):
         if len(data) > 1:
-            raise InvalidInput("an answer can have only one data part")
+            raise InvalidInput(f"the answer has {len(data)} data parts; send only one data part")
         return data[0]
     text = _text_of(message) or ""
     wants_text = question.options or not question.schema or _allows_string(question.schema)
@@ -206,5 +212,8 @@ def _restore_integers(value: Any) -> Any:
     if isinstance(value, list):
         return [_restore_integers(item) for item in value]
     if isinstance(value, float) and abs(value) >= _INEXACT:
-        raise InvalidInput("A2A cannot represent numbers of 2^53 or more exactly; send the JSON in a text part")
+        raise InvalidInput(
+            "a data part has a number of 2^53 or more, which A2A cannot represent exactly; send the JSON in a text "
+            "part instead"
+        )
     return int(value) if isinstance(value, float) and value.is_integer() else value

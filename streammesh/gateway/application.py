@@ -78,14 +78,19 @@ class Gateway:
         if not wanted or wanted - PROTOCOLS.keys():
             raise ConfigError(f"invalid protocols {sorted(wanted)}; choose from {', '.join(PROTOCOLS)}")
         if (tokens is None) == (identify is None):
-            raise ConfigError("a gateway needs either tokens= or identify= to authenticate its callers")
+            raise ConfigError(
+                "a gateway needs either tokens= or identify= to authenticate its callers; pass exactly one of them"
+            )
         if url and not url.startswith(("http://", "https://")):
             raise ConfigError(f"invalid public URL {url!r}; expected a URL such as https://mesh.example.com")
         self.secret = (
             secrets.token_bytes(32) if secret is None else secret.encode() if isinstance(secret, str) else secret
         )
         if len(self.secret) < 16:
-            raise ConfigError("the gateway's secret needs at least 16 bytes; use openssl rand -hex 32")
+            raise ConfigError(
+                "the gateway's secret is too short: it needs at least 16 bytes; generate one with `openssl rand -hex "
+                "32`"
+            )
         self.mesh = mesh
         self.url = url.rstrip("/")
         self.options: Mapping[str, Any] = options

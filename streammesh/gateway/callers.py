@@ -50,7 +50,10 @@ def by_token(tokens: Mapping[str, Caller | str]) -> IdentifyCaller:
     for token, who in tokens.items():
         caller = Caller(who) if isinstance(who, str) else who
         if not _TOKEN.fullmatch(token):
-            raise ConfigError("a token needs at least 16 printable ASCII characters; use openssl rand -hex 24")
+            raise ConfigError(
+                "a caller's token is invalid: a token needs at least 16 printable ASCII characters, without spaces; "
+                "generate one with `openssl rand -hex 24`"
+            )
         known.append((sha256(token.encode()).digest(), caller))
 
     def identify(request: Request) -> Caller | None:

@@ -121,7 +121,9 @@ class Calls:
             await _check(payload, exposed.input, "input")
             earlier = await self.records.read(id, caller.name) if key is not None else None
             if earlier is None and await self.records.has_open(caller.name, self._max_calls):
-                raise problems.OverQuota(f"you have {self._max_calls} open calls; wait for one to end, or cancel one")
+                raise problems.OverQuota(
+                    f"you have {self._max_calls} open calls, which is the limit; wait for one to end, or cancel one"
+                )
             is_task = exposed.kind == "capability"
             if earlier is not None and not is_task:
                 # A retry must not conflict because a newer version was deployed in between.
@@ -217,7 +219,7 @@ class Calls:
             async with aclosing(self._chunks(id, after, None, False)) as probe:
                 await anext(probe, None)
         if self._streams[caller.name] >= self._max_streams:
-            raise problems.OverQuota(f"you have {self._max_streams} open streams; close one first")
+            raise problems.OverQuota(f"you have {self._max_streams} open streams, which is the limit; close one first")
         self._streams[caller.name] += 1
         try:
             yield first

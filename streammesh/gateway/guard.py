@@ -82,9 +82,14 @@ class GatewayGuard:
             # Probes have no token and connect by IP address.
             return UNAUTHENTICATED
         if host_name(request.headers.get("host", "")) not in self._hosts and "*" not in self._hosts:
-            raise BadRequest(421, "this host name is not allowed; an operator can add it with --allow-host")
+            raise BadRequest(
+                421,
+                "the host name in the request's Host header is not allowed; an operator can add it with --allow-host",
+            )
         if origin is not None and host_name(origin.partition("://")[2]) not in self._hosts:
-            raise BadRequest(403, "this origin is not allowed; an operator can add its host with --allow-host")
+            raise BadRequest(
+                403, "the request's Origin header is not allowed; an operator can add its host with --allow-host"
+            )
         who = self._identify(request)
         who = await who if isinstance(who, Awaitable) else who
         if isinstance(who, Caller):
@@ -93,7 +98,9 @@ class GatewayGuard:
             return Caller(who)
         if self._public(request.method, path):
             return UNAUTHENTICATED
-        raise BadRequest(401, "send a valid token in the header Authorization: Bearer TOKEN")
+        raise BadRequest(
+            401, "the request is not authenticated; send a valid token in the header Authorization: Bearer TOKEN"
+        )
 
 
 async def _body(request: Request) -> bytes:
@@ -101,7 +108,11 @@ async def _body(request: Request) -> bytes:
     async for part in request.stream():
         body += part
         if len(body) > MAX_BODY_BYTES:
-            raise BadRequest(413, f"a request body may have at most {MAX_BODY_BYTES} bytes")
+            raise BadRequest(413, f"the request body is too large; it may have at most {MAX_BODY_BYTES} bytes")
     if body and not _JSON.fullmatch(request.headers.get("content-type", "")):
-        raise BadRequest(415, "send the body as JSON, with the header Content-Type: application/json")
+        raise BadRequest(
+            415,
+            "the request's content type is not JSON; send the body as JSON, with the header Content-Type: "
+            "application/json",
+        )
     return bytes(body)

@@ -58,7 +58,9 @@ class HttpApi:
         self._hooks: Mapping[str, str] = gateway.options.get("hooks") or {}
         for name, secret in self._hooks.items():
             if len(secret) < 16:
-                raise ConfigError(f"the secret of the webhook {check_name(name)} needs at least 16 characters")
+                raise ConfigError(
+                    f"the secret of the webhook {check_name(name)} is too short; it needs at least 16 characters"
+                )
 
     async def openapi(self, request: Request) -> Response:
         offers = await self._calls.offers(caller_of(request))
@@ -79,7 +81,11 @@ class HttpApi:
         expected = hmac.new(self._hooks.get(name, "").encode(), body, sha256).hexdigest()
         valid = hmac.compare_digest(signature.removeprefix("sha256=").lower().encode(), expected.encode())
         if not valid or name not in self._hooks:
-            raise BadRequest(403, "send the body's HMAC-SHA256 in the header X-Signature-256: sha256=HEX")
+            raise BadRequest(
+                403,
+                "the webhook is unknown, or its signature is missing or wrong; send the body's HMAC-SHA256 in the "
+                "header X-Signature-256: sha256=HEX",
+            )
         # A delivery ID in a header is not signed, so a replay could change it.
         key = sha256(body).hexdigest()
         view = await self._calls.submit(Caller(HOOK_OWNER + name), name, {"event": await _body(request, None)}, key=key)
@@ -88,7 +94,7 @@ class HttpApi:
     async def list(self, request: Request) -> Response:
         limit = request.query_params.get("limit", "50")
         if not re.fullmatch(r"[0-9]{1,3}", limit) or not 1 <= int(limit) <= MAX_PAGE:
-            raise InvalidInput(f"limit must be an integer from 1 to {MAX_PAGE}")
+            raise InvalidInput(f"the query parameter 'limit' must be an integer from 1 to {MAX_PAGE}")
         cursor = request.query_params.get("cursor") or None
         page = await self._calls.list(caller_of(request), limit=int(limit), cursor=cursor)
         return _json({"calls": [_shown(view) for view in page], "cursor": page.cursor})
@@ -106,7 +112,7 @@ class HttpApi:
 
     async def answer(self, request: Request) -> Response:
         if not await request.body():
-            raise BadRequest(400, 'send the answer as a JSON value, such as "yes"')
+            raise BadRequest(400, 'the request body is empty; send the answer as a JSON value, such as "yes"')
         await self._calls.answer(*_target(request), request.path_params["key"], await _body(request, None))
         return Response(status_code=204)
 
@@ -130,7 +136,7 @@ def _wait(request: Request) -> float:
     with suppress(ValueError):
         if 0 <= (wait := float(request.query_params.get("wait", 0))) <= MAX_WAIT_S:
             return wait
-    raise InvalidInput(f"wait must be a number of seconds from 0 to {MAX_WAIT_S}")
+    raise InvalidInput(f"the query parameter 'wait' must be a number of seconds from 0 to {MAX_WAIT_S}")
 
 
 async def _body(request: Request, default: Any) -> Any:

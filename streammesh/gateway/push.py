@@ -28,7 +28,10 @@ _LEASE_MS = int(TIMEOUT_S * 2000)
 async def check_config(targets: PushTargets, config: PushConfig) -> None:
     """Raise InvalidInput, without quoting a secret, if the configuration cannot be used."""
     if not re.fullmatch(r"[A-Za-z0-9_.:-]{1,128}", config.id):
-        raise InvalidInput("a push configuration ID must be 1 to 128 characters of A-Z a-z 0-9 _ . : -")
+        raise InvalidInput(
+            "the push configuration ID is invalid; use 1 to 128 ASCII letters, digits, underscores, periods, colons "
+            "or hyphens"
+        )
     for name in ("token", "scheme", "credentials"):
         value = getattr(config, name)
         if not re.fullmatch(r"[ -~]{0,4096}", value) or value != value.strip():

@@ -95,7 +95,10 @@ class PushTargets:
         parsed, origin = _parse_url(url)
         entries = [entry for entry in self._origins if entry.covers(origin)]
         if not entries:
-            raise InvalidInput(f"{origin.scheme}://{parsed.netloc.decode()} is not on the allow-list for push URLs")
+            raise InvalidInput(
+                f"{origin.scheme}://{parsed.netloc.decode()} is not on the allow-list for push URLs; use an allowed "
+                "URL, or ask an operator to add this host"
+            )
         if literal := _as_address(origin.host):
             if origin in entries:
                 return [parsed]

@@ -503,7 +503,10 @@ def one_task(batch: BatchHandler, gives: Collection[Any]) -> Callable[..., Any]:
         if parameter.name in (batch.payloads, batch.contexts):
             continue
         if parameter.default is not injected and annotation not in gives:
-            raise ConfigError(f"{where}: unexpected parameter {parameter.name!r}; a batch takes one list of payloads")
+            raise ConfigError(
+                f"{where}: unexpected parameter {parameter.name!r}; a batch takes one list of payloads, so remove the "
+                "parameter or make it a field of the payload type"
+            )
         if any(parameter.name == field.name for field in fields):
             raise ConfigError(
                 f"{where}: {parameter.name!r} is both a parameter and a payload field; rename the parameter or the "

@@ -277,15 +277,19 @@ def _check_policy(where: str, retry: Any) -> None:
     called = {name: getattr(retry, name) for name in ("before", "after", "before_sleep", "retry_error_callback")}
     if hooks := [name for name, hook in called.items() if hook not in _NO_HOOK]:
         raise ConfigError(
-            f"{where}: retry= has {hooks[0]}=…, but tenacity hooks are never called; remove the hook. The agent logs "
-            "every failed attempt, and the handler can catch the error to do more"
+            f"{where}: the retry policy sets {hooks[0]}=…, but tenacity hooks are never called by streammesh; remove "
+            "the hook. The agent already logs every failed attempt. To run your own code on a failure, catch the "
+            "error in the handler"
         )
     for name, example in _POLICY_EXAMPLES.items():
         part = getattr(retry, name)
         misplaced = _is_tenacity_object(part) and isinstance(part, tenacity.wait.wait_base) != (name == "wait")
         misplaced |= name == "retry" and isinstance(part, tenacity.stop.stop_base)
         if isinstance(part, type) or not callable(part) or misplaced:
-            raise ConfigError(f"{where}: retry= has {name}={part!r:.80}; expected a value such as tenacity.{example}")
+            raise ConfigError(
+                f"{where}: the retry policy has an invalid {name} argument, {part!r:.80}; expected a value such as "
+                f"tenacity.{example}"
+            )
     waiting: list[Any] = [retry.retry, retry.stop, retry.wait]
     for _ in range(MAX_POLICY_PARTS):
         if not waiting:
@@ -293,7 +297,7 @@ def _check_policy(where: str, retry: Any) -> None:
         part = waiting.pop()
         if is_async(part):
             raise ConfigError(
-                f"{where}: retry= uses an async def, {part!r}, which is never awaited; make it a plain def"
+                f"{where}: the retry policy uses an async def, {part!r}, which is never awaited; make it a plain def"
             )
         if isinstance(part, tenacity.retry_if_result | tenacity.retry_if_not_result):
             raise ConfigError(
@@ -309,14 +313,22 @@ def _check_arguments(where: str, part: Any) -> None:
     """Catch wrong argument types now. Tenacity would accept them and raise when the first task fails."""
     name = type(part).__name__
     if isinstance(count := getattr(part, "max_attempt_number", getattr(part, "max_delay", 0)), str | None):
-        raise ConfigError(f"{where}: retry= has {name}({count!r:.80}); expected a number, so convert it with int(…)")
+        raise ConfigError(
+            f"{where}: the retry policy has an invalid argument in {name}({count!r:.80}); expected a number, so "
+            "convert a string with int(…)"
+        )
     if isinstance(kind := getattr(part, "predicate", None), type) and issubclass(kind, BaseException):
-        raise ConfigError(f"{where}: {name} in retry= takes a function; use retry_if_exception_type({kind.__name__})")
+        raise ConfigError(
+            f"{where}: {name} in retry= takes a function, but got the exception class {kind.__name__}; use "
+            f"retry_if_exception_type({kind.__name__})"
+        )
+    classes: Any = getattr(part, "exception_types", getattr(part, "exception_cause_types", ()))
     try:
-        isinstance(None, getattr(part, "exception_types", getattr(part, "exception_cause_types", ())))
+        isinstance(None, classes)
     except TypeError:
         raise ConfigError(
-            f"{where}: {name} in retry= takes an exception class or a tuple of exception classes"
+            f"{where}: {name} in retry= takes an exception class or a tuple of exception classes, but got "
+            f"{classes!r:.80}"
         ) from None
 
 
@@ -332,8 +344,8 @@ def _skill(where: str, version: int, metadata: Mapping[str, str]) -> Skill:
         raise ConfigError(f"{where}: invalid metadata={metadata!r}; keys and values must be strings")
     if sum(len(name) + len(value) for name, value in metadata.items()) > MAX_METADATA_CHARS:
         raise ConfigError(
-            f"{where}: metadata is too long; the limit is {MAX_METADATA_CHARS} characters, because the agent sends "
-            "the metadata with every heartbeat"
+            f"{where}: metadata is too long; shorten its keys and values to at most {MAX_METADATA_CHARS} characters "
+            "in total, because the agent sends the metadata with every heartbeat"
         )
     return Skill(version, dict(metadata))
 
@@ -393,7 +405,8 @@ def _check_isolated(where: str, isolation: str, takes: Arguments, *, yields: boo
     if takes.injected and isolation in ("process", "rq"):
         raise ConfigError(
             f"{where}: a handler in a separate process cannot take a lifespan resource, but its parameter "
-            f"{takes.injected[0][0]!r} asks for one; use a thread or remove the parameter"
+            f"{takes.injected[0][0]!r} asks for one; omit isolation= to run the handler in the agent's process, or "
+            "remove the parameter"
         )
     if isolation == "rq" and (takes.context or yields):
         feature = "take a TaskContext" if takes.context else "yield chunks"

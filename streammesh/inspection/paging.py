@@ -70,7 +70,10 @@ class Query:
     ) -> Query:
         """Validate the filters. Raises `InvalidPayload`."""
         if prefix is not None and not is_id_prefix(prefix):
-            raise InvalidPayload(f"invalid ID prefix {prefix!r:.80}: IDs contain only A-Z a-z 0-9 _ . : ~ / -")
+            raise InvalidPayload(
+                f"invalid ID prefix {prefix!r:.80}: IDs contain only ASCII letters, digits and the characters in "
+                "'_.:~/-'"
+            )
         before = since_text(until, "until") or _END
         if cursor is not None:
             parts = _CURSOR.fullmatch(str(cursor))

@@ -83,7 +83,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         if unknown := sorted(set(self.options) - set(_OPTIONS)):
-            raise ImproperlyConfigured(f"TASKS[{alias!r}]: unknown option {unknown[0]!r}; use {', '.join(_OPTIONS)}")
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]['OPTIONS'] has the unknown option {unknown[0]!r}; the valid options are "
+                f"{', '.join(_OPTIONS)}"
+            )
         if not self.queues:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]: QUEUES is empty; list the queues that agents should serve")
         prefix = "django" if alias == "default" else f"django.{alias}"
@@ -129,7 +132,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             raise TaskResultDoesNotExist(result_id) from None
         queue = next((queue for queue, name in self.capabilities.items() if name == record.capability), None)
         if queue is None:
-            raise TaskResultDoesNotExist(f"{result_id} is not a task of backend {self.alias!r}")
+            raise TaskResultDoesNotExist(
+                f"task {result_id} does not belong to any queue of the backend {self.alias!r}; get the result from the "
+                "backend that enqueued the task"
+            )
         _import_tasks(self)
         payload = record.payload
         try:

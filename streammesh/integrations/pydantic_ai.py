@@ -182,7 +182,10 @@ def as_tool(capability: Callable[..., Any], **options: Any) -> Tool[Any]:
 
     async def call(**fields: Any) -> Any:
         if (run := current_run()) is None:
-            raise exceptions.UserError(f"the tool {call.__name__} runs a mesh task, so it works only in a workflow")
+            raise exceptions.UserError(
+                f"the tool {call.__name__} was called outside a workflow, but a tool made by as_tool() works only in a "
+                "workflow; run the Pydantic AI agent from an @agent.workflow function"
+            )
         _latest_requests.get([]).clear()
         return await run.call(typing.cast(Any, capability), **fields)
 
@@ -272,7 +275,10 @@ class _EventWaiter(ExternalEventWaiter):
         self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
     ) -> JsonValue:
         if (run := current_run()) is None:
-            raise exceptions.UserError("only workflow code can wait for an external event, and a tool is a step")
+            raise exceptions.UserError(
+                f"cannot wait for the external event {name!r} here: only workflow code can wait for an external event, "
+                "and tools run as steps, outside workflow code; move the wait into the workflow"
+            )
         signal = f"event-{run.uuid().hex}"
 
         async def hand_over() -> JsonValue:

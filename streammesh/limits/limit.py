@@ -61,7 +61,10 @@ class Limit:
         if stops and not strict:
             raise ConfigError(f"{where}: on_dead='stop' needs strict ordering; add each='key', strict=True")
         if concurrency is None and rate is None:
-            raise ConfigError(f"{where} limits nothing; pass concurrency=20, or rate=(500, 60) for 500 in 60 seconds")
+            raise ConfigError(
+                f"{where} limits nothing; pass concurrency=20 to allow 20 concurrent tasks, or rate=(500, 60) to allow "
+                "500 tasks in 60 seconds"
+            )
         if concurrency is not None:
             option_checks.whole(concurrency, f"{where}: concurrency", least=1)
         if rate is None and burst is not None:
@@ -94,7 +97,10 @@ def usual_burst(count: int, seconds: float) -> int:
 def check_rate(rate: object, where: str) -> tuple[int, float]:
     """Validate a rate and return it as (count, seconds). Raises ConfigError."""
     if not isinstance(rate, tuple | list) or len(rate) != 2:
-        raise ConfigError(f"{where}: rate={shown(rate)} is invalid: expected (500, 60) for 500 in 60 seconds")
+        raise ConfigError(
+            f"{where}: rate={shown(rate)} is invalid: expected (count, seconds), such as (500, 60) for 500 tasks in 60 "
+            "seconds"
+        )
     count = option_checks.whole(rate[0], f"{where}: rate count", least=1)
     return count, option_checks.seconds(rate[1], f"{where}: rate period", least=0.001, most=10**7)
 
@@ -112,7 +118,10 @@ def gates_word(capability: str, names: Iterable[str], fair: bool, declared: Mapp
                 f"agent.limit({shown(name)}, concurrency=…) before it starts"
             )
     if len(wanted) > MAX_LIMITS:
-        raise ConfigError(f"capability {capability!r} has {len(wanted)} limits; the maximum is {MAX_LIMITS}")
+        raise ConfigError(
+            f"capability {capability!r} has {len(wanted)} limits; the maximum is {MAX_LIMITS}, so remove some from "
+            "limits="
+        )
     if not wanted and not fair:
         return ""
     return " ".join(["fair" if fair else "line", *wanted])

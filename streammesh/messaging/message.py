@@ -103,7 +103,10 @@ class Message:
         if the message did not come from `Mesh.subscribe`.
         """
         if self.settle is None:
-            raise ConfigError("only messages from a subscription can be acknowledged with done()")
+            raise ConfigError(
+                "cannot call done() on this message, because it did not come from a subscription; call done() only on "
+                "messages from mesh.subscribe(…)"
+            )
         await self.settle(failed)
 
     def cloudevent(self) -> dict[str, Any]:

@@ -87,9 +87,9 @@ class Registry:
         )
         if id == "unreadable":
             raise MeshMismatch(
-                f"the agent cannot join, because the field epoch of the Redis key {self._keys.meta} is {now!r}, not a "
-                "valid counter; set the field to the highest number that ends an agent ID: redis-cli HSET "
-                f"'{self._keys.meta}' epoch …"
+                "the agent cannot join, because the counter for agent IDs (the field epoch of the Redis key "
+                f"{self._keys.meta}) has the invalid value {now!r}; set it to the highest number at the end of any "
+                f"agent ID: redis-cli HSET '{self._keys.meta}' epoch NUMBER"
             )
         return str(id), int(now)
 

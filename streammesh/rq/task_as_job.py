@@ -192,7 +192,10 @@ class Bridge:
                 return
             url = self._url or mesh.url
             if url.startswith("memory://"):
-                raise ConfigError("RQ needs a real server, but this mesh uses memory://; use embedded:// or redis://")
+                raise ConfigError(
+                    "RQ needs a real server, but this mesh uses the in-memory backend (memory://); connect with an "
+                    "embedded:// or redis:// URL"
+                )
             self._client = blocking_client(url, patient=not self.elsewhere)
             self._store = Store(url, name=f"{mesh.store.name}:rq", patience=None) if self.elsewhere else mesh.store
             self._stream = mesh.keys.rq

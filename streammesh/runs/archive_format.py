@@ -108,7 +108,9 @@ def _first_line(text: str, key: str, source: str) -> ArchivedHead:
         if not isinstance(count, int) or not all(isinstance(value, str) for value in (id, life, *fields.values())):
             raise TypeError
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
-        raise InvalidPayload(f"{source} is damaged: expected the first line of a run, got {text[:80]!r}") from None
+        raise InvalidPayload(
+            f"{source} is damaged: expected a JSON line that describes a run, got {text[:80]!r}"
+        ) from None
     return ArchivedHead(key, life, count, RunRecord(id, fields))
 
 
@@ -195,7 +197,7 @@ async def open_run(
         lines, source = LineReader(blocks, progress), _source(storage, newest)
         first = _first_line(await lines.line(None if result else _RESULT), newest, source)
         if first.head.id != id:
-            raise InvalidPayload(f"{source} is damaged: it does not hold the run {id}")
+            raise InvalidPayload(f"{source} is damaged: it should contain run {id}, but contains run {first.head.id}")
         head = RunRecord(id, {**(first if result else _without_result(first)).head.fields, "from_archive": newest})
         yield StreamedRun(head, first.life, first.records, _texts(lines, first, source), lambda: lines.offset)
 
@@ -212,6 +214,8 @@ async def read_record_at(storage: ExternalStorage, head: RunRecord, seq: int, of
     """Return the journal record ``seq`` of a run that `open_run` has opened. Its line starts at ``offset``."""
     key = head.fields["from_archive"]
     if (blocks := await storage.read(key, offset)) is None:
-        raise RunNotFound(f"{_source(storage, key)} was deleted or replaced during the read", id=head.id)
+        raise RunNotFound(
+            f"{_source(storage, key)} was deleted or replaced while it was being read; try again", id=head.id
+        )
     async with aclosing(blocks):
         return _record(await LineReader(blocks).line(), seq, head.id, _source(storage, key))

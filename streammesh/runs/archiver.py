@@ -239,7 +239,9 @@ class Archiver:
             async with asyncio.timeout(limit):
                 return await call
         except TimeoutError:
-            raise StoreUnavailable(f"Redis did not answer within {limit:g} s") from None
+            raise StoreUnavailable(
+                f"Redis did not answer the archiver within {limit:g} s; check that Redis is reachable"
+            ) from None
 
 
 def _version(head: RunRecord | None) -> str:

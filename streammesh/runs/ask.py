@@ -122,7 +122,9 @@ def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str)
     body: dict[str, Any] = {"question": question, "to": check_text(to, "to")}
     if options is not None:
         if schema is not None:
-            raise ConfigError(error_message("question-schema", "pass options= or schema=, not both"))
+            raise ConfigError(
+                error_message("question-schema", "run.ask got both options= and schema=; pass one of them, not both")
+            )
         listed = [
             check_text(item, "option") for item in option_checks.several(options, "options", error=InvalidPayload)
         ]

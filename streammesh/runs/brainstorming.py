@@ -70,7 +70,10 @@ async def solve(
     if not ideas:
         raise VoteError(
             error_message(
-                "solve-ideas", "run {run} has no ideas to vote on: every agent answered without an idea", run=run.id
+                "solve-ideas",
+                "run {run} has no ideas to vote on, because no agent proposed an idea; check what the agents' "
+                "brainstorming handlers return",
+                run=run.id,
             )
         )
     responses: list[tuple[str, Any]] = []
@@ -132,7 +135,8 @@ async def _vote_phase(
         raise VoteError(
             error_message(
                 "solve-vote",
-                "run {run} could not choose an idea: vote {vote} ended with the outcome {outcome}; reason: {reason}",
+                "run {run} could not choose an idea, because vote {vote} has no winner: it ended with the outcome "
+                "{outcome} ({reason})",
                 run=run.id,
                 vote=decision.id,
                 outcome=decision.outcome,

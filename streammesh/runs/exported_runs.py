@@ -28,9 +28,9 @@ def json_rows(text: str) -> Iterator[Any]:
         if line := found[0].removeprefix("\ufeff").strip():
             if MARK in line:
                 raise InvalidPayload(
-                    f"line {number} of the journal lacks a large value, because the value could not be read during "
-                    "the export; export the run again, and set STREAMMESH_STORAGE_URL if the mesh uses external "
-                    "storage"
+                    f"the export is incomplete: line {number} of the journal refers to a large value that could not be "
+                    "read during the export; set STREAMMESH_STORAGE_URL if the mesh uses external storage, and export "
+                    "the run again"
                 )
             yield codec.decode(line, what=f"line {number} of the journal", limit=_MAX_BYTES, depth=_DEPTH)
 
@@ -49,10 +49,15 @@ def runs_in(rows: Iterator[Any]) -> Iterator[tuple[RunRecord, list[Any]]]:
             ):
                 yield RunRecord(id, fields), [_record(next(rows, None), id, seq) for seq in range(count)]
             case _:
-                raise InvalidPayload(f"the export is damaged: expected the first line of a run, got {first!r:.80}")
+                raise InvalidPayload(
+                    f"the export is damaged: expected a JSON line that describes a run, got {first!r:.80}; export the "
+                    "run again"
+                )
 
 
 def _record(row: Any, id: str, seq: int) -> Any:
     if not is_run(row) or (row["run"], row.get("seq")) != (id, seq) or "record" not in row:
-        raise InvalidPayload(f"the export is damaged: journal record {seq} of run {id} is missing")
+        raise InvalidPayload(
+            f"the export is damaged: journal record {seq} of run {id} is missing; export the run again"
+        )
     return row["record"]

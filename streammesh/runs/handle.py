@@ -88,7 +88,7 @@ class RunHandle(Generic[R]):
                 raise
             problem = f"Redis has no run {self.id}, and the archive did not answer within {max(limit or 0, 0):g} s"
             raise ResultTimeout(
-                f"{problem}; check the external storage: streammesh doctor", id=f"run {self.id}"
+                f"{problem}; run `streammesh doctor` to check the archive's storage", id=f"run {self.id}"
             ) from None
         return RunRecord(self.id, fields)
 

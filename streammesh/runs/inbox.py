@@ -180,7 +180,7 @@ class Inbox:
             head = await self._journal.head(known_id(run, "run id"))
         except RunNotFound:
             raise QuestionNotFound(
-                f"{run!r:.80} is neither a question ID, such as refund-7/ask.0, nor a run ID; see streammesh inbox ls"
+                f"no question or run has the ID {run!r:.80}; for the IDs of the open questions, see streammesh inbox ls"
             ) from None
         paths = sorted(path for path, what in head.open.items() if what.startswith("ask "))
         if len(paths) == 1:
@@ -222,7 +222,8 @@ class Inbox:
         question = await self.question(id.id if isinstance(id, Question) else id)
         if isinstance(id, Question) and id.since != question.since:
             raise QuestionClosed(
-                f"{id.id} is now a different question, because its run was restarted; see streammesh inbox ls"
+                f"question {id.id} is no longer open, because its run was restarted and has asked a new question with "
+                "the same ID; for the open questions, see streammesh inbox ls"
             )
         return question
 

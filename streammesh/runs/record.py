@@ -46,7 +46,8 @@ class RunRecord:
             return RunState(self.fields["state"])
         except (KeyError, ValueError):
             raise MeshError(
-                f"the record of run {self.id} cannot be read: its state is {self.fields.get('state')!r}"
+                f"the record of run {self.id} cannot be read, because its state field in Redis has the invalid value "
+                f"{self.fields.get('state')!r}"
             ) from None
 
     @property

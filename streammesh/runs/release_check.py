@@ -34,7 +34,7 @@ async def read_run(journal: Journal, id: str) -> StoredRun:
     """Read what a replay of the run ``id`` needs. Raises RunNotFound."""
     head, records = await journal.whole(id)
     if not records:
-        raise RunNotFound(f"run {id} has no journal: its retention has ended, or it was deleted")
+        raise RunNotFound(f"cannot replay run {id}, because its journal has expired or was deleted")
     return stored_run(head, records)
 
 

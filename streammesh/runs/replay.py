@@ -80,8 +80,8 @@ def _checked(records: Any) -> list[dict[str, Any]]:
     valid = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
     if not valid or not records or records[0]["what"] != "start":
         raise InvalidPayload(
-            "the input is not a journal: expected records with a `what` field, beginning with a `start` record; "
-            "create a journal with: streammesh run export ID"
+            "the input is not a journal (expected JSON records that each have a 'what' field, the first with the value "
+            "'start'); create a journal with `streammesh run export ID`"
         )
     found: list[dict[str, Any]] = records
     return found
@@ -159,16 +159,17 @@ def replay_every_prefix(
         try:
             prefix = replay(workflow, journal[:length], id=id, keys=keys, read=False)
         except NonDeterminism as error:
-            raise NonDeterminism(f"when only the first {length} journal records are replayed, {error}") from None
+            raise NonDeterminism(
+                f"a run that resumes after the first {length} journal records would fail to replay: {error}"
+            ) from None
         unexpected = [path for path in prefix.asks if path not in recorded]
         if any(path.startswith("patched/") for path in unexpected):
             # A run that had stopped here would take the new branch, and issue different commands.
             continue
         if unexpected and journal[-1]["what"] == "end":
             raise NonDeterminism(
-                f"when only the first {length} journal records are replayed, the code issues "
-                f"{', '.join(unexpected)}, which the full journal does not have; guard the change with "
-                "run.patched(…)"
+                f"a run that resumes after the first {length} journal records would execute {', '.join(unexpected)}, "
+                "which the recorded run never executed; guard the code change with run.patched(…)"
             )
     return result
 

@@ -44,12 +44,13 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             return f"{'closed' if head.state == 'cancelled' else 'unchanged'} {head.state}"
         if head.from_archive:
             raise RunConflict(
-                f"run {id} is only in the archive and cannot be retried; fork it: streammesh run fork {id} --from STEP"
+                f"run {id} cannot be retried, because it is only in the archive and no longer in Redis; continue it as "
+                f"a new run with `streammesh run fork {id} --from STEP`"
             )
         if end_is_final(head.fields):
             raise RunConflict(
-                f"run {id} is a gateway call, which cannot be retried after it has ended; its caller can start a "
-                f"new call, or you can continue in a new run: streammesh run fork {id} --from STEP"
+                f"run {id} cannot be retried, because it is a gateway call whose caller may already have seen it fail; "
+                f"let the caller start a new call, or continue in a new run: streammesh run fork {id} --from STEP"
             )
         try:
             run = await _reopening(journal, head, await journal.history(id))

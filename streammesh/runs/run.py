@@ -278,8 +278,8 @@ class Run:
             raise ConfigError(
                 error_message(
                     "auction-score",
-                    "score= cannot be a function in a workflow, because the auction may be decided by an agent that "
-                    "lacks the function; pass weights, such as {{'eta': 1}}",
+                    "score= cannot be a function in a workflow, because a function cannot be sent to the agent that "
+                    "picks the auction's winner; pass a dict of weights instead, such as score={{'eta': 1}}",
                 )
             )
         callee, capability = capability, check_name(capability, "capability")
@@ -316,13 +316,17 @@ class Run:
 
     async def _resolve_agent(self, to: str) -> str:
         if self._resolve is None:
-            raise ConfigError(f"cannot look up the agent {to!r}, because this run is not executing on an agent")
+            raise ConfigError(
+                f"cannot look up the agent {to!r}, because this Run object was created without a connection to a mesh; "
+                "start the workflow with mesh.start(…) instead of creating the Run yourself"
+            )
         return str((await self._resolve(to)).id)
 
     async def _eligible_agents(self, capability: object, bidders: list[str] | None) -> list[str]:
         if self._eligible is None:
             raise ConfigError(
-                f"cannot list the agents that offer {capability!r}, because this run is not executing on an agent"
+                f"cannot list the agents that offer {capability!r}, because this Run object was created without a "
+                "connection to a mesh; start the workflow with mesh.start(…) instead of creating the Run yourself"
             )
         return await self._eligible(check_name(capability, "capability"), bidders)
 
@@ -628,7 +632,10 @@ class Run:
         async def electorate() -> Mapping[str, int]:
             # This function's name is part of a journal path.
             if self._electorate is None:
-                raise ConfigError("cannot list the agents to ask, because this run is not executing on an agent")
+                raise ConfigError(
+                    "cannot list the agents to ask, because this Run object was created without a connection to a "
+                    "mesh; start the workflow with mesh.start(…) instead of creating the Run yourself"
+                )
             return await self._electorate(voters, **about)
 
         return dict(await self.step(electorate))
@@ -929,8 +936,9 @@ class TaskCalls(NamedTuple):
             raise InvalidPayload(
                 error_message(
                     "unique-shard",
-                    "the unique key {key!r} belongs to a different shard than this run, so the workflow cannot "
-                    "enqueue the task directly; call mesh.call(…, unique=…) in a run.step instead",
+                    "the workflow cannot enqueue a task with the unique key {key!r}, because Redis stores that key in "
+                    "a different shard than this run; move the call into a function that uses mesh.call(…, unique=…), "
+                    "and run that function with run.step(…)",
                     key=once.key,
                 )
             )

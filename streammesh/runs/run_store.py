@@ -225,8 +225,8 @@ class Journal:
             )
         if reply.startswith("full"):
             raise HistoryFull(
-                f"run {id} has {reply[5:]} in its journal and accepts no more signals until the workflow calls "
-                "run.continue_as_new"
+                f"run {id} accepts no more signals, because its journal is full ({reply[5:]}); the workflow must call "
+                "run.continue_as_new(…) to start an empty journal"
             )
         return "closed" if reply == "missing" and not update and await self.archived_head(id) else reply
 
@@ -664,7 +664,7 @@ def _signal_record(signal: object) -> dict[str, Any]:
     """Return the journal record of a signal that is sent with a start. Raises InvalidPayload."""
     if not isinstance(signal, tuple | list) or len(signal) != 2:
         raise InvalidPayload(
-            f"signals are pairs of a name and a payload, such as ('approved', True); got {signal!r:.80}"
+            f"invalid item {signal!r:.80} in signals=; expected a (name, payload) pair, such as ('approved', True)"
         )
     name, payload = signal
     # Enforces the size limit of signals.

@@ -114,8 +114,8 @@ class Saga:
             raise ConfigError(
                 error_message(
                     "saga-finished",
-                    "saga.undo(…) was called after the saga had succeeded; before the `async with run.saga()` block "
-                    "ends, await all tasks that use the saga",
+                    "saga.undo(…) was called too late: the `async with run.saga()` block has already ended "
+                    "successfully; inside the block, await every asyncio task that calls saga.undo(…)",
                 )
             )
         if isinstance(step, str):

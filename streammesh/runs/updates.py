@@ -45,8 +45,8 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
             raise ConfigError(
                 error_message(
                     "update-injected",
-                    "{where}: the parameter {name!r} is injected, but workflow code cannot use injected resources, "
-                    "because they could differ in a replay; inject the resource into a step instead",
+                    "{where}: the parameter {name!r} is injected, but workflow code cannot use injected resources; "
+                    "remove the parameter, and inject the resource into a step function instead",
                     where=where,
                     name=takes.injected[0][0],
                 )

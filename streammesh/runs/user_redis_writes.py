@@ -101,7 +101,7 @@ def _words(write: Sequence[Any], prefix: str) -> list[str]:
         raise InvalidPayload(
             error_message(
                 "redis-command",
-                "run.redis does not support {name}; use one of {commands}",
+                "run.redis does not support the command {name}; the supported commands are: {commands}",
                 name=name,
                 commands=" ".join(sorted(COMMANDS)),
             )
@@ -110,8 +110,8 @@ def _words(write: Sequence[Any], prefix: str) -> list[str]:
         raise InvalidPayload(
             error_message(
                 "redis-key",
-                "run.redis cannot write the key {key!r}; use run.key('…'), which returns a key that starts with "
-                "{prefix}",
+                "run.redis cannot write the key {key!r}, because it writes only keys under the prefix {prefix!r}; "
+                "build the key with run.key(name)",
                 key=key,
                 prefix=prefix,
             )
@@ -152,7 +152,10 @@ def _argument(value: Any) -> str:
     except UnicodeEncodeError:
         raise InvalidPayload(
             error_message(
-                "redis-encoding", "{text!r} is not valid UTF-8; encode it, for example as JSON", text=text[:80]
+                "redis-encoding",
+                "run.redis cannot write {text!r}, because the string is not valid UTF-8; escape it first, for example "
+                "with json.dumps(…)",
+                text=text[:80],
             )
         ) from None
     return text

@@ -75,7 +75,10 @@ class Workflow:
         archive = option_checks.switch(archive, f"workflow {name!r}: archive")
         check_function(f"workflow {name!r}", function)
         if not inspect.iscoroutinefunction(function):
-            raise ConfigError(f"workflow {name!r}: expected an async def whose first parameter is the Run")
+            raise ConfigError(
+                f"workflow {name!r} is not an async function; define it with `async def`, and make its first parameter "
+                "`run: Run`"
+            )
         first = next(iter(signature_of(function).parameters.values()), None)
         if first is None or not _may_be_run(annotation_of(function, first.annotation)):
             raise ConfigError(
@@ -87,14 +90,14 @@ class Workflow:
         if takes.injected:
             raise ConfigError(
                 f"workflow {name!r}: the parameter {takes.injected[0][0]!r} is injected, but workflow code cannot use "
-                "injected resources, because they could differ in a replay; inject the resource into a step instead"
+                "injected resources; remove the parameter, and inject the resource into a step function instead"
             )
         for parameter, shape in takes.shapes:
             if check := next(filter(None, map(lapsing_check, shape.pydantic)), ""):
                 raise ConfigError(
-                    f"workflow {name!r}: the parameter {parameter!r} has a {check}, which could fail later, because "
-                    "each replay validates the input again. Annotate the parameter with datetime, date or Path, and "
-                    "check the value before you start the run"
+                    f"workflow {name!r}: the parameter {parameter!r} has a {check} annotation, which is not supported: "
+                    "the input is validated again whenever the run resumes, and may no longer be valid by then. "
+                    "Annotate the parameter with datetime, date or Path, and check the value before you start the run"
                 )
         return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive)
 

@@ -386,8 +386,8 @@ class _Copies:
             raise ConfigError(
                 error_message(
                     "step-asyncio-object",
-                    "a step cannot use the workflow's asyncio object ({kind}), because a replay skips the step and "
-                    "would miss the step's changes to the object; return a value from the step, and update the "
+                    "a step cannot use the workflow's asyncio object ({kind}), because the step's changes to the "
+                    "object would be lost when the run is replayed; return a value from the step, and update the "
                     "object in the workflow",
                     kind=type(value).__name__,
                 )
@@ -395,8 +395,8 @@ class _Copies:
         raise ConfigError(
             error_message(
                 "step-iterator",
-                "a step cannot consume the workflow's iterator ({kind}), because a replay skips the step and "
-                "would not advance the iterator; pass a list, or create the iterator in the step",
+                "a step cannot consume the workflow's iterator ({kind}), because the iterator's position would be lost "
+                "when the run is replayed; pass a list to the step, or create the iterator in the step",
                 kind=type(value).__name__,
             )
         )

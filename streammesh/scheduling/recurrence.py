@@ -68,7 +68,10 @@ class Recurrence:
                     "optionally preceded by seconds, such as '0 7 * * mon-fri'"
                 ) from None
             if found is None:
-                raise InvalidSchedule(f"cron={self.cron!r} matches no date in the next 50 years")
+                raise InvalidSchedule(
+                    f"cron={self.cron!r} matches no date in the next 50 years, so the schedule would never fire; check "
+                    "the day, month and weekday fields"
+                )
         elif self.every < 1000 or self.every % 1000:
             raise InvalidSchedule(f"every={self.every / 1000:g} is invalid: expected whole seconds, at least 1")
         if self.start is not None and self.end is not None and self.end < self.start:

@@ -206,7 +206,10 @@ def _convert(value: Any) -> Any:
             seconds = value.total_seconds()
             if kind is not timedelta and timedelta(seconds=seconds) != value:
                 raise TypeError(
-                    error_message("json-nanoseconds", "it has nanoseconds; round it with value.round('us')")
+                    error_message(
+                        "json-nanoseconds",
+                        "it has nanoseconds, but only microseconds can be stored; round it with value.round('us')",
+                    )
                 )
             if value.microseconds and abs(seconds) >= _EXACT_SECONDS:
                 # A float would lose microseconds here, so write a decimal string.
@@ -241,7 +244,11 @@ def _check_offset(value: datetime | time) -> None:
         )
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
         raise TypeError(
-            error_message("json-time-zone", "the UTC offset of its time zone depends on the date; use a datetime")
+            error_message(
+                "json-time-zone",
+                "a time without a date cannot be stored with a time zone whose UTC offset depends on the date; use a "
+                "datetime",
+            )
         )
 
 

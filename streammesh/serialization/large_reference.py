@@ -58,7 +58,9 @@ def reference_in(text: str) -> LargeValue | None:
 def decode_field(text: str, what: str, fetch: str) -> Any:
     """Decode a stored field. For a reference, raise MeshError with the call that can ``fetch`` the value."""
     if large := reference_in(text):
-        raise MeshError(f"the {what} has {large.size} bytes and is not in this record; read it with {fetch}")
+        raise MeshError(
+            f"the {what} is stored separately because it is large ({large.size} bytes); read it with {fetch}"
+        )
     return codec.decode(text, what=what, limit=codec.MAX_VALUE_BYTES)
 
 

@@ -40,7 +40,13 @@ def is_bare_model(kind: Any) -> bool:
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
-        raise Unbuildable(error_message("bare-model", "BaseModel has no fields; use your own subclass of BaseModel"))
+        raise Unbuildable(
+            error_message(
+                "bare-model",
+                "BaseModel has no fields, so it cannot be used as a type annotation; use your own subclass of "
+                "pydantic.BaseModel",
+            )
+        )
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:

@@ -66,7 +66,8 @@ def _decimal(value: Any) -> Decimal:
         raise ValueMismatch(
             error_message(
                 "decimal-digits",
-                "a JSON number with more than 15 digits may have been rounded; pass the Decimal as a string",
+                "this number has more than 15 digits, so it may have been rounded in JSON; pass the Decimal as a "
+                "string",
             )
         )
     return found

@@ -546,7 +546,7 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
     raise Unbuildable(
         error_message(
             "unsupported-key-type",
-            "{annotation} cannot be used as the key of a JSON object",
+            "{annotation} cannot be used as the key of a JSON object; use a key type such as str or int",
             annotation=name_of(annotation),
         )
     )

@@ -142,7 +142,10 @@ class Credentials:
         try:
             auth: object = provider.get_credentials()
         except NotImplementedError:
-            raise ConfigError(f"{expected}; get_credentials_async() alone is not enough") from None
+            raise ConfigError(
+                f"{expected}; the provider must implement that method, because get_credentials_async() alone is not "
+                "enough"
+            ) from None
         if not isinstance(auth, tuple | list) or len(auth) not in (1, 2) or not all(map(_is_text, auth)):
             raise ConfigError(f"{expected}, and each item must be a string")
         return (self._username, *auth) if len(auth) == 1 and self._username else tuple(auth)

@@ -227,8 +227,8 @@ class Embedded:
                     reply = stream.readline()
                     if reply.startswith(b"-NOAUTH"):
                         raise ConfigError(
-                            f"the embedded server in {self.folder} requires the password that was in "
-                            f"{self.folder}/password; restore that file"
+                            f"the embedded server in {self.folder} requires a password, but {self.folder}/password is "
+                            "missing or has changed; restore that file"
                         )
                     return b"\n" + stream.read(int(reply[1:]) + 2) if reply[:1] == b"$" else reply
         except OSError:

@@ -64,7 +64,7 @@ def check_fit(
     if level.disk and level.replicas and _redis_version(info) < (7, 2, 0):
         raise ConfigError(
             f"durability={level.name} is unavailable: the server at {where} is version {version}, and WAITAOF needs "
-            "Redis 7.2"
+            "Redis 7.2; upgrade Redis, or choose another durability level"
         )
 
 

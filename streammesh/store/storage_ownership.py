@@ -183,8 +183,9 @@ class StorageOwnership:
             await self.note("claim", f"{server.id} {since}")
         if (left := number(since) + CLAIM_WAIT_S - now) > 0:
             raise ClaimPending(
-                f"Redis has restarted or failed over, so archiving to and deleting from {self._storage.where} wait "
-                f"until it is clear that this Redis is not a copy. Try again in {left + 1:.0f} s"
+                f"Redis has restarted or failed over, so archiving to and deleting from {self._storage.where} are "
+                "paused while streammesh checks that no other Redis server still uses this storage. Try again in "
+                f"{left + 1:.0f} s"
             )
 
     async def _reject_claim(self, server: RedisServer, state: dict[str, str]) -> None:

@@ -11,7 +11,10 @@ def open_storage(url: object, namespace: str) -> ExternalStorage:
     if isinstance(url, str) and url.startswith("file:///"):
         return DirectoryStorage(url, namespace)
     if not isinstance(url, str) or not url.startswith("s3://"):
-        raise ConfigError("the storage URL must be a string such as file:///absolute/directory or s3://bucket/prefix")
+        raise ConfigError(
+            "unsupported storage URL; the storage URL must be a string such as file:///absolute/directory or "
+            "s3://bucket/prefix"
+        )
     try:
         from streammesh.store.s3_storage import S3Storage
     except ModuleNotFoundError as error:

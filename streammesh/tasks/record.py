@@ -49,7 +49,8 @@ class TaskRecord:
             return TaskState(self.fields["state"])
         except (KeyError, ValueError):
             raise MeshError(
-                f"the record of task {self.id} cannot be read: its state is {self.fields.get('state')!r}"
+                f"the record of task {self.id} cannot be read: its state is {self.fields.get('state')!r}, which is "
+                "not a valid task state; inspect the record in Redis"
             ) from None
 
     @property

@@ -78,9 +78,10 @@ class MeshClock:
                 break
             if steps == MAX_ADVANCE_STEPS:
                 raise RuntimeError(
-                    f"advance() stopped after firing timers at {MAX_ADVANCE_STEPS:,} due times, with "
-                    f"{timedelta(milliseconds=target - due)} remaining; the latest timer was {timer!r}. Skip ahead "
-                    "with jump(), then call advance()"
+                    f"advance() stopped at its limit of {MAX_ADVANCE_STEPS:,} due times, with "
+                    f"{timedelta(milliseconds=target - due)} still to advance, because too many timers fire in this "
+                    f"period; the latest timer was {timer!r}. Use jump() to skip most of the period, then call "
+                    "advance() for the rest"
                 )
             steps += 1
             await self._move(max(0, int(due) - await self._move(0)))
@@ -188,5 +189,8 @@ class MeshClock:
 
 def _ms(by: timedelta) -> int:
     if by < timedelta(0):
-        raise ValueError(f"cannot move the clock by {by}: it moves forward only")
+        raise ValueError(
+            f"cannot move the test clock by {by.total_seconds():g} seconds, because it moves forward only; pass a "
+            "positive duration"
+        )
     return round(by.total_seconds() * 1000)

@@ -82,7 +82,8 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
                 remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
                 details = ", ".join(remaining) or "new work keeps arriving"
                 raise TimeoutError(
-                    f"not idle after {timeout:g} s: {details}; check for a handler that blocks or enqueues endlessly"
+                    f"the agents are not idle after {timeout:g} s: {details}; check for a handler that blocks or "
+                    "enqueues endlessly"
                 )
             # Each poll takes several round trips, so poll less often as the wait grows.
             await asyncio.sleep(min(0.05, max(0.005, (clock() - started) / 20)))

@@ -69,7 +69,8 @@ class Access:
         for candidate in (token, viewer_token):
             if candidate and len(candidate) < MIN_TOKEN_LENGTH:
                 raise ConfigError(
-                    f"the console token has {len(candidate)} characters; it needs at least {MIN_TOKEN_LENGTH}"
+                    f"the console token has {len(candidate)} characters; it needs at least {MIN_TOKEN_LENGTH}. "
+                    "Generate one with `openssl rand -hex 24`"
                 )
         if token and token == viewer_token:
             raise ConfigError("operators and viewers of the console have the same token; use two different tokens")

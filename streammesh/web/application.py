@@ -122,7 +122,7 @@ def create_app(
     Raises `ConfigError` if neither `token` nor `identify` is given, a token is too short, or both tokens are the same.
     """
     if not token and identify is None:
-        raise ConfigError("a console needs token=… or identify=…; otherwise anyone who can reach it could use it")
+        raise ConfigError("a console needs token=… or identify=… to authenticate its users; pass one of them")
     rules = Access(token, hosts, identify, read_only=read_only, viewer_token=viewer_token)
     return application_of(Console(mesh, rules))
 

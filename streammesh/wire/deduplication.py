@@ -114,8 +114,8 @@ def deduplication(
         raise ConfigError(
             error_message(
                 "unique-type",
-                "invalid unique={value}: expected a string or Unique(…). To send a payload field named unique, pass "
-                "the payload as a dict, because unique= is an option of the call",
+                "invalid unique={value}: expected a string or Unique(…). If you meant a payload field named 'unique', "
+                "pass the payload as a dict",
                 value=shown(unique),
             )
         )

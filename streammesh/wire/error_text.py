@@ -100,7 +100,7 @@ def _check_extent(error: BaseException) -> None:
             if cause is not None and id(cause) not in causes:
                 causes.add(id(cause))
                 pending.append(cause)
-    raise ValueError("too many errors for a traceback")
+    raise ValueError(f"cannot format the traceback, because the error links to {_MAX_LINKED_ERRORS} or more exceptions")
 
 
 def traceback_text(error: BaseException, longest_line: int = LONGEST_ERROR) -> str:

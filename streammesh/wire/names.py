@@ -40,7 +40,8 @@ def check_name(name: object, what: str = "name") -> str:
     raise InvalidName(
         error_message(
             "name",
-            "invalid {what} {name}: expected 1 to 64 characters of a-z 0-9 . _ -, starting with a letter or digit",
+            "invalid {what} {name}: expected 1 to 64 characters (lowercase ASCII letters, digits, dots, underscores "
+            "or hyphens), starting with a letter or digit",
             what=what,
             name=shown(name),
         )
@@ -54,12 +55,13 @@ def check_id(id: object, what: str = "id") -> str:
     hint = ""
     if isinstance(id, str) and _KNOWN_ID.match(id):
         hint = error_message(
-            "id-hint", " (~ and / are reserved for generated IDs); replace them with re.sub('[~/]', '.', id)"
+            "id-hint", "; ~ and / are reserved for generated IDs, so replace them with re.sub('[~/]', '.', id)"
         )
     raise InvalidName(
         error_message(
             "id",
-            "invalid {what} {id}: expected 1 to 128 characters of A-Z a-z 0-9 _ . : -{hint}",
+            "invalid {what} {id}: expected 1 to 128 characters (ASCII letters, digits, underscores, dots, colons or "
+            "hyphens){hint}",
             what=what,
             id=shown(id),
             hint=hint,
@@ -74,7 +76,8 @@ def known_id(id: object, what: str = "id") -> str:
     raise InvalidName(
         error_message(
             "known-id",
-            "invalid {what} {id}: expected 1 to 128 characters of A-Z a-z 0-9 _ . : - ~ /",
+            "invalid {what} {id}: expected 1 to 128 characters (ASCII letters, digits, underscores, dots, colons, "
+            "hyphens, tildes or slashes)",
             what=what,
             id=shown(id),
         )

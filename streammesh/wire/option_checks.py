@@ -33,8 +33,9 @@ def addressee(to: object) -> str:
         raise InvalidName(
             error_message(
                 "to-option",
-                "invalid to={value}: expected an agent's ID or name, with 1 to 128 characters of A-Z a-z 0-9 _ . : "
-                '-; to send a payload field named \'to\', pass a dict, as in call("send", {{"to": …}})',
+                "invalid to={value}: expected an agent's ID or name, with 1 to 128 characters (ASCII letters, digits, "
+                "underscores, dots, colons or hyphens). The keyword to= is an option of the call; to send a payload "
+                'field named \'to\', pass a dict, as in call("send", {{"to": …}})',
                 error=error,
                 value=shown(to),
             )
@@ -257,8 +258,8 @@ def sent_headers(headers: object) -> tuple[str, ...]:
         raise InvalidPayload(
             error_message(
                 "headers-size",
-                "too many headers: got {count} with {size} characters, but the limit is 64 headers with 65536 "
-                "characters in total",
+                "too many headers, or headers too long: got {count} with {size} characters in total, but the limits "
+                "are 64 headers and 65536 characters; move large values into the payload",
                 count=len(sent) // 2,
                 size=size,
             )

@@ -52,7 +52,7 @@ def check_text(value: object, what: str) -> str:
         raise InvalidPayload(
             error_message(
                 "string-length",
-                "{what} {value!r}… has {length} characters, but the limit is {limit}",
+                "{what} {value!r}… has {length} characters, but the limit is {limit}; shorten it",
                 what=what,
                 value=value[:40],
                 length=len(value),

@@ -112,7 +112,7 @@ def test_missing_agent_or_key_exits_4_and_invalid_input_exits_2(chat: Cli) -> No
         assert "no live agent has the id or name 'noth'" in outcome.err
     nothing = chat("gossip", "get", "nobodys")
     assert (nothing.code, nothing.out) == (4, "")
-    assert "no agent publishes anything under 'nobodys'" in nothing.err
+    assert "no agent has published a value for the key 'nobodys'" in nothing.err
     own = chat("gossip", "set", "mesh.card", "{}", "--agent", "north")
     assert (own.code, own.out) == (2, "")
     assert "'mesh.card'" in own.err
@@ -127,8 +127,8 @@ def test_disabled_gossip_exits_6_with_a_hint_to_enable_it(cli: Cli, spawn: Spawn
         outcome = cli("gossip", *verb)
         assert (outcome.code, outcome.out) == (6, "")
         assert (
-            "gossip is off at the agents mute.1: it starts automatically at ten agents, or with Agent(..., gossip=True)"
-            in outcome.err
+            "gossip is off on every agent that replied (mute.1); it starts automatically at ten agents, or with "
+            "Agent(..., gossip=True)" in outcome.err
         )
     assert cli.ok("gossip", "peers").out == ""
     assert cli.ok("info", "--sample", "0", "--json").json["gossip"] is None

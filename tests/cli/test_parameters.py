@@ -66,8 +66,8 @@ def test_payload_merges_fields_files_and_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("field", "says"),
     [
-        ("name", "is not a field of a payload; expected name=text"),
-        ("=x", "is not a field"),
+        ("name", "invalid payload argument 'name'; expected name=text"),
+        ("=x", "invalid payload argument"),
         ("text=@nowhere.txt", "there is no file nowhere.txt; for text that starts with @, use text:="),
         ("data:=@nowhere.json", "cannot be read from nowhere.json: No such file"),
     ],

@@ -89,7 +89,7 @@ def test_second_start_with_the_same_id_attaches_or_exits_6(press: Cli) -> None:
         (["start", "page@0"], "invalid version in 'page@0'"),
         (["start", "page@2", "--version", "1"], "page@2 conflicts with --version 1"),
         (["start", "Page!"], "invalid workflow 'Page!'"),
-        (["start", "page", "words"], "'words' is not a field"),
+        (["start", "page", "words"], "invalid payload argument 'words'"),
         (["start", "page", "--signal", "=1"], "invalid --signal '=1'; expected NAME=JSON"),
         (["start", "page", "--signal", "approved=yes"], "payload of signal 'approved'"),
         (["start", "page", "--version", "0"], "--version"),
@@ -256,7 +256,7 @@ def test_filter_applies_the_operation_to_all_matching_runs(press: Cli) -> None:
     in_state(press, "other", "parked")
     batch = ["--workflow", "dry", "--header", "batch=0"]
     for arguments in ([], ["many-0", "--all"]):
-        assert "select the runs to cancel by IDs" in press("run", "cancel", *arguments).err
+        assert "select the runs to cancel in one way only" in press("run", "cancel", *arguments).err
     unasked = press("run", "pause", *batch)
     assert (unasked.code, unasked.out) == (2, "")
     assert "2 runs match; pass --yes to pause them" in unasked.err

@@ -166,7 +166,7 @@ WRONG_OPTIONS: list[tuple[str, Any, str]] = [
     *[("retries", value, "expected an integer") for value in ("3", -1, 1.5, True, None, timedelta(1))],
     ("retry", 3, "did you mean retries=3"),
     ("retry", "3", "is not a retry policy"),
-    ("retry", tenacity.Retrying(stop=cast(Any, 3)), "has stop=3; expected a value such as"),
+    ("retry", tenacity.Retrying(stop=cast(Any, 3)), "invalid stop argument, 3; expected a value such as"),
     ("retry", tenacity.Retrying(retry=cast(Any, OSError)), "expected a value such as tenacity.retry_if_exception_type"),
     ("retry", tenacity.Retrying, "is the class Retrying"),
     ("retry", tenacity.AsyncRetrying, "is the class AsyncRetrying"),

@@ -80,7 +80,7 @@ async def test_with_options_separates_options_from_the_payload(mesh: Mesh) -> No
         InvalidPayload, match=r"has no parameter delay; to set the option, use issue.with_options\(delay=…"
     ):
         await mesh.enqueue(issue, to="ann", delay=5)  # type: ignore[call-overload]
-    with pytest.raises(InvalidName, match=r"~ and / are reserved for generated IDs\); replace them"):
+    with pytest.raises(InvalidName, match=r"~ and / are reserved for generated IDs, so replace them"):
         await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
 
 

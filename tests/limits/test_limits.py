@@ -241,7 +241,7 @@ async def test_invalid_limit_declarations_raise_with_a_fix(mesh: Mesh) -> None:
         agent.limit("api")
     with pytest.raises(ConfigError, match="add each='key'"):
         agent.limit("api", strict=True)
-    with pytest.raises(ConfigError, match=r"expected \(500, 60\)"):
+    with pytest.raises(ConfigError, match=r"expected \(count, seconds\)"):
         agent.limit("api", rate=500)  # type: ignore[arg-type]
 
     @agent.capability("ask", limits=["api"])

@@ -95,8 +95,8 @@ class TaskClaim(Claim):
             if given != self.id:
                 # The claim script replaced an invalid ID with one derived from the stream and entry.
                 raise InvalidPayload(
-                    f"the stream entry's id {given[:80]!r} is invalid: expected 1 to 128 characters of A-Z a-z 0-9 _ "
-                    ". : -"
+                    f"the stream entry's id {given[:80]!r} is invalid: expected 1 to 128 characters (ASCII letters, "
+                    "digits, underscores, dots, colons or hyphens)"
                 )
             text = fields.get("payload", "")
             self.large = reference_in(text) if text.startswith(MARK) else None

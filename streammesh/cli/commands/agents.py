@@ -256,7 +256,9 @@ async def evict(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
     alive = await mesh.agents()
     for id in ids:
         if not any(id == info.id for info in alive) and (same := [info.id for info in alive if info.name == id]):
-            raise click.UsageError(f"{id} is a name, but evict needs an agent ID: one of {', '.join(sorted(same))}")
+            raise click.UsageError(
+                f"{id} is a name, but evict needs an agent ID; use one of these IDs: {', '.join(sorted(same))}"
+            )
     for id in ids:
         await mesh.registry.evict(id, by="cli")
         out.lines([{"id": id, "state": "evicted"}]) if out.json else out.line(id if out.quiet else f"{id}  evicted")

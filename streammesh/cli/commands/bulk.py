@@ -69,5 +69,5 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
 async def stop(mesh: Mesh, out: Output, id: str) -> None:
     """Stop a bulk operation, leaving the remaining items unchanged."""
     if not await mesh.bulk.stop(id, by="cli"):
-        raise WrongState(f"bulk operation {id} has already finished")
+        raise WrongState(f"bulk operation {id} has already finished, so it cannot be stopped")
     out.line(id)

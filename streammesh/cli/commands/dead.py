@@ -186,7 +186,7 @@ async def _select_letters(
     """Return the selected dead letters, asking for confirmation unless they were selected by ID."""
     if not ids and not everything and not any(value is not None for value in filters.values()):
         raise click.UsageError(
-            f"select the dead letters to {verb} by IDs, a filter (--capability --error --since) or --all"
+            f"select the dead letters to {verb}: give their IDs, a filter (--capability, --error or --since), or --all"
         )
     letters = await _find_letters(mesh, ids, **filters)
     if dry_run:

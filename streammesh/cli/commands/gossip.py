@@ -94,7 +94,7 @@ def _gossiping(answers: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     active = [reply for reply in answers if reply.get("active")]
     if not active and any("error" not in reply for reply in answers):
         off = ", ".join(reply["agent"] for reply in answers if "error" not in reply)
-        raise WrongState(f"gossip is off at the agents {off}: {ENABLE_HINT}")
+        raise WrongState(f"gossip is off on every agent that replied ({off}); {ENABLE_HINT}")
     return active
 
 
@@ -248,8 +248,11 @@ async def get(mesh: Mesh, out: Output, key: str, agent: str | None, at: str | No
         out.table(("AGENT", "VALUE"), [(owner, json_text(value)) for owner, value in matches])
     code = _warn_unresponsive(out, answers)
     if not matches and not code:
-        who = f"{agent} publishes nothing" if agent else "no agent publishes anything"
-        raise Missing(f"{who} under {key!r}" + (f", as far as {observer[0]} knows" if observer else ""))
+        if observer:
+            source = f"agent {agent!r}" if agent else "any agent"
+            raise Missing(f"agent {observer[0]!r} has not received a value for the key {key!r} from {source}")
+        who = f"agent {agent!r} has not" if agent else "no agent has"
+        raise Missing(f"{who} published a value for the key {key!r}")
     return code
 
 

@@ -208,7 +208,7 @@ async def resume(mesh: Mesh, out: Output, names: tuple[str, ...], by: str) -> No
 async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: str) -> None:
     """Remove schedules. Work that has already started continues."""
     if bool(names) == stale:
-        raise click.UsageError("give either schedule names or --stale")
+        raise click.UsageError("select the schedules to remove: give either schedule names or --stale, but not both")
     found = await mesh.schedules.stale(await mesh.agents()) if stale else []
     for name in names or [record.name for record in found]:
         if not await mesh.schedules.named(name).remove(by=by):

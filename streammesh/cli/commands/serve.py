@@ -60,7 +60,10 @@ def serve(
     from streammesh.web.server import listen
 
     if anonymous == (tokens_file is not None):
-        raise click.UsageError("use either --tokens-file FILE or, for local development, --anonymous")
+        raise click.UsageError(
+            "the gateway needs exactly one authentication option; use either --tokens-file FILE or, for local "
+            "development, --anonymous"
+        )
     if anonymous and (not is_loopback(host) or public_url or hosts):
         raise click.UsageError(
             "--anonymous works on loopback only, so it cannot be combined with --public-url, --allow-host or a "
@@ -73,7 +76,7 @@ def serve(
     if protocols is not None:
         options["protocols"] = protocols.replace(",", " ").split()
     if not all("=" in hook for hook in hooks):
-        raise click.UsageError("--hook takes NAME=FILE, such as on_push=github.secret")
+        raise click.UsageError("a --hook value has no '='; --hook takes NAME=FILE, such as on_push=github.secret")
     files = dict(hook.split("=", 1) for hook in hooks)
     options["hooks"] = {name: read_text(f"@{file}", "webhook secret").strip() for name, file in files.items()}
     options |= {"url": public_url, "hosts": (*hosts, *([] if host in ("0.0.0.0", "::") else [host]))}

@@ -50,8 +50,9 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
         owner = marker.addresses[-1] if (marker := await storage.ownership.marker()) else ""
     if not (force or has_marker or await has_objects(storage.unguarded)):
         raise Ended(
-            f"{storage.where} has no data in the folder {storage.folder}. Mount the storage, or check the path of your "
-            "copy. To start with an empty storage, pass --force; erase does not reach the runs in the old storage",
+            f"{storage.where} has no data in the folder {storage.folder}. Mount the storage, or check the path of "
+            "your copy. To start with an empty storage, pass --force; `streammesh erase` then cannot delete the runs "
+            "in the old storage",
             1,
         )
     archived = await anext(storage.unguarded.list("runs"), None) is not None
@@ -60,7 +61,7 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
         out.note(f"it belongs to the Redis at {owner}; if that is another mesh, that mesh loses its storage")
     if not yes:
         if not (sys.stdin.isatty() and sys.stderr.isatty()):
-            raise click.UsageError("pass --yes to adopt this storage")
+            raise click.UsageError("cannot ask for confirmation without a terminal; pass --yes to adopt this storage")
         if not click.confirm(f"assign it to the Redis at {mesh.store.where}?", err=True):
             raise Ended("the adoption was not confirmed, so nothing was changed", 1)
     await storage.ownership.adopt()

@@ -108,7 +108,9 @@ def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
     for voter in voters:
         name, _, weight = voter.partition("=")
         if weight and not weight.isdigit():
-            raise click.UsageError(f"--voter {voter!r}: the weight must be an integer")
+            raise click.UsageError(
+                f"invalid --voter {voter!r}: the weight must be an integer without a sign, as in {name}=2"
+            )
         if name in weights:
             raise click.UsageError(f"--voter {name!r} is given twice; list each voter once")
         weights[name] = int(weight or 1)
@@ -272,7 +274,11 @@ async def close(mesh: Mesh, out: Output, id: str) -> int:
     state, _, left = await mesh.votes.close(id, by="cli")
     record = await mesh.votes.record(id)
     if state == "open":
-        raise Ended(f"vote {id} is open for another {left:.1f} s; to end it now: streammesh vote cancel {id}", 5)
+        raise Ended(
+            f"vote {id} is open for another {left:.1f} s, so it cannot be closed yet; wait, or cancel it with "
+            f"`streammesh vote cancel {id}`",
+            5,
+        )
     if record.decision is None:
         raise VoteError(
             f"{id} has no decision, because it is a collection of answers from collect(), not a vote; its state is "

@@ -61,7 +61,8 @@ def web(
         raise Ended(f"the console needs {error.name}: pip install '/path/to/streammesh[web]'", 2) from None
     if token_file is None and not access.is_loopback(host):
         raise click.UsageError(
-            f"--host {host} is reachable from other machines, so it requires --token-file FILE (openssl rand -hex 24)"
+            f"--host {host} is reachable from other machines, so it requires --token-file FILE; create the file with "
+            "`openssl rand -hex 24 > FILE`"
         )
     if base_path and (not base_path.startswith("/") or not base_path.strip("/")):
         raise click.UsageError(f"invalid --base-path {base_path!r}; expected a path such as /mesh")

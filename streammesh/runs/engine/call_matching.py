@@ -195,7 +195,8 @@ class CallMatcher:
             if scope_of(call.path) not in running:
                 reason = "the arguments of the failed call have changed too" if fixed else self._change
                 raise Ambiguous(
-                    call, f"the arguments differ, but the retry may have caused that difference, because {reason}"
+                    call,
+                    f"the two calls have different arguments, but may still be the same operation, because {reason}",
                 )
 
     def _check_same_item(self, path: str, name: Name, fields: Record) -> None:
@@ -226,7 +227,9 @@ class CallMatcher:
                 continue
             if any(all(part not in others for _, others in made) for part in parts & earlier):
                 raise Ambiguous(
-                    call, "both calls share an argument that identifies the item, but another argument has changed"
+                    call,
+                    "the two calls seem to process the same item, because they share an argument that identifies the "
+                    "item, but another argument has changed",
                 )
 
     def _following(self, scope: str) -> RecordedCall | None:

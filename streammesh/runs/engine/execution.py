@@ -219,7 +219,8 @@ class Execution:
             case "end" if record["state"] != "cancelled" and (not done or self.outbox.records):
                 action = f"issues {named(self.outbox.records[0])}" if self.outbox.records else "continues"
                 raise NonDeterminism(
-                    f"the journal ends here because the run finished, but the code {action}{self.lifecycle.where()}"
+                    "the code does not match the journal: the recorded run finished at this point, but the code "
+                    f"{action}{self.lifecycle.where()}"
                 )
 
     def _settling(self, first: Callable[[], object]) -> Iterator[None]:

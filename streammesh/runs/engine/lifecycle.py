@@ -32,8 +32,8 @@ class ContinueAsNew(BaseException):
         super().__init__(
             error_message(
                 "continue-elsewhere",
-                "only the workflow function can call run.continue_as_new(…); set an asyncio.Event here, and let the "
-                "workflow function wait for the event and then make the call",
+                "run.continue_as_new(…) was called outside the main workflow function; set an asyncio.Event instead, "
+                "and let the workflow function wait for that event and then call run.continue_as_new(…)",
             )
         )
         self.fields = fields

@@ -56,7 +56,7 @@ def topology_url(url: str) -> TopologyURL | None:
     options = parse_qsl(query, keep_blank_values=True)
     sentinel_options = {name: value for name, value in options if name in _SENTINEL_OPTIONS}
     if sentinel_options and kind != "sentinel":
-        raise InvalidURL(f"{min(sentinel_options)} is an option of redis+sentinel:// only")
+        raise InvalidURL(f"{min(sentinel_options)} is an option of redis+sentinel:// only; remove it from this URL")
     plain = [(name, value) for name, value in options if name not in (*_SENTINEL_OPTIONS, "map")]
     secure = _parse_sentinel_ssl(sentinel_options.get("sentinel_ssl", "true" if scheme == "rediss" else "false"))
     username, password = (sentinel_options.get(name, "") for name in ("sentinel_username", "sentinel_password"))

@@ -40,13 +40,18 @@ def check_typed_count(form: dict[str, str]) -> None:
     """Raise InvalidPayload unless the form comes from a preview, and the user has typed a large count."""
     counted = form.get("count", "")
     if not counted.isdecimal() or (must_type(int(counted[:9])) and form.get("typed", "").strip() != counted):
-        raise InvalidPayload(f"nothing was done: type the number {counted[:9]} to confirm")
+        raise InvalidPayload(
+            f"nothing was done, because the number of affected items was not confirmed; type the number {counted[:9]} "
+            "to confirm"
+        )
 
 
 def _choice(params: dict[str, str]) -> dict[str, str]:
     found = {name: text for name in _FIELDS if (text := params.get(name, "").strip())}
     if found.get("verb") not in VERBS:
-        raise InvalidPayload(f"invalid verb {found.get('verb')!r:.40}; expected {', '.join(VERBS)}")
+        raise InvalidPayload(
+            f"invalid verb {found.get('verb')!r:.40} for a bulk operation; expected one of: {', '.join(VERBS)}"
+        )
     return found
 
 

@@ -169,7 +169,10 @@ async def retry_all(console: Console, request: Request) -> Response:
     check_typed_count(form)
     filters = _filters(form, "group")
     if "ended_until" not in filters.values:
-        raise InvalidPayload("nothing was done: open the preview of the retry, and confirm it there")
+        raise InvalidPayload(
+            "nothing was done, because the retry was not confirmed from its preview page; open the preview, and "
+            "confirm the retry there"
+        )
     try:
         report = await _retry_matches(mesh, filters, lambda run: retry_run(mesh.journal, run.id, by))
     finally:

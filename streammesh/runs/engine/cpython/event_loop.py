@@ -306,7 +306,8 @@ class RunLoop(asyncio.AbstractEventLoop):
             raise ValueError(
                 error_message(
                     "timer-length",
-                    "invalid delay {delay!r}: a timer in a workflow can last at most {limit:.0f} seconds",
+                    "cannot set a timer for {delay!r} seconds, because the limit in a workflow is {limit:.0f} seconds; "
+                    "use a shorter sleep or timeout",
                     delay=when - self.now,
                     limit=MAX_TIMER_S,
                 )
@@ -345,8 +346,8 @@ class RunLoop(asyncio.AbstractEventLoop):
                 raise TypeError(
                     error_message(
                         "as-completed",
-                        "in a workflow, asyncio.as_completed needs coroutines in a fixed order; pass a list "
-                        "of coroutines, or pass tasks",
+                        "in a workflow, asyncio.as_completed cannot take coroutines from a set or an iterator, because "
+                        "their order could differ in a replay; pass a list of coroutines, or pass tasks",
                     )
                 )
             made = {

@@ -56,8 +56,8 @@ def refuse_outside() -> NoReturn:
     raise RuntimeError(
         error_message(
             "run-outside",
-            "the Run was used in a step, a thread or a finalizer, but only workflow code may use the Run; pass plain "
-            "values to the step as arguments, and use the step's result in the workflow",
+            "the workflow's `run` object was used in a step, a thread or a finalizer, but only workflow code may use "
+            "the Run; call run's methods in the workflow function, and pass only plain values to steps",
         )
     )
 
