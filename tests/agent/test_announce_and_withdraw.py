@@ -109,7 +109,7 @@ async def test_withdrawal_finishes_running_tasks_and_starts_no_new_tasks(mesh: M
     assert await here.result(timeout=10) == "bob read mine"
 
 
-async def test_cancelled_withdrawal_keeps_the_capability_offered(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_keeps_serving_a_capability_if_its_withdraw_call_is_cancelled(mesh: Mesh, serve: Serve) -> None:
     go, began = asyncio.Event(), list[str]()
     agent = reading("ann", go, began)
     await serve(agent)
@@ -179,7 +179,9 @@ async def test_agents_are_found_by_version_and_metadata(mesh: Mesh, serve: Serve
     assert (await mesh.call("summarize", text="x", timeout=10)).endswith(": x")
 
 
-async def test_announced_version_reaches_peers_through_the_membership_feed(mesh: Mesh, serve: Serve) -> None:
+async def test_other_agents_see_the_new_version_and_metadata_of_an_announced_capability(
+    mesh: Mesh, serve: Serve
+) -> None:
     observer, agent = plain("observer"), summarizing("ann", 1)
     await serve(observer)
     id = await serve(agent)

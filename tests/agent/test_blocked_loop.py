@@ -22,7 +22,7 @@ def quick(folder: str) -> str:
 
 
 @pytest.mark.parametrize("way", ["thread", "process", "batch", "can_handle"])
-async def test_handler_that_finishes_in_time_does_not_time_out_because_the_event_loop_was_blocked(
+async def test_blocked_event_loop_causes_no_timeout_for_a_handler_that_finished_in_time(
     url: str, namespace: str, tmp_path: Path, way: Any
 ) -> None:
     agent = Agent("shop", lease=20)

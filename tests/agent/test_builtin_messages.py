@@ -53,7 +53,7 @@ async def test_user_handler_overrides_a_builtin_message(url: str, namespace: str
 
 
 @pytest.mark.anyio
-async def test_left_event_lists_the_capabilities_of_the_agent(url: str, namespace: str) -> None:
+async def test_event_for_an_agent_leaving_the_mesh_lists_its_capabilities(url: str, namespace: str) -> None:
     agent = Agent("leaver")
 
     @agent.capability("alpha")

@@ -76,7 +76,7 @@ def test_cancelling_all_asyncio_tasks_harms_neither_other_work_nor_the_agent(
 
 
 @pytest.mark.anyio
-async def test_application_can_stop_its_agent_by_cancelling_all_tasks(url: str, namespace: str) -> None:
+async def test_application_can_stop_its_agent_by_cancelling_all_asyncio_tasks(url: str, namespace: str) -> None:
     agent = Agent("finding", lease=1.0)
 
     @agent.capability("find")
@@ -128,7 +128,7 @@ DRAINING = ABANDONED.replace(
 
 
 @pytest.mark.parametrize("application", [ABANDONED, DRAINING], ids=["at work", "draining"])
-def test_agent_whose_mesh_is_closed_under_it_leaves_no_pending_asyncio_task(
+def test_closing_the_mesh_while_its_agent_runs_leaves_no_pending_asyncio_task(
     script: Callable[..., subprocess.Popen[str]], application: str
 ) -> None:
     """Its mesh is closed under it, and then the loop: nobody but itself could end what is not listed."""
@@ -163,7 +163,7 @@ raise SystemExit(agent.run(URL, namespace=SPACE))
 """
 
 
-def test_task_factory_set_by_a_handler_does_not_create_agent_tasks(
+def test_agent_keeps_working_after_a_handler_installs_a_failing_asyncio_task_factory(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(UNWILLING)

@@ -35,7 +35,7 @@ def tasks_of_agents() -> list[asyncio.Task[Any]]:
     return [one for one in found if "AgentRuntime" in repr(one.get_coro())]
 
 
-async def test_an_agent_in_a_cancelled_scope_finishes_its_work_and_leaves(url: str, namespace: str) -> None:
+async def test_agent_finishes_its_task_and_exits_when_its_anyio_scope_is_cancelled(url: str, namespace: str) -> None:
     slow = Slow("slow")
     async with Mesh.connect(url, namespace=namespace) as mesh:
         for turn in (1, 2):
@@ -101,7 +101,7 @@ async def test_a_mesh_drains_its_agents_before_it_closes(url: str, namespace: st
         assert await mesh.agents() == []
 
 
-async def test_closing_the_mesh_under_its_agent_does_not_fail_tasks(
+async def test_task_interrupted_by_closing_the_mesh_succeeds_on_another_agent(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = Slow("first", takes=30), Slow("second", takes=0)

@@ -39,7 +39,7 @@ class Server:
         return ChunkWriter(mesh, "ann.1")
 
 
-async def test_outcome_waits_for_chunks_in_flight() -> None:
+async def test_finish_waits_until_pending_stream_chunks_are_written() -> None:
     server, context = Server(), TaskContext.fake()
     writer = server.writer()
     writer.give(context, b"1")

@@ -15,7 +15,7 @@ from streammesh.testing.until_idle import run_until_idle, working
 from tests.support.eventually import eventually
 
 
-async def test_task_expires_even_if_the_server_clock_appears_to_lag(mesh: Mesh) -> None:
+async def test_running_task_expires_even_if_the_agent_underestimates_the_redis_time(mesh: Mesh) -> None:
     """The agent's idea of the server's clock moves with every beat: found by a chaos run, where such tasks died as
     failed.
     """
@@ -37,7 +37,7 @@ async def test_task_expires_even_if_the_server_clock_appears_to_lag(mesh: Mesh) 
     await serving
 
 
-async def test_task_without_a_capable_agent_expires_while_any_agent_runs(mesh: Mesh) -> None:
+async def test_task_expires_even_if_no_running_agent_offers_its_capability(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.workflow("asks")
@@ -59,7 +59,7 @@ async def test_task_without_a_capable_agent_expires_while_any_agent_runs(mesh: M
 
 
 @pytest.mark.parametrize("deadline", ["99999999999999.5", "9e99", "99999999999999x"])
-async def test_non_integer_raw_deadline_dead_letters_or_expires_the_task(mesh: Mesh, deadline: str) -> None:
+async def test_task_added_by_xadd_with_a_non_integer_deadline_ends_dead_or_expired(mesh: Mesh, deadline: str) -> None:
     agent = Agent("ann")
 
     @agent.capability("ponder")

@@ -82,7 +82,7 @@ def test_child_process_does_not_inherit_the_watchdog_timer() -> None:
     assert process.returncode == 0
 
 
-def test_watchdog_does_not_take_a_signal_that_the_application_uses() -> None:
+def test_watchdog_stays_off_if_the_application_already_uses_its_os_signal() -> None:
     code = (
         "stop()\n"
         "signal.signal(forced_exit.GIL_WATCHDOG_SIGNAL, signal.SIG_IGN)\n"
@@ -141,7 +141,9 @@ if __name__ == "__main__":
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("kind", ["def", "async def"])
-async def test_step_that_holds_the_gil_makes_its_run_stuck(url: str, namespace: str, tmp_path: Path, kind: str) -> None:
+async def test_run_becomes_stuck_after_its_gil_holding_step_kills_the_agent_six_times(
+    url: str, namespace: str, tmp_path: Path, kind: str
+) -> None:
     """Whatever watches over the agent starts it again, each time."""
     assert GIL_WATCHDOG_SIGNAL is not None
     (tmp_path / "app.py").write_text(APP.replace("def hold", f"{kind} hold"))

@@ -392,7 +392,9 @@ async def test_handler_that_honors_a_timeout_can_clean_up_and_raise_its_own_erro
 
 
 @pytest.mark.full
-async def test_explain_reports_a_task_waiting_for_a_child_that_has_no_free_slot(mesh: Mesh, serve: Serve) -> None:
+async def test_explain_reports_that_a_task_waits_for_a_subtask_while_all_slots_are_busy(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("narrow", slots=1)
 
     @agent.capability("child")
@@ -437,7 +439,7 @@ async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(m
         await mesh.call("uncancels", timeout=5)
 
 
-async def test_each_thread_attempt_sees_its_own_timeout_flag(mesh: Mesh, serve: Serve) -> None:
+async def test_sync_handler_sees_cancel_requested_in_each_attempt_that_times_out(mesh: Mesh, serve: Serve) -> None:
     agent, ended = Agent("looks", slots=2), []
 
     @agent.capability("looks", timeout=0.05, retries=1)

@@ -15,7 +15,9 @@ from tests.support.serving import serving
 pytestmark = pytest.mark.anyio
 
 
-async def test_lazy_payloads_are_consumed_in_the_handler_thread(url: str, namespace: str) -> None:
+async def test_generator_passed_to_enqueue_many_by_a_sync_handler_runs_off_the_event_loop(
+    url: str, namespace: str
+) -> None:
     agent, release = Agent("importer"), threading.Event()
 
     @agent.capability("row")

@@ -41,7 +41,9 @@ async def order(run: Run) -> None:
 """
 
 
-async def test_a_workflow_sees_middleware_variables_and_knows_when_it_replays(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_sees_context_variables_set_by_middleware_and_the_replaying_flag(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, activation, seen = Agent("shop"), ContextVar("activation", default=0), []
 
     @agent.around
@@ -85,7 +87,7 @@ async def test_library_log_records_have_context_fields(
 
 
 @pytest.mark.full
-async def test_the_json_format_covers_handlers_workflows_and_workers(
+async def test_json_logs_from_handlers_workflows_and_worker_processes_have_context_fields(
     mesh: Mesh, url: str, namespace: str, tmp_path: Path
 ) -> None:
     (tmp_path / "shop.py").write_text(APP)

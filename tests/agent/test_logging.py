@@ -339,7 +339,7 @@ async def test_payload_constructor_error_is_logged_with_its_traceback(
     assert "hunter2" not in caplog.text + dead.value.detail
 
 
-async def test_run_that_leaks_cancelled_error_through_middleware_logs_one_error(
+async def test_workflow_with_middleware_that_raises_cancelled_error_logs_exactly_one_error(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("ann")

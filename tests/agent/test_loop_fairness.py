@@ -13,7 +13,7 @@ from streammesh.runtime.give_way import LOOP_BUDGET_S, LoopBudget
 pytestmark = pytest.mark.anyio
 
 
-async def test_ready_coroutines_take_turns_with_other_event_loop_work() -> None:
+async def test_cpu_heavy_work_yields_to_the_event_loop_when_its_time_budget_is_used() -> None:
     """Each of them may compute for long, as workflows do between two steps: all at once would end their agent."""
     loop, budget, seen = asyncio.get_running_loop(), LoopBudget(), list[str]()
 

@@ -10,7 +10,7 @@ import pytest
 from streammesh.runtime import to_thread_executor
 
 
-async def test_default_executor_adds_a_thread_for_each_abandoned_call(
+async def test_cancelled_calls_that_still_hang_do_not_exhaust_the_default_executor(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(to_thread_executor, "THREADS", 1)

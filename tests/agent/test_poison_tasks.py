@@ -21,7 +21,7 @@ def lost(id: str, deaths: int) -> Any:
     return cast(Any, SimpleNamespace(id=id, deaths=deaths, attempt=1))
 
 
-async def test_suspect_tasks_run_one_at_a_time_with_fewest_deaths_first(
+async def test_tasks_that_may_have_crashed_agents_run_one_at_a_time_fewest_crashes_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(suspects, "SOLO_TURN_S", 0.01)
@@ -47,7 +47,7 @@ async def test_suspect_tasks_run_one_at_a_time_with_fewest_deaths_first(
     assert said == [f"{id} {turn}" for id in ("first", "second", "bad", "worst") for turn in ("now", "over")]
 
 
-async def test_task_that_has_lost_two_agents_records_each_further_attempt_before_it_starts(mesh: Mesh) -> None:
+async def test_attempt_is_recorded_before_it_starts_if_two_agents_died_running_the_task(mesh: Mesh) -> None:
     agent, seen = Agent("careful"), dict[str, Any]()
 
     @agent.capability("look")

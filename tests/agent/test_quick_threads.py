@@ -17,7 +17,7 @@ class Quick(ThreadPoolExecutor):
         return future
 
 
-async def test_chunk_from_a_fast_thread_arrives_before_its_result() -> None:
+async def test_stream_chunk_from_a_thread_that_returns_immediately_arrives_before_its_result() -> None:
     loop, chunks = asyncio.get_running_loop(), list[str]()
     with Quick() as threads:
         await in_thread(lambda: loop.call_soon_threadsafe(chunks.append, "chunk"), threads)

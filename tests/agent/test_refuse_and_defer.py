@@ -106,7 +106,7 @@ async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mes
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.full
-async def test_task_reaches_an_agent_that_accepts_its_payload_during_a_rollout(
+async def test_payload_with_a_new_field_goes_to_the_upgraded_agent_during_a_rollout(
     mesh: Mesh, serve: Serve, isolation: Literal["inline", "process"]
 ) -> None:
     old, new = Agent("old", lease=2.0), Agent("new", lease=2.0)
@@ -163,7 +163,7 @@ async def test_task_refused_by_all_agents_is_dead_lettered_before_its_deadline(m
     await mesh.dead.remove(letter)
 
 
-async def test_deferred_task_runs_later_without_a_failure(mesh: Mesh, serve: Serve) -> None:
+async def test_task_deferred_by_can_handle_runs_later_and_counts_no_failure(mesh: Mesh, serve: Serve) -> None:
     did: list[str] = []
     asked: list[str] = []
     await serve(translator("later", lambda _: Defer(0.1) if len(asked) < 3 else True, did, asked))
@@ -190,7 +190,9 @@ async def test_handler_can_refuse_its_task(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("mode", ["async", "thread"])
-async def test_hanging_can_handle_is_bounded_by_the_capability_timeout(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_task_is_dead_lettered_if_can_handle_exceeds_the_capability_timeout(
+    mesh: Mesh, serve: Serve, mode: str
+) -> None:
     agent, ended = Agent("waiting", lease=1.0, slots=1), threading.Event()
 
     @agent.capability("work", timeout=0.2)

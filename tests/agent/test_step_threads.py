@@ -55,7 +55,7 @@ async def test_cancelling_a_step_that_waits_for_a_thread_does_not_block_the_next
     assert did == [0, 2, 4, 6, 8, 9]
 
 
-async def test_function_is_rejected_and_never_runs_if_no_thread_can_be_started() -> None:
+async def test_in_thread_raises_refuse_and_skips_the_function_if_no_thread_can_start() -> None:
     class Full(ThreadPoolExecutor):
         queued: Callable[[], Any]
 
@@ -102,7 +102,9 @@ async def test_finish_callback_runs_in_the_same_thread_as_the_function(function:
     assert caught.value.error.args == (1, on_loop)
 
 
-async def test_run_that_fills_the_pool_leaves_a_thread_for_each_other_run(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_other_runs_still_get_a_thread_when_one_run_fills_the_step_thread_pool(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(local_steps, "SLOT_WAIT_S", 0.0)
     monkeypatch.setattr(local_steps, "THREADS", 2)
     threads, over, begun = Threads("a", 1), threading.Event(), list[int]()

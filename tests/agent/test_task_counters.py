@@ -52,7 +52,7 @@ def test_attempt_is_counted_with_its_wait_and_run_times() -> None:
     }
 
 
-def test_takeover_is_counted_separately_from_other_attempts() -> None:
+def test_attempt_taken_over_from_another_agent_is_counted_as_reclaimed() -> None:
     counts = counted()
     counts.began(claim(attempt=2))
     again = claim(attempt=3)
@@ -63,7 +63,7 @@ def test_takeover_is_counted_separately_from_other_attempts() -> None:
     assert sum(count for name, count in found.items() if name.startswith("wait_to_")) == 1
 
 
-def test_report_is_repeated_until_redis_acknowledges_it() -> None:
+def test_same_counter_report_is_resent_until_redis_acknowledges_it() -> None:
     counts = counted()
     assert counts.report() == (0, "")
     counts.began(claim())

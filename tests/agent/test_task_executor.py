@@ -98,7 +98,9 @@ async def test_sync_handler_arguments_and_result_are_converted_in_its_thread(mes
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("isolation", ["inline", "thread"])
-async def test_unusual_handler_exit_fails_only_its_task(mesh: Mesh, way: str, isolation: str) -> None:
+async def test_handler_that_calls_sys_exit_or_raises_an_unusual_error_fails_only_its_task(
+    mesh: Mesh, way: str, isolation: str
+) -> None:
     end, said = WAYS[way]
     agent = Agent("odd", slots=8)
 
@@ -131,7 +133,9 @@ async def test_rejection_with_an_unencodable_message_still_fails_the_task(mesh: 
 
 
 @pytest.mark.parametrize("way", [way for way in WAYS if "end of time" not in way and "careless" not in way])
-async def test_unusual_message_handler_exit_reaches_the_requester(mesh: Mesh, way: str) -> None:
+async def test_sys_exit_or_unusual_error_in_a_message_handler_raises_remote_error_in_the_caller(
+    mesh: Mesh, way: str
+) -> None:
     end, said = WAYS[way]
     agent = Agent("odd", lease=1.0, slots=2)
     agent.on("plain")(lambda message: end())
@@ -168,7 +172,7 @@ async def test_non_json_result_dead_letters_the_task(mesh: Mesh, returned: Any) 
         await task.result(1)
 
 
-async def test_warning_is_logged_once_if_an_option_has_the_name_of_a_handler_parameter(
+async def test_passing_a_task_option_named_like_a_handler_parameter_warns_once(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, name = Agent("store"), f"list-{mesh.namespace}"
@@ -184,7 +188,7 @@ async def test_warning_is_logged_once_if_an_option_has_the_name_of_a_handler_par
     assert caplog.text.count("the option key=") == 1
 
 
-async def test_attempt_is_freed_without_the_garbage_collector(mesh: Mesh) -> None:
+async def test_finished_attempt_objects_are_freed_without_the_cyclic_garbage_collector(mesh: Mesh) -> None:
     agent = Agent("store")
 
     @agent.capability("noop")
@@ -200,7 +204,7 @@ async def test_attempt_is_freed_without_the_garbage_collector(mesh: Mesh) -> Non
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-async def test_a_fork_of_a_handler_cannot_emit(mesh: Mesh) -> None:
+async def test_emit_raises_config_error_in_a_process_forked_by_a_handler(mesh: Mesh) -> None:
     agent = Agent("store")
 
     @agent.capability("forks")
@@ -240,7 +244,7 @@ async def test_reject_raised_in_response_to_cancellation_is_ignored(mesh: Mesh, 
     assert (await task.record()).state == state
 
 
-async def test_batch_context_requests_cancellation_after_a_timeout(mesh: Mesh) -> None:
+async def test_batch_timeout_sets_cancel_requested_on_the_task_context(mesh: Mesh) -> None:
     agent, seen = Agent("store"), list[TaskContext]()
 
     @agent.batch("embed", size=1, timeout=0.05)

@@ -25,7 +25,7 @@ def read_work() -> list[Any]:
     return [local.work, os.getpid()]
 
 
-async def test_hooks_surround_handlers_batches_and_steps(mesh: Mesh) -> None:
+async def test_thread_hooks_run_before_and_after_sync_handlers_batches_and_steps(mesh: Mesh) -> None:
     agent, hooks = Agent("shop"), Agent("hooks")
     events: list[tuple[str, int]] = []
 
@@ -100,7 +100,7 @@ async def test_hook_runs_in_the_worker_process(mesh: Mesh, isolation: Any) -> No
     assert pid != os.getpid()
 
 
-async def test_unusable_hooks_are_rejected(mesh: Mesh) -> None:
+async def test_async_non_generator_or_non_importable_thread_hook_raises_config_error(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     async def asynchronous(work: Work) -> Any:

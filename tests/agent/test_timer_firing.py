@@ -21,7 +21,7 @@ from streammesh.agent.liveness.maintenance import BUSY_ROUND_TRIP_S, MAX_SHARD_W
         (MAX_SHARD_WAIT_S / 4, None, 1),
     ],
 )
-async def test_agent_fires_a_bounded_number_of_timer_batches_in_a_row(
+async def test_agent_limits_how_long_it_fires_due_timers_without_a_break(
     monkeypatch: pytest.MonkeyPatch, round_trip: float, next_in: float | None, calls: int
 ) -> None:
     shards: list[int] = []

@@ -123,7 +123,7 @@ class Wordless(Exception):
 
 
 @pytest.mark.usefixtures("spans")
-async def test_span_does_not_replace_the_handler_error(url: str, namespace: str) -> None:
+async def test_tracing_preserves_the_type_of_a_handler_error_whose_str_raises(url: str, namespace: str) -> None:
     agent = Agent("mute")
 
     @agent.capability("fail")
@@ -206,7 +206,9 @@ async def test_tracestate_and_baggage_survive_retries_and_workflows(
     assert all(span.status.is_ok and "error.type" not in span.attributes for span in retried)
 
 
-async def test_failed_send_has_an_error_type(url: str, namespace: str, spans: InMemorySpanExporter) -> None:
+async def test_span_of_a_failed_enqueue_records_the_error_type(
+    url: str, namespace: str, spans: InMemorySpanExporter
+) -> None:
     spans.clear()
     async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh:
         with pytest.raises(InvalidPayload):

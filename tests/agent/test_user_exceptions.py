@@ -215,7 +215,7 @@ async def test_any_exception_in_a_handler_dead_letters_its_task(
 
 
 @MODES
-async def test_any_exception_in_a_predicate_dead_letters_its_task(mesh: Mesh, serve: Serve, mode: str) -> None:
+async def test_any_exception_in_can_handle_dead_letters_its_task(mesh: Mesh, serve: Serve, mode: str) -> None:
     agent = Agent("odd")
     agent.can_handle("asked")(raising(mode, lambda payload, load: payload["way"]))
 
@@ -364,7 +364,7 @@ async def test_any_exception_in_a_membership_watcher_is_logged(
     await still_well(mesh, agent)
 
 
-async def test_code_that_cancels_its_own_asyncio_task_fails_only_that_work(
+async def test_user_callback_that_cancels_its_own_asyncio_task_fails_without_harming_the_agent(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, seen = Agent("odd", slots=2), []
@@ -501,7 +501,7 @@ async def test_awaitable_returned_by_a_sync_function_is_awaited() -> None:
     assert isinstance(raised.value.error, SystemExit)
 
 
-def test_closing_the_call_closes_the_user_coroutine() -> None:
+def test_closing_the_call_function_coroutine_also_closes_the_user_coroutine() -> None:
     waits: list[str] = []
 
     async def wait() -> None:

@@ -71,7 +71,9 @@ def answering(name: str) -> Any:
     return whoami
 
 
-async def test_declined_bid_has_a_reason_and_closes_the_auction_immediately(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_ends_immediately_and_records_the_reason_if_the_only_bidder_declines(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = summarizer("picky", eta=1)
     agent.bidders["summarize"] = lambda call: Refusal("too short")
     await serve(agent)
@@ -102,7 +104,9 @@ async def test_auction_without_bids_queues_the_task_unless_fallback_is_disabled(
     assert await queued.result(timeout=10) == "late: later"
 
 
-async def test_same_auction_id_attaches_or_conflicts(mesh: Mesh, serve: Serve) -> None:
+async def test_reused_auction_id_returns_the_existing_auction_or_raises_if_the_payload_differs(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(summarizer("only", eta=1))
     first = await mesh.auction("summarize", text="x", id="doc-1")
     again = await mesh.auction("summarize", text="x", id="doc-1")
@@ -121,7 +125,7 @@ async def test_only_the_named_bidders_are_asked(mesh: Mesh, serve: Serve) -> Non
         await mesh.auction("summarize", text="x", bidders=["nobody"])
 
 
-async def test_auction_can_be_cancelled_before_and_after_confirmation(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_can_be_cancelled_while_its_task_is_queued_or_running(mesh: Mesh, serve: Serve) -> None:
     begun, never = asyncio.Event(), asyncio.Event()
     agent = Agent("slow", slots=1, lease=2.0)
 

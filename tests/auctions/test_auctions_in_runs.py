@@ -67,12 +67,12 @@ async def test_auction_result_is_returned_to_the_workflow(mesh: Mesh, serve: Ser
     assert await mesh.auctions.unfinished() == []
 
 
-async def test_workflow_can_catch_no_bids(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_can_catch_the_error_of_an_auction_without_bids(mesh: Mesh, serve: Serve) -> None:
     await serve(publisher())
     assert await (await mesh.start("hope")).result(10) == "no agent took the work: no_bids"
 
 
-async def test_abandoned_auction_is_cancelled(mesh: Mesh, serve: Serve) -> None:
+async def test_auction_is_cancelled_if_the_workflow_times_out_waiting_for_its_result(mesh: Mesh, serve: Serve) -> None:
     await serve(publisher())
     run = await mesh.start("impatient", id="p-2")
     assert await run.result(10) == "gave up"

@@ -55,7 +55,7 @@ async def test_truncated_request_does_not_execute_the_command(port, namespace):
 
 
 @pytest.mark.parametrize(("cut", "answer"), [(True, b""), (False, b"+PONG\r\n")])
-async def test_connection_that_the_proxy_stalls_is_later_closed_or_resumed(port, cut, answer):
+async def test_stalling_proxy_withholds_the_reply_and_then_closes_or_resumes_the_connection(port, cut, answer):
     async with Proxy(port) as proxy:
         reader, writer = await asyncio.open_connection("127.0.0.1", proxy.port)
         swallowing = asyncio.create_task(proxy.swallow(0.2, cut=cut))
@@ -79,7 +79,7 @@ async def test_proxy_closes_the_client_connection_if_the_server_is_down():
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_fault_schedule_is_deterministic_and_has_enough_kills(seed):
+def test_fault_schedule_is_reproducible_and_includes_agent_kills_and_server_kills(seed):
     faults = schedule(seed, 40, 4)
     assert faults == schedule(seed, 40, 4)
     kinds = Counter(fault.kind for fault in faults)

@@ -53,7 +53,7 @@ def test_truncated_line_is_ignored_only_at_the_end_of_a_file(tmp_path: Path) -> 
         read_history(tmp_path)
 
 
-def test_call_is_recorded_as_ok_failed_or_unknown(tmp_path: Path) -> None:
+def test_recorder_logs_successful_failed_and_interrupted_calls_as_ok_fail_and_info(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "client")
     with recorder.call("enqueue", "good", due=17) as call:
         call.ok(created=True)
@@ -73,7 +73,7 @@ def test_call_is_recorded_as_ok_failed_or_unknown(tmp_path: Path) -> None:
     assert read_history(tmp_path)[0].data == {"due": 17}
 
 
-def test_settlement_results_map_to_history_phases(tmp_path: Path) -> None:
+def test_recorder_logs_accepted_stale_and_unknown_settles_as_ok_fail_and_info(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "a")
     for word in ("ok", "stale", ""):
         recorder.settling("t", 1, "a.1", "complete", "17")
@@ -86,7 +86,7 @@ def test_unknown_fault_raises_value_error(tmp_path: Path) -> None:
         Recorder(tmp_path, "driver").fault("meteor", "a.1", 0.0)
 
 
-def test_final_redis_state_is_read_completely(server: Server) -> None:
+def test_read_final_returns_task_records_queues_timers_dead_letters_and_ttls(server: Server) -> None:
     client = redis.Redis.from_url(server.url, decode_responses=True, protocol=2)
     prefix = "{recorded}:"
     stream = f"{prefix}tasks:echo"
@@ -111,7 +111,7 @@ def test_final_redis_state_is_read_completely(server: Server) -> None:
     assert 0 < (final.ttls[f"{prefix}task:t2"] or 0) <= 60_000
 
 
-def test_ledger_records_every_execution_but_each_effect_once(server: Server) -> None:
+def test_ledger_records_every_attempt_but_applies_a_task_side_effect_only_once(server: Server) -> None:
     client = redis.Redis.from_url(server.url, decode_responses=True, protocol=2)
     ledger = Ledger(client, "recorder-ledger")
     assert ledger.execute("t", 1, "a.1") <= ledger.execute("t", 2, "b.2")

@@ -51,7 +51,7 @@ def test_nothing_is_lost_and_nothing_is_settled_twice(seed):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_checker_detects_unfenced_settlements(seed):
+def test_checker_detects_tasks_settled_twice_when_stale_attempts_are_allowed_to_settle(seed):
     """The same run with agents whose settlements are not fenced has to fail, or the runs above prove nothing."""
     for one in range(seed, seed + 3):
         outcome = run(one, tasks=600, faults=12, shares=ZOMBIES, mutant="unfenced")

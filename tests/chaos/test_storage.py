@@ -171,7 +171,9 @@ end
         ),
     ],
 )
-async def test_acknowledged_work_survives_and_no_value_is_left(request, monkeypatch, tmp_path, kind, topology, rounds):
+async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no_large_values(
+    request, monkeypatch, tmp_path, kind, topology, rounds
+):
     rng = random.Random(f"{request.config.getoption('--chaos-seed')} {kind} {topology}")
     async with AsyncExitStack() as stack:
         if kind == "directory":

@@ -123,7 +123,9 @@ def test_threads_started_by_the_app_do_not_prevent_exit(spawn: Spawner, tmp_path
     assert "abandoned: metrics" in process.err
 
 
-def test_an_app_that_gevent_has_patched_is_served_with_a_warning(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_agent_warns_about_gevent_patching_and_runs_only_tasks_without_process_isolation(
+    cli: Cli, spawn: Spawner, tmp_path: Path
+) -> None:
     patched = STARTED.replace("agent.run()", "@agent.capability('y', isolation='process')\ndef y(): return 1")
     (tmp_path / "green.py").write_text(f"from gevent import monkey; monkey.patch_all(){patched}")
     for name in "xy":
@@ -141,7 +143,9 @@ def test_burst_exits_when_the_queue_is_empty(cli: Cli, spawn: Spawner) -> None:
     assert {cli.state(f"t{n}") for n in range(20)} == {"succeeded"}
 
 
-def test_supervisor_manages_multiple_agent_processes(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_supervisor_restarts_a_killed_agent_process_and_stops_all_on_sigterm(
+    cli: Cli, spawn: Spawner, tmp_path: Path
+) -> None:
     ready = tmp_path / "ready"
     parent = spawn("agent", "--app", APP, "--processes", "2", "--ready-file", str(ready))
     parent.says(" ready ", 2)
@@ -160,7 +164,7 @@ def test_supervisor_manages_multiple_agent_processes(cli: Cli, spawn: Spawner, t
     assert not ready.exists()
 
 
-def test_process_that_a_handler_exits_is_restarted(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_agent_process_is_restarted_after_a_handler_calls_os_exit(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     """A crashed child can exit with 0, like one that has finished."""
     (tmp_path / "ending.py").write_text("""from streammesh import Agent, TaskContext
 import os
@@ -285,7 +289,9 @@ def test_agent_waits_for_redis_to_start(spawn: Spawner) -> None:
     assert agent.ends() == 143
 
 
-def test_evicting_server_exits_3_unless_unsafe_is_set(spawn: Spawner, redis_server_that_evicts: str) -> None:
+def test_agent_exits_3_if_redis_may_evict_keys_unless_unsafe_is_set(
+    spawn: Spawner, redis_server_that_evicts: str
+) -> None:
     agent = spawn("-u", redis_server_that_evicts, "agent", "--app", APP)
     assert agent.ends() == 3
     assert "CONFIG SET maxmemory-policy noeviction" in agent.err

@@ -136,7 +136,7 @@ CARD = {
 SKILL = {"id": str, "name": str, "description": str, "tags": list}
 
 
-def test_card_prints_an_a2a_agent_card(shop: Cli) -> None:
+def test_card_command_prints_an_agent_description_in_the_a2a_protocol_format(shop: Cli) -> None:
     card = shop.ok("agents", "card", "shop").json
     assert {name: type(value) for name, value in card.items()} == CARD
     assert card["skills"]

@@ -25,7 +25,7 @@ def reports(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     yield from _served(APP, server, tmp_path_factory.mktemp("reports"))
 
 
-def test_large_values_are_shown_by_size_unless_full_is_given(reports: Cli) -> None:
+def test_show_prints_only_the_size_of_large_values_unless_the_full_option_is_given(reports: Cli) -> None:
     reports.ok("call", "echo", "--id", "t-1", "-p", "-", stdin=json.dumps({"text": TEXT}))
     assert reports.ok("task", "show", "t-1").out.count(SIZE) == 2
     assert reports.ok("task", "show", "t-1", "--json").json["result"]["bytes"] == LARGE + 2
@@ -79,7 +79,7 @@ def test_a_run_looks_the_same_in_redis_and_in_the_archive(
     assert (missing.code, "STREAMMESH_STORAGE_URL" in missing.err) == (4, True)
 
 
-def test_export_filters_runs_and_reports_a_missing_value(cli: Cli) -> None:
+def test_export_filters_runs_and_exits_1_if_a_large_value_is_missing(cli: Cli) -> None:
     cli.ok("run", "start", "report", "text=é\u202e😀", "--id", "a-1", "--header", "tenant=acme")
     cli.ok("run", "start", "other", "--id", "a-2")
     cli.ok("run", "terminate", "a-2")
@@ -148,7 +148,7 @@ def test_the_archive_is_listed_and_exported_with_filters(
     assert (partial.code, len(partial.lines), "is damaged" in partial.err) == (1, 3, True)
 
 
-def test_exported_and_archived_runs_are_replayed(reports: Cli) -> None:
+def test_run_replay_checks_exported_journals_read_from_stdin(reports: Cli) -> None:
     for id in ("e-1", "e-2"):
         reports.ok("run", "start", "report", "text=é\u2028", "--id", id, "--wait")
     export = reports.ok("run", "export", "--prefix", "e-").out

@@ -23,7 +23,7 @@ def test_queued_auction_can_be_shown_and_cancelled(cli: Cli) -> None:
     assert "no open auctions" in cli.ok("auction", "ls").err
 
 
-def test_waiting_for_an_auction_without_bids_exits_1_or_5(cli: Cli) -> None:
+def test_auction_wait_exits_1_on_no_bids_and_5_on_timeout(cli: Cli) -> None:
     ended = cli("auction", "open", "summarize", "--fallback", "none", "--wait", "--json")
     assert (ended.code, ended.json["state"]) == (1, "no_bids")
     later = cli("auction", "open", "summarize", "--id", "later", "--wait", "--timeout", "100ms")

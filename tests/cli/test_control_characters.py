@@ -241,9 +241,7 @@ def test_no_command_prints_stored_control_characters(client: redis.Redis, server
 
 
 @pytest.mark.parametrize("name", ["task", "run", "vote", "schedule", "auction"])
-def test_planted_control_characters_appear_escaped_in_the_output(
-    client: redis.Redis, server: Server, name: str
-) -> None:
+def test_stored_control_characters_appear_escaped_in_ls_output(client: redis.Redis, server: Server, name: str) -> None:
     """Check that the data reaches the output, because otherwise the test above could not fail."""
     cli = Cli(server.url, f"t-{secrets.token_hex(5)}")
     sow(client, cli.namespace)

@@ -160,7 +160,7 @@ def tried(mesh: Mesh, some: list[tuple[str, bytes, str]]) -> list[str]:
 
 
 @pytest.mark.full
-def test_sampled_corrupt_keys_cause_no_internal_error(mesh: Mesh) -> None:
+def test_read_only_commands_survive_a_sample_of_key_corruptions_without_internal_errors(mesh: Mesh) -> None:
     assert tried(mesh, pairs(mesh)[::SAMPLE]) == []
 
 

@@ -18,7 +18,7 @@ def test_enqueue_prints_only_the_task_id(cli: Cli) -> None:
     assert (record["state"], record["payload"]) == ("queued", {"name": "Ada", "times": 2})
 
 
-def test_existing_id_is_a_duplicate_and_a_different_payload_exits_6(cli: Cli) -> None:
+def test_enqueue_with_an_existing_id_exits_0_for_the_same_payload_and_6_for_another(cli: Cli) -> None:
     assert cli.ok("enqueue", "greet", "name=Ada", "--id", "a").out == "a\n"
     again = cli("enqueue", "greet", "name=Ada", "--id", "a")
     assert (again.code, again.out) == (0, "a\n")
@@ -29,7 +29,7 @@ def test_existing_id_is_a_duplicate_and_a_different_payload_exits_6(cli: Cli) ->
     assert "with a different payload; use a new ID" in other.err
 
 
-def test_every_option_reaches_the_record(cli: Cli) -> None:
+def test_delay_priority_header_and_deadline_options_are_stored_in_the_task_record(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--id", "later", "--in", "5m", "--priority", "high", "--header", "tenant=blue")
     record = cli.ok("task", "show", "later", "--json").json
     assert (record["state"], record["priority"], record["header.tenant"]) == ("delayed", "high", "blue")

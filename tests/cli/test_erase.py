@@ -35,6 +35,8 @@ def test_erase_lists_its_matches_and_deletes_them_only_after_a_confirmation(cli:
         (("--header", "customer=ada", "--header", "customer=bob"), "is given twice"),
     ],
 )
-def test_an_unclear_filter_is_a_usage_error(cli: Cli, options: tuple[str, ...], message: str) -> None:
+def test_erase_exits_2_for_a_missing_empty_or_conflicting_filter(
+    cli: Cli, options: tuple[str, ...], message: str
+) -> None:
     outcome = cli("erase", "--yes", *options)
     assert (outcome.code, message in outcome.err) == (2, True), outcome

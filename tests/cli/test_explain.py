@@ -88,7 +88,7 @@ def test_explain_reports_who_paused_the_capability(shop: Cli) -> None:
     eventually_sync(lambda: shop.state("paused") == "succeeded")
 
 
-def test_explain_reports_busy_agents_for_queued_and_directed_tasks(shop: Cli) -> None:
+def test_explain_reports_that_a_task_is_waiting_because_its_agent_is_busy(shop: Cli) -> None:
     for id in ("busy0", "busy1"):
         shop.ok("enqueue", "hold", "seconds:=60", "--id", id, "-q")
     # Both slots are taken before anything waits, so that the order is known.
@@ -121,7 +121,7 @@ def test_explain_reports_the_lost_lease_of_a_dead_agent(cli: Cli, spawn: Spawner
     assert "no live agent offers hold (last: shop.1, silent for " in text
 
 
-def test_explain_reports_a_due_task_with_no_agent_to_queue_it(cli: Cli) -> None:
+def test_explain_reports_that_a_delayed_task_is_due_but_no_agent_is_running(cli: Cli) -> None:
     cli.ok("enqueue", "greet", "--id", "t", "--in", "50ms")
     eventually_sync(lambda: explained(cli, "t")[1] == "due")
     assert "but there is no live agent to queue it" in explained(cli, "t")[2]

@@ -58,7 +58,7 @@ def test_value_set_on_one_agent_reaches_all_agents(chat: Cli) -> None:
     eventually_sync(agreed, timeout=20)
 
 
-def test_digest_shows_owners_versions_and_lagging_agents(chat: Cli) -> None:
+def test_digest_shows_which_gossip_versions_each_agent_has_seen(chat: Cli) -> None:
     id = ids(chat)
 
     def known() -> bool:
@@ -82,7 +82,7 @@ def test_info_reports_gossip_convergence(chat: Cli) -> None:
     eventually_sync(agreed, timeout=20)
 
 
-def test_peers_shows_the_statistics_that_an_agent_observed(chat: Cli) -> None:
+def test_peers_shows_latency_error_rate_and_circuit_breaker_state_per_peer(chat: Cli) -> None:
     id = ids(chat)
 
     async def ask() -> None:
@@ -151,7 +151,7 @@ def test_agent_that_missed_an_update_is_reported_as_behind(cli: Cli, spawn: Spaw
     eventually_sync(lambda: "gossip: 2 agents · 2 root hashes · not converged" in cli.ok("info", "--sample", "0").lines)
 
 
-def test_silent_agent_is_named_and_the_command_exits_1(cli: Cli, spawn: Spawner) -> None:
+def test_digest_lists_an_agent_that_does_not_answer_and_exits_1(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", "--app", "tests.cli.gossip_app:north").says(" ready ")
     stopped = spawn("agent", "--app", "tests.cli.gossip_app:south")
     stopped.says(" ready ")
@@ -166,7 +166,7 @@ def test_silent_agent_is_named_and_the_command_exits_1(cli: Cli, spawn: Spawner)
         stopped.send(signal.SIGCONT)
 
 
-def test_convergence_ignores_agents_without_a_root_hash() -> None:
+def test_convergence_check_ignores_agents_that_report_no_gossip_state_hash() -> None:
     assert convergence(["", ""]) is None
     assert convergence(["a", "a", ""]) == {"agents": 2, "distinct_root_hashes": 1, "converged": True}
     assert convergence(["a", "b"]) == {"agents": 2, "distinct_root_hashes": 2, "converged": False}

@@ -85,7 +85,7 @@ def test_top_without_a_terminal_prints_one_table_per_sample(shop: Cli) -> None:
 
 @pytest.mark.skipif(shutil.which("redis-cli") is None, reason="needs redis-cli (apt-get install redis-tools)")
 @pytest.mark.full
-def test_every_command_printed_by_keys_runs_successfully(shop: Cli) -> None:
+def test_every_redis_cli_example_printed_by_the_keys_command_succeeds(shop: Cli) -> None:
     shop.ok("call", "greet", "name=x")
     listed = shop.ok("keys", "--json").objects
     kinds = {item["key"]: item["type"] for item in listed if "key" in item}
@@ -191,7 +191,7 @@ def test_doctor_reports_a_replica_as_a_fault(cli: Cli, url: str, tmp_path: Path)
 
 
 @pytest.mark.full
-def test_doctor_reports_tasks_that_no_agent_offers(cli: Cli, spawn: Spawner) -> None:
+def test_doctor_reports_tasks_whose_capability_no_live_agent_offers(cli: Cli, spawn: Spawner) -> None:
     cli.ok("enqueue", "greet", "-q")
     cli.redis("XADD", f"{{{cli.namespace}}}:tasks:typo", "*", "payload", "{}")
     code, found = verdicts(cli)

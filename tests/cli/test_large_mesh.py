@@ -53,7 +53,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def test_inspection_reads_one_page_of_capabilities_including_the_offered_ones(mesh: Mesh) -> None:
+async def test_status_reads_only_one_page_of_capabilities_and_includes_those_with_live_agents(mesh: Mesh) -> None:
     agent = Agent("bob")
 
     @agent.capability("zoom")
@@ -83,7 +83,7 @@ async def test_inspection_reads_one_page_of_capabilities_including_the_offered_o
     assert "stream" not in findings, "a capability beyond the page is none that was never offered"
 
 
-async def test_agent_expiry_touches_only_the_capabilities_of_the_dead_agent(mesh: Mesh, url: str) -> None:
+async def test_removing_a_dead_agent_does_not_scan_all_capabilities(mesh: Mesh, url: str) -> None:
     card = Card("dee", "boot", 10.0, ("zoom", "cap1"), {"state": "ready"})
     id, _ = await mesh.registry.join(card)
     await mesh.store.command("DEL", mesh.keys.agent(id))
@@ -98,7 +98,7 @@ async def test_agent_expiry_touches_only_the_capabilities_of_the_dead_agent(mesh
     assert await mesh.store.command("SMEMBERS", mesh.keys.cap_agents("cap1")) == []
 
 
-async def test_dead_letter_listing_reads_only_a_few_large_entries(url: str, namespace: str) -> None:
+async def test_dead_letter_listing_returns_fewer_entries_if_their_payloads_are_large(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         await mesh.store.command("ZADD", mesh.keys.letters(), 1, "zoom")
         for n in range(20):

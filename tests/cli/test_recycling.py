@@ -49,7 +49,7 @@ def app(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-def test_max_tasks_replaces_the_agent_until_the_queue_is_empty(cli: Cli, spawn: Spawner, app: Path) -> None:
+def test_agent_process_is_replaced_each_time_it_reaches_max_tasks(cli: Cli, spawn: Spawner, app: Path) -> None:
     with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
         tasks = [mesh.enqueue("in-agent") for _ in range(9)]
         agent = spawn("agent", "--app", "leaky", "--max-tasks", "3", "--burst", cwd=app)

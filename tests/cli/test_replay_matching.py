@@ -14,7 +14,7 @@ async def page(run: Run, words: list[str]) -> None:
     await run.call("proofread")
 
 
-def test_mismatches_are_grouped_by_line_and_fail_the_command(press: Cli) -> None:
+def test_run_replay_groups_journal_mismatches_by_source_line_and_exits_1(press: Cli) -> None:
     ids = ["check-1", "check-2"]
     for id in ids:
         press.ok("run", "start", "page", 'words:=["ab"]', "--id", id)

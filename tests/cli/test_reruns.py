@@ -27,7 +27,7 @@ def test_fork_keeps_completed_steps_and_skip_supplies_a_step_result(press: Cli) 
     assert press("run", "skip", "lonely", "nobody-offers-this.0").code == 6
 
 
-def test_retry_takes_ids_and_filters(press: Cli) -> None:
+def test_run_retry_selects_failed_runs_by_header_and_records_who_retried(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["torn"]', "--id", "torn-2", "--header", "shift=night")
     in_state(press, "torn-2", "failed")
     assert press.ok("run", "retry", "--header", "shift=night", "--dry-run").lines == ["torn-2"]
@@ -43,7 +43,7 @@ def test_retry_takes_ids_and_filters(press: Cli) -> None:
     press.ok("dead", "rm", letter)
 
 
-def test_replaying_a_step_of_a_failed_run_exits_6_and_suggests_a_fork(press: Cli) -> None:
+def test_retrying_the_dead_task_of_a_failed_run_exits_6_and_suggests_run_fork(press: Cli) -> None:
     """By itself it would be cancelled at once: the words say so, and the command that they name does it."""
     press.ok("run", "start", "page", 'words:=["torn"]', "--id", "torn-1")
     assert press("run", "wait", "torn-1", "--timeout", "10s").code == 1
@@ -111,7 +111,7 @@ def test_graph_renders_a_run_in_every_format(press: Cli) -> None:
     assert press("run", "graph", "no-such-run").code == 4
 
 
-def test_graph_does_not_indent_chains_and_escapes_labels() -> None:
+def test_graph_prints_sequential_steps_unindented_and_escapes_labels() -> None:
     steps = [Step("step", "s", f"s.{n}", "succeeded") for n in range(3_000)]
     nodes = [Node(step.path, steps[n - 1].path if n else "", step) for n, step in enumerate(steps)]
     lines = list(tree("long", nodes))
@@ -123,7 +123,7 @@ def test_graph_does_not_indent_chains_and_escapes_labels() -> None:
     assert '"a\\nfailed · say \\"no\\"\\\\ <b>#"' in "\n".join(dot("t", [odd]))
 
 
-def test_show_depth_includes_children_and_explains_open_steps(press: Cli) -> None:
+def test_run_show_includes_child_runs_with_depth_and_explains_unfinished_steps(press: Cli) -> None:
     press.ok("run", "start", "book", 'pages:=["a"]', "--id", "bound")
     in_state(press, "bound:p0", "parked")
     in_state(press, "bound", "parked")

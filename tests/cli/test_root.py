@@ -75,7 +75,7 @@ def test_version_option_prints_the_package_version(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--version"], ["--help"], ["completion", "bash"], ["task", "--help"]])
-def test_fast_commands_import_only_click(arguments: list[str]) -> None:
+def test_help_version_and_completion_import_no_heavy_dependencies(arguments: list[str]) -> None:
     program = (
         "import sys; from streammesh.cli import run; code = run(sys.argv[1:]); heavy = {'redis', 'rich', 'tenacity', "
         "'orjson', 'anyio', 'asyncio'} & set(sys.modules); sys.exit(str(heavy) if heavy else code)"
@@ -93,7 +93,7 @@ def test_fast_commands_import_only_click(arguments: list[str]) -> None:
         ("from streammesh.sync import Mesh", "streammesh.voting"),
     ],
 )
-def test_help_and_declarations_do_not_import_runtime_modules(code: str, later: str) -> None:
+def test_cli_help_and_importing_agent_do_not_load_the_execution_modules(code: str, later: str) -> None:
     # Isolated: no process that has imported the package stands in for this one.
     program = f"import sys; {code}; sys.exit({later!r} in sys.modules)"
     assert subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, cwd=ROOT).returncode == 0
@@ -108,7 +108,7 @@ def test_help_and_declarations_do_not_import_runtime_modules(code: str, later: s
         ("info --js", "plain,--json"),
     ],
 )
-def test_completion_knows_commands_and_options_and_loads_nothing_but_click(typed: str, offered: str) -> None:
+def test_shell_completion_offers_commands_and_options_without_importing_redis(typed: str, offered: str) -> None:
     program = (
         "import sys, atexit; from streammesh.cli import main\n"
         "atexit.register(lambda: 'redis' in sys.modules and print('redis was loaded'))\nmain()"
@@ -184,7 +184,9 @@ def test_name_with_invalid_characters_exits_2(cli: Cli, arguments: list[str]) ->
     assert ": expected 1 to " in outcome.err
 
 
-def test_evicting_server_allows_reads_but_writes_exit_3(cli: Cli, redis_server_that_evicts: str) -> None:
+def test_read_commands_work_but_write_commands_exit_3_if_redis_may_evict_keys(
+    cli: Cli, redis_server_that_evicts: str
+) -> None:
     assert cli("info", "--sample", "0", url=redis_server_that_evicts).code == 0
     outcome = cli("enqueue", "greet", url=redis_server_that_evicts)
     assert outcome.code == 3
@@ -271,7 +273,7 @@ def test_environment_variables_supply_defaults(cli: Cli, monkeypatch: pytest.Mon
 
 
 @pytest.mark.full
-def test_missing_url_exits_2_or_announces_the_embedded_server(tmp_path: Path) -> None:
+def test_missing_redis_url_starts_the_embedded_server_or_exits_2_if_that_is_disabled(tmp_path: Path) -> None:
     def streammesh(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
         environ = {name: value for name, value in os.environ.items() if "REDIS_URL" not in name}
         return subprocess.run(
@@ -331,6 +333,6 @@ def test_byte_order_mark_in_an_input_file_is_ignored(cli: Cli, tmp_path: Path) -
     assert "integer beyond 64 bits" in cli("enqueue", "greet", "n:=12345678901234567890123").err
 
 
-def test_every_command_has_one_module_in_one_section() -> None:
+def test_no_command_is_listed_twice_in_the_help_sections() -> None:
     names = [name for section in SECTIONS.values() for name in section]
     assert len(names) == len(set(names))

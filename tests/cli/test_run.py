@@ -39,7 +39,7 @@ def test_start_prints_the_id_and_wait_prints_the_result(press: Cli) -> None:
     press.ok("run", "terminate", fresh["id"])
 
 
-def test_an_update_prints_the_answer_of_the_workflow(press: Cli) -> None:
+def test_run_update_prints_the_return_value_of_the_workflow_update_handler(press: Cli) -> None:
     press.ok("run", "start", "draft", "--id", "draft")
     assert press.ok("run", "update", "draft", "write", "word=once", "--timeout", "10s").out == "1\n"
     again = press.ok("run", "update", "draft", "write", "word=upon", "--update-id", "u", "--json").json
@@ -62,7 +62,7 @@ def test_start_can_send_a_signal_and_wait_for_the_result(press: Cli) -> None:
     assert done.json == "X (ink, {'by': 'ada'})"
 
 
-def test_second_start_with_the_same_id_attaches_or_exits_6(press: Cli) -> None:
+def test_start_with_an_existing_id_reuses_rejects_or_replaces_the_run_per_on_conflict(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice")
     again = press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice", "--signal", "approved")
     assert again.out == "twice\n"
@@ -120,7 +120,7 @@ def test_unreachable_server_exits_3(press: Cli) -> None:
         assert press("run", *arguments, url=f"redis://{CLOSED}").code == 3
 
 
-def test_show_prints_the_step_tree_and_current_waits(press: Cli) -> None:
+def test_show_prints_the_step_tree_and_what_the_run_is_waiting_for(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["one","two"]', "--id", "tree")
     in_state(press, "tree", "parked")
     text = press.ok("run", "show", "tree").out
@@ -169,7 +169,7 @@ def test_show_prints_timers_and_children(press: Cli) -> None:
     press.ok("run", "terminate", "timed")
 
 
-def test_explain_traces_a_wait_to_a_step_that_no_agent_offers(press: Cli) -> None:
+def test_explain_reports_that_a_run_waits_for_a_capability_that_no_agent_offers(press: Cli) -> None:
     press.ok("run", "start", "absent", "--id", "absent")
     in_state(press, "absent", "parked")
     state, word, text = explained(press, "absent")
@@ -248,7 +248,7 @@ def test_cancel_runs_cleanup_and_terminate_does_not(press: Cli) -> None:
     assert "call" not in [record["what"] for record in press.ok("run", "history", "untidy", "--json").objects]
 
 
-def test_filter_applies_the_operation_to_all_matching_runs(press: Cli) -> None:
+def test_pause_cancel_resume_and_terminate_act_on_all_runs_that_match_a_filter(press: Cli) -> None:
     for number in range(3):
         press.ok("run", "start", "dry", "--id", f"many-{number}", "--header", f"batch={number % 2}")
         in_state(press, f"many-{number}", "parked")
@@ -410,7 +410,7 @@ def test_run_resumes_in_a_second_attempt_after_its_agent_is_killed(cli: Cli, spa
 
 
 @pytest.mark.parametrize("word", ["run", "workflows"])
-def test_keys_prints_runnable_commands_for_runs(press: Cli, word: str) -> None:
+def test_keys_command_prints_redis_cli_examples_for_runs_without_placeholders(press: Cli, word: str) -> None:
     listed = press.ok("keys", word, "--json").objects
     lines = [line for one in listed for line in one["lines"]]
     assert lines

@@ -18,7 +18,9 @@ async def run(cli: Cli, *arguments: str) -> Outcome:
     return await asyncio.to_thread(cli, "run", *arguments)
 
 
-async def test_a_filter_does_not_retry_a_child_whose_parent_used_a_fallback(cli: Cli, outage: Outage) -> None:
+async def test_retry_by_filter_skips_a_failed_child_run_whose_parent_handled_the_failure(
+    cli: Cli, outage: Outage
+) -> None:
     await outage.start("with-fallback", "o-1", "succeeded")
     outage.down = False
     retried = await run(cli, "retry", "--since", "1h", "--yes")
@@ -27,7 +29,7 @@ async def test_a_filter_does_not_retry_a_child_whose_parent_used_a_fallback(cli:
     assert (await outage.retries("o-1:pay"), outage.charges) == ([0], ["backup"])
 
 
-async def test_a_filter_retries_an_awaited_child_through_its_parent(cli: Cli, outage: Outage) -> None:
+async def test_retry_all_retries_the_parent_run_which_reruns_its_failed_child(cli: Cli, outage: Outage) -> None:
     await outage.start("order", "o-1")
     outage.down = False
     assert "1 runs match" in (await run(cli, "retry", "--all")).err
@@ -73,7 +75,7 @@ async def test_a_dry_run_lists_exactly_what_the_real_command_retries(cli: Cli, m
 
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("verb", ["cancel", "terminate", "pause", "resume", "retry"])
-async def test_a_dry_run_with_ids_predicts_the_verdicts_and_changes_nothing(
+async def test_dry_run_with_ids_reports_the_same_outcomes_as_the_real_command_and_changes_nothing(
     cli: Cli, mesh: Mesh, outage: Outage, verb: str
 ) -> None:
     ids = ["refunded", "failed", "succeeded", "parked", "paused"]
@@ -94,7 +96,9 @@ async def test_a_dry_run_with_ids_predicts_the_verdicts_and_changes_nothing(
     assert (await run(cli, verb, "unknown", "--dry-run")).code == 4
 
 
-async def test_retrying_an_awaited_child_by_id_warns_about_its_parent(cli: Cli, outage: Outage) -> None:
+async def test_retrying_a_child_run_by_id_warns_that_its_failed_parent_will_not_resume(
+    cli: Cli, outage: Outage
+) -> None:
     await outage.start("order", "o-1")
     await outage.start("detaching", "d-1", "succeeded")
     await outage.reaches("d-1:pay", "failed")
@@ -108,7 +112,7 @@ async def test_retrying_an_awaited_child_by_id_warns_about_its_parent(cli: Cli, 
 
 
 @pytest.mark.parametrize("selection", [["b-1"], ["--all", "--yes"], ["--all", "--dry-run"]])
-async def test_a_retry_that_reruns_no_step_prints_the_fork_command(
+async def test_retry_suggests_run_fork_if_no_step_would_run_again(
     cli: Cli, outage: Outage, selection: list[str]
 ) -> None:
     await outage.start("buggy", "b-1")
@@ -150,7 +154,7 @@ async def test_info_and_doctor_count_failed_runs_until_they_are_retried(cli: Cli
     assert "failed runs" not in (await output("doctor")).out
 
 
-def test_info_and_doctor_do_not_report_unindexed_failures_as_zero(cli: Cli) -> None:
+def test_info_and_doctor_mark_the_failed_run_count_as_incomplete_for_older_release_data(cli: Cli) -> None:
     cli.ok("run", "start", "order")
     # An earlier release counts the failure, but does not index the run.
     cli.redis("HINCRBY", f"{{{cli.namespace}}}:tally:order", "failed", 1)

@@ -42,7 +42,7 @@ def signals(cli: Cli, id: str) -> dict[str, str]:
     return {step["name"]: step["state"] for step in steps if step["what"] == "signal"}
 
 
-def test_ls_and_explain_list_the_most_relevant_waits_first(desk: Cli) -> None:
+def test_ls_and_explain_list_awaited_questions_then_signals_then_timers(desk: Cli) -> None:
     parked(desk, "both")
     line, text = listed(desk, "both"), desk.ok("run", "explain", "both").out
     for output in (line, text):
@@ -70,7 +70,7 @@ def test_ls_and_explain_list_the_most_relevant_waits_first(desk: Cli) -> None:
     desk.ok("run", "terminate", "both", child["id"])
 
 
-def test_ls_shows_a_delayed_start_and_tolerates_unreadable_waits(desk: Cli) -> None:
+def test_ls_shows_a_delayed_start_and_reports_a_run_whose_waits_field_is_corrupt(desk: Cli) -> None:
     parked(desk, "soon", "--in", "1h")
     assert "starts " in listed(desk, "soon")
     parked(desk, "spoilt")

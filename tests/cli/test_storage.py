@@ -24,7 +24,7 @@ def metric(cli, name):
 
 
 @pytest.mark.full
-def test_an_agent_reports_an_unusable_storage_until_it_works(cli, spawn, tmp_path):
+def test_doctor_and_metrics_report_an_agent_that_cannot_use_the_storage_until_it_recovers(cli, spawn, tmp_path):
     disk = tmp_path / "not-yet"
     agent = spawn("agent", "--app", APP, STREAMMESH_STORAGE_URL=disk.as_uri())
     (text,) = eventually_sync(lambda: storage_findings(cli, "fault"))
@@ -41,7 +41,7 @@ def test_an_agent_reports_an_unusable_storage_until_it_works(cli, spawn, tmp_pat
 
 
 @pytest.mark.parametrize("denied", ["PUT", "DELETE", "GET"])
-def test_doctor_names_the_call_that_the_storage_denies(cli, fake_s3, monkeypatch, denied):
+def test_doctor_reports_which_s3_request_was_denied(cli, fake_s3, monkeypatch, denied):
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", fake_s3.url)
     assert storage_findings(cli, "ok")
     assert fake_s3.objects == {}
@@ -52,7 +52,7 @@ def test_doctor_names_the_call_that_the_storage_denies(cli, fake_s3, monkeypatch
     assert denied == "GET" or f"the {denied} request of the storage check failed" in text
 
 
-def test_adopting_a_moved_storage_needs_its_values_and_locks_out_the_old_one(cli, tmp_path, monkeypatch):
+def test_storage_adopt_requires_all_large_values_at_the_new_path_and_disables_the_old_path(cli, tmp_path, monkeypatch):
     old, new = tmp_path / "old", tmp_path / "new"
     old.mkdir()
     new.mkdir()
@@ -74,13 +74,15 @@ def test_adopting_a_moved_storage_needs_its_values_and_locks_out_the_old_one(cli
     assert "has adopted another storage" in storage_findings(cli, "fault")[0]
 
 
-def test_adopting_an_empty_storage_needs_force(cli, directory_url, monkeypatch):
+def test_storage_adopt_rejects_an_empty_directory_without_force(cli, directory_url, monkeypatch):
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
     assert "check the path of your copy" in cli("storage", "adopt", "--yes").err
     assert "no archived runs" in cli.ok("storage", "adopt", "--yes", "--force").err
 
 
-def test_force_adopts_an_empty_storage_and_lists_the_lost_values(cli, directory_url, tmp_path, monkeypatch):
+def test_storage_adopt_with_force_accepts_an_empty_directory_and_lists_missing_values(
+    cli, directory_url, tmp_path, monkeypatch
+):
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
     cli.ok("enqueue", "echo", "-p", "-", stdin=PAYLOAD)
     shutil.rmtree(tmp_path / "storage" / cli.namespace)

@@ -44,7 +44,9 @@ def output(*, json: bool) -> Output:
     return Output(json=json, quiet=False, color=False, time="iso")
 
 
-async def test_text_chunks_are_concatenated_with_gap_and_restart_warnings(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_stream_joins_text_chunks_and_warns_about_missing_chunks_and_new_attempts(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     reported: Any = Told()
     assert await chunks(output(json=False), reported, "") == 0
     printed = capsys.readouterr()

@@ -116,7 +116,7 @@ def test_stream_exit_code_follows_the_task_outcome(shop: Cli) -> None:
     assert "s2 did not succeed" in outcome.err
 
 
-def test_cancel_handles_delayed_running_and_finished_tasks(shop: Cli, held: str) -> None:
+def test_cancel_stops_delayed_and_running_tasks_and_exits_6_for_a_finished_task(shop: Cli, held: str) -> None:
     shop.ok("enqueue", "greet", "name=x", "--id", "c-delayed", "--in", "1h")
     assert shop.ok("task", "cancel", "c-delayed").out == "c-delayed\n"
     assert shop.state("c-delayed") == "cancelled"

@@ -106,7 +106,7 @@ def test_events_are_filtered_by_type_and_correlation(cli: Cli) -> None:
     assert cli.ok("events", "--correlation", "nobody").out == ""
 
 
-def test_reached_flow_limits_are_counted_and_reported(cli: Cli) -> None:
+def test_info_and_events_report_a_message_loop_that_reached_the_hop_limit(cli: Cli) -> None:
     async def work() -> str:
         agent = Agent("parrot")
 

@@ -22,7 +22,7 @@ def reports(server: Server, tmp_path: Path, directory_url: str, monkeypatch: pyt
     yield from _served(APP, server, tmp_path)
 
 
-def test_advice_fits_a_missing_setting_and_a_missing_value(
+def test_unreadable_large_value_error_suggests_setting_the_storage_url_or_restoring_a_backup(
     reports: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     payload = json.dumps({"text": "x" * LARGE, "signal": True})

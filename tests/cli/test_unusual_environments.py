@@ -57,7 +57,7 @@ def sharded(cli: Cli, spawn: Spawner) -> Cli:
 
 
 @pytest.mark.full
-def test_commands_aggregate_three_shards(sharded: Cli) -> None:
+def test_commands_combine_results_from_all_shards(sharded: Cli) -> None:
     ids = [f"t{n}" for n in range(12)]
     for id in ids:
         sharded.ok("enqueue", "greet", "name=x", "--id", id, "-q")
@@ -137,7 +137,7 @@ def test_commands_work_on_an_ascii_terminal(cli: Cli) -> None:
         assert b"internal error in streammesh" not in ran.stderr
 
 
-def test_the_app_may_come_from_the_environment(cli: Cli, spawn: Spawner) -> None:
+def test_agent_app_name_and_slots_can_be_set_by_environment_variables(cli: Cli, spawn: Spawner) -> None:
     spawn("agent", STREAMMESH_APP=APP, STREAMMESH_AGENT_NAME="clerk", STREAMMESH_AGENT_SLOTS="5").says(" ready ")
     (item,) = eventually_sync(lambda: cli.ok("agents", "ls", "--json").objects)
     assert (item["name"], item["slots"]) == ("clerk", 5)

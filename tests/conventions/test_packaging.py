@@ -34,7 +34,7 @@ def names(requirements: list[str]) -> set[str]:
     return {re.match(r"[\w-]+", requirement)[0] for requirement in requirements}  # type: ignore[index]
 
 
-def test_the_core_install_stays_small(project: dict[str, Any]) -> None:
+def test_required_dependencies_match_the_approved_list(project: dict[str, Any]) -> None:
     assert names(project["dependencies"]) == CORE
 
 
@@ -69,7 +69,7 @@ def test_time_zones_need_no_system_files(project: dict[str, Any]) -> None:
     assert any(re.fullmatch(r"tzdata>=[\d.]+", wanted) for wanted in project["dependencies"])
 
 
-def test_no_install_hint_asks_pip_for_the_bare_name() -> None:
+def test_no_doc_or_message_suggests_installing_streammesh_from_pypi() -> None:
     """The project is not on PyPI, so its name could resolve to someone else's package."""
     files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("streammesh/**/*.py")]
     bare = re.compile(r"pip install (?:--\S+ )*['\"]?streammesh(?:\[[\w,]+\])?(?![\w\[]| @)")

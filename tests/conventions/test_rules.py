@@ -142,11 +142,11 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
 @pytest.mark.every_case
-def test_source_tree_satisfies_the_rule(rule: Rule) -> None:
+def test_source_tree_passes_every_convention_check(rule: Rule) -> None:
     assert rule(ROOT) == []
 
 
-def test_layers_and_allowed_importers_have_no_stale_entries() -> None:
+def test_import_rules_name_only_existing_packages_and_imports() -> None:
     """A stale entry would let a future module pass unnoticed."""
     found = {module for module, _, _ in rules.modules(ROOT)}
     assert set().union(*rules.LAYERS) == {module.partition(".")[0] for module in found}
@@ -171,7 +171,7 @@ def valid_tree(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_rule_accepts_a_valid_tree(rule: Rule, valid_tree: Path) -> None:
+def test_every_convention_check_accepts_a_valid_source_tree(rule: Rule, valid_tree: Path) -> None:
     assert rule(valid_tree) == []
 
 
@@ -180,7 +180,9 @@ def test_rule_accepts_a_valid_tree(rule: Rule, valid_tree: Path) -> None:
     [(rule, *one) for rule, several in VIOLATIONS.items() for one in several],
     ids=[f"{rule.__name__}-{n}" for rule, several in VIOLATIONS.items() for n in range(len(several))],
 )
-def test_rule_detects_a_violation(rule: Rule, name: str, old: str, new: str, valid_tree: Path) -> None:
+def test_every_convention_check_detects_an_example_violation(
+    rule: Rule, name: str, old: str, new: str, valid_tree: Path
+) -> None:
     path = valid_tree / name
     before = path.read_text() if path.exists() else ""
     assert old in before
@@ -189,5 +191,5 @@ def test_rule_detects_a_violation(rule: Rule, name: str, old: str, new: str, val
     assert len(rule(valid_tree)) >= 1
 
 
-def test_every_rule_has_a_violation_case() -> None:
+def test_every_convention_check_has_an_example_violation() -> None:
     assert set(VIOLATIONS) == set(RULES)

@@ -226,7 +226,7 @@ def test_async_retry_policy_raises_config_error(policy: str) -> None:
         Agent("confused").capability("x", retry=ASYNC_POLICIES[policy])(double)
 
 
-async def test_retry_policy_that_returns_an_awaitable_is_named_in_the_task_error(mesh: Mesh) -> None:
+async def test_task_error_blames_the_retry_policy_if_the_policy_returns_an_awaitable(mesh: Mesh) -> None:
     agent = Agent("odd")
     policy = tenacity.Retrying(retry=tenacity.retry_if_exception(lambda error: asked(error)))  # type: ignore[arg-type,return-value]
 
@@ -348,7 +348,7 @@ async def test_timeout_cancels_the_awaitable_returned_by_a_wrapper(mesh: Mesh) -
     assert ended == [True]
 
 
-async def test_wrapped_handler_keeps_its_parameters(mesh: Mesh) -> None:
+async def test_decorated_handler_still_receives_its_payload_and_context_arguments(mesh: Mesh) -> None:
     agent = Agent("odd")
 
     async def who(x: int, ctx: TaskContext) -> str:
@@ -403,7 +403,7 @@ async def test_declaring_a_capability_on_a_running_agent_raises(mesh: Mesh) -> N
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("isolation", ["inline", "thread"])
-async def test_a_parameter_may_have_any_name(mesh: Mesh, isolation: str) -> None:
+async def test_handler_parameter_names_do_not_collide_with_internal_argument_names(mesh: Mesh, isolation: str) -> None:
     """Also one that the code on the way to the handler uses itself."""
     agent = Agent("names")
 
@@ -440,7 +440,9 @@ class Order:
 
 @pytest.mark.parametrize("decorator", ["on", "bids", "votes"])
 @pytest.mark.parametrize("annotation", [Order, "Order", dict[str, int], str])
-def test_payload_annotation_on_a_non_payload_parameter_raises_config_error(decorator: str, annotation: Any) -> None:
+def test_message_bid_or_vote_handler_annotated_with_a_payload_type_raises_config_error(
+    decorator: str, annotation: Any
+) -> None:
     async def hear(it: Message) -> None: ...
 
     getattr(Agent("shop"), decorator)("order")(hear)

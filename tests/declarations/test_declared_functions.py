@@ -84,7 +84,7 @@ async def test_with_options_separates_options_from_the_payload(mesh: Mesh) -> No
         await mesh.enqueue(issue.with_options(id="sweep~20261220.0"), to="ann")
 
 
-async def test_queries_accept_a_declared_function(mesh: Mesh) -> None:
+async def test_list_find_and_pause_calls_accept_a_declared_function_instead_of_a_name(mesh: Mesh) -> None:
     task, run = await mesh.enqueue(issue, to="ann"), await mesh.start(order, to="ann")
     await task.result(20)
     await run.result(20)
@@ -103,13 +103,13 @@ async def test_bulk_enqueue_and_map_accept_a_declared_function(mesh: Mesh) -> No
     assert [one.cents async for one in mesh.map(issue, [{"to": "ann", "cents": n} for n in range(3)])] == [0, 1, 2]
 
 
-async def test_workflows_start_and_call_steps_by_function(mesh: Mesh) -> None:
+async def test_workflows_and_steps_can_be_called_by_function_instead_of_by_name(mesh: Mesh) -> None:
     run: RunHandle[list[Receipt]] = await mesh.start(order, to="ann", items=3)
     assert [one.cents for one in await run.result(20)] == [100, 1, 2]
     assert await (await mesh.start(orders.with_options(id="all"), "ann")).result(20) == 4
 
 
-async def test_the_blocking_client_takes_functions_too(url: str, namespace: str, mesh: Mesh) -> None:
+async def test_sync_client_accepts_a_declared_function_instead_of_a_name(url: str, namespace: str, mesh: Mesh) -> None:
     import asyncio
 
     def plainly() -> tuple[int, int, int]:
@@ -147,7 +147,7 @@ async def test_undeclared_function_raises_config_error(mesh: Mesh) -> None:
         await mesh.start(issue, to="ann")
 
 
-async def test_field_passed_as_an_option_raises_with_a_hint(mesh: Mesh) -> None:
+async def test_payload_field_named_like_a_call_option_raises_with_a_hint(mesh: Mesh) -> None:
     with pytest.raises(InvalidName, match=r"expected an agent's ID or name.*; to send a payload field"):
         await mesh.call("issue", to="bob@example.org")
     with pytest.raises(InvalidName, match="id= is an option of the call"):
@@ -156,7 +156,7 @@ async def test_field_passed_as_an_option_raises_with_a_hint(mesh: Mesh) -> None:
         await mesh.call("issue", {"to": "ann", "region": "eu"}, timeout=10)
 
 
-async def test_schedules_and_auctions_take_functions(mesh: Mesh) -> None:
+async def test_schedules_and_auctions_accept_a_declared_function_instead_of_a_name(mesh: Mesh) -> None:
     schedule = await mesh.schedule("daily", task=issue, every=86_400, input={"to": "ann"})
     assert (await schedule.record()).target == "issue"
     await schedule.remove()
@@ -164,7 +164,7 @@ async def test_schedules_and_auctions_take_functions(mesh: Mesh) -> None:
     assert (await auction.record()).capability == "issue"
 
 
-async def test_key_and_cost_options_apply_to_a_function_call(mesh: Mesh) -> None:
+async def test_key_and_cost_passed_to_with_options_are_stored_in_the_task_record(mesh: Mesh) -> None:
     task = await mesh.enqueue(issue.with_options(key="acme", cost=2), "ada")
     await task.result(10)
     assert await mesh.store.command("HMGET", mesh.keys.task(task.id), "key", "cost") == ["acme", "2"]

@@ -46,7 +46,7 @@ class Invoices(Repo[Invoice]):
     pass
 
 
-async def test_generic_step_returns_its_class_live_and_in_replay(mesh: Mesh) -> None:
+async def test_generic_step_result_has_the_requested_class_on_first_execution_and_on_replay(mesh: Mesh) -> None:
     agent, seen = Agent("clerk"), []
 
     @agent.workflow("read")
@@ -63,7 +63,7 @@ async def test_generic_step_returns_its_class_live_and_in_replay(mesh: Mesh) -> 
     assert all(one == [Invoice(total=total) for total in (1, 2, 3, 3)] for one in seen)
 
 
-async def test_subclass_that_would_lose_fields_fails_the_run(mesh: Mesh) -> None:
+async def test_run_fails_if_a_generic_step_returns_a_subclass_of_the_requested_class(mesh: Mesh) -> None:
     agent = Agent("clerk")
 
     def load(kind: type[D]) -> D:

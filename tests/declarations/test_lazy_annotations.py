@@ -51,7 +51,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-async def test_unresolvable_annotation_does_not_disable_other_conversions(
+async def test_unresolvable_annotation_does_not_stop_other_values_from_being_deserialized(
     mesh: Mesh, serve: Serve, tmp_path: Path, way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if sys.version_info < (3, WAYS[way][0]):

@@ -101,7 +101,7 @@ async def test_methods_and_partials_can_be_handlers(mesh: Mesh) -> None:
         await mesh.call(plus, others=[])
 
 
-async def test_subclass_that_would_arrive_as_its_base_class_is_rejected(
+async def test_subclass_instance_is_rejected_if_it_would_be_deserialized_as_its_base_class(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     # Another variant of this test may have used up the warnings.
@@ -151,7 +151,7 @@ German = Annotated[
 ]
 
 
-async def test_custom_serializer_writes_results_but_a_lossy_argument_is_rejected(mesh: Mesh) -> None:
+async def test_custom_serializer_encodes_results_and_arguments_that_do_not_round_trip_are_rejected(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("pay")
@@ -207,7 +207,7 @@ async def test_custom_serializer_is_applied_once_to_a_generator_result(mesh: Mes
         assert (await mesh.call(spans), await mesh.call("spans"), await mesh.call("longest")) == ([1.5], [1500], "1.5")
 
 
-async def test_lossy_subclass_is_rejected_in_bulk_calls_and_continue_as_new(mesh: Mesh) -> None:
+async def test_bulk_calls_and_continue_as_new_reject_a_subclass_that_would_lose_fields(mesh: Mesh) -> None:
     agent = Agent("shop")
     good: dict[str, Any] = {"shapes": {"a": [None, Shape(name="s")]}}
     bad: dict[str, Any] = {"shapes": {"a": [None, Circle(name="c", radius=2.5)]}}
@@ -241,7 +241,7 @@ async def test_lossy_subclass_is_rejected_in_bulk_calls_and_continue_as_new(mesh
         assert len(await mesh.tasks(capability="draw")) == 6
 
 
-async def test_key_order_is_preserved_but_ignored_for_duplicate_detection(mesh: Mesh) -> None:
+async def test_payload_dict_order_is_preserved_but_ignored_for_duplicate_detection(mesh: Mesh) -> None:
     agent, columns = Agent("shop"), OrderedDict(name=1, first=2, born=3)
 
     @agent.capability("export")
@@ -256,7 +256,7 @@ async def test_key_order_is_preserved_but_ignored_for_duplicate_detection(mesh: 
         assert isinstance(conflict, PayloadConflict)
 
 
-async def test_best_matching_lifespan_value_is_injected_into_handlers_and_middleware(mesh: Mesh) -> None:
+async def test_handlers_and_middleware_receive_the_lifespan_resource_that_best_matches_the_type(mesh: Mesh) -> None:
     agent, around = Agent("shop"), []
 
     @agent.lifespan
@@ -304,7 +304,7 @@ def found(prices: dict[Breaker, int], known: set[Breaker], one: Breaker) -> list
     return [prices.get(one), one in known]
 
 
-async def test_step_argument_copies_preserve_shared_references(mesh: Mesh) -> None:
+async def test_objects_shared_between_step_arguments_are_still_shared_after_copying(mesh: Mesh) -> None:
     """Copies are found in the copies of what holds them; what a module keeps is no copy."""
     BREAKERS["bank"].failures = the_breaker().failures = 0
     agent = Agent("shop")
@@ -354,7 +354,7 @@ async def test_invalid_workflow_or_can_handle_declaration_raises_config_error(me
         await agent.serve(mesh)
 
 
-async def test_workflow_messages_and_update_errors_are_logged_once(
+async def test_replay_does_not_repeat_workflow_log_lines_or_update_error_logs(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, prices = Agent("shop"), dict[str, int]()
@@ -383,7 +383,7 @@ async def test_workflow_messages_and_update_errors_are_logged_once(
     assert len([line for line in said if "the update 'add' failed: KeyError: 'lamp'" in line]) == 1
 
 
-async def test_saga_compensation_accepts_any_field_name(mesh: Mesh) -> None:
+async def test_saga_compensation_accepts_a_payload_field_named_step(mesh: Mesh) -> None:
     agent, released = Agent("shop"), list[int]()
 
     @agent.capability("release")
@@ -477,7 +477,7 @@ async def test_frozen_exception_propagates_through_middleware_and_sagas(mesh: Me
         await (await mesh.start("buy")).result(30)
 
 
-async def test_exception_groups_with_shared_errors_are_reported(mesh: Mesh) -> None:
+async def test_run_failure_reports_the_root_error_of_deeply_nested_exception_groups(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("pipeline")
@@ -506,7 +506,7 @@ def highest(bids: list[Decimal]) -> Money:
     return Money(int(max(bids)))
 
 
-async def test_result_is_assembled_from_typed_chunks(mesh: Mesh) -> None:
+async def test_generator_handler_result_is_built_from_yielded_values_with_their_declared_types(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("highest", result=highest)
@@ -531,7 +531,7 @@ class Stock(typing_extensions.TypedDict):
     since: typing_extensions.ReadOnly[NotRequired[date]]
 
 
-async def test_read_only_and_aliased_key_types_are_deserialized(mesh: Mesh) -> None:
+async def test_typed_dict_with_read_only_fields_and_aliased_dict_keys_is_deserialized(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("years")

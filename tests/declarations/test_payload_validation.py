@@ -90,7 +90,7 @@ async def test_auction_rejects_an_option_that_collides_with_a_parameter_name(mes
         assert await (await mesh.auction(average, {"window": 3}, window=1)).result(10) == 3
 
 
-async def test_batch_rejects_a_payload_of_another_class(mesh: Mesh) -> None:
+async def test_enqueue_for_a_batch_handler_rejects_a_payload_of_the_wrong_class(mesh: Mesh) -> None:
     @Agent("bank").batch("charge")
     async def charge(charges: list[Charge]) -> None: ...
 
@@ -98,7 +98,7 @@ async def test_batch_rejects_a_payload_of_another_class(mesh: Mesh) -> None:
         await mesh.enqueue(charge, Refund(5))  # type: ignore[call-overload]
 
 
-async def test_private_keywords_of_start_do_not_shadow_input_fields(mesh: Mesh) -> None:
+async def test_workflow_input_names_do_not_collide_with_internal_arguments_of_start(mesh: Mesh) -> None:
     agent = Agent("estate")
 
     @agent.workflow("house")
@@ -179,7 +179,9 @@ async def test_runs_and_dead_letters_can_be_filtered_by_a_name_given_as_an_enum_
 
 
 @pytest.mark.parametrize("bad", [{"deadline": "5m"}, {"priority": "x"}, {"to": "a b"}, {"text": "\ud800"}], ids=ascii)
-async def test_compensation_is_validated_when_it_is_registered(mesh: Mesh, serve: Serve, bad: dict[str, Any]) -> None:
+async def test_saga_undo_raises_immediately_for_invalid_options_or_an_unencodable_payload(
+    mesh: Mesh, serve: Serve, bad: dict[str, Any]
+) -> None:
     agent = Agent("a")
 
     @agent.workflow("order")
@@ -224,7 +226,7 @@ async def test_id_of_an_expired_run_can_be_reused_immediately(mesh: Mesh, serve:
         await mesh.store.command("DEL", mesh.keys.run("acme"), mesh.keys.journal("acme"))
 
 
-async def test_map_resolves_the_to_option_like_enqueue(mesh: Mesh) -> None:
+async def test_map_sends_every_task_to_the_agent_named_in_the_to_option(mesh: Mesh) -> None:
     cpu, gpu = Agent("cpu"), Agent("gpu")
     cpu.capability("who")(lambda: "cpu")
     who = gpu.capability("who")(lambda: "gpu")
@@ -235,7 +237,7 @@ async def test_map_resolves_the_to_option_like_enqueue(mesh: Mesh) -> None:
             await anext(mesh.map("who", [{}], to="gpu 1"))
 
 
-async def test_agent_selection_accepts_a_declared_function(mesh: Mesh) -> None:
+async def test_run_agents_and_mesh_request_accept_a_declared_function_as_the_capability(mesh: Mesh) -> None:
     agent = Agent("shop")
     render = agent.capability("render")(lambda: None)
     agent.on("hello")(lambda _: "hi")
@@ -249,7 +251,7 @@ async def test_agent_selection_accepts_a_declared_function(mesh: Mesh) -> None:
         assert await mesh.request("hello", capability=render) == "hi"
 
 
-async def test_headers_named_like_message_fields_reach_the_handler(mesh: Mesh, serve: Serve) -> None:
+async def test_headers_named_source_or_request_reach_the_handler_unchanged(mesh: Mesh, serve: Serve) -> None:
     agent, headers = Agent("ann"), {"source": "web", "request": "r-1"}
 
     @agent.capability("headers")
@@ -274,7 +276,9 @@ def test_invalid_retry_policy_raises_config_error(said: str) -> None:
         Agent("ann").capability("x", retry=tenacity.Retrying(**WRONG_POLICIES[said]))(lambda: None)
 
 
-async def test_strings_are_rejected_as_booleans_and_a_finished_run_keeps_its_id(mesh: Mesh, serve: Serve) -> None:
+async def test_boolean_options_reject_strings_and_another_workflow_cannot_reuse_a_run_id(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, no = Agent("ann"), cast(bool, "no")
 
     @agent.workflow("undoes")
@@ -298,7 +302,7 @@ def give_back(amount: int, retries: int = 0) -> None: ...
 @pytest.mark.parametrize(
     ("given", "said"), [({"amout": 1}, "could not call give_back"), ({"amount": 1, "retries": 3}, "is an option of")]
 )
-async def test_compensation_arguments_are_validated_when_registered(
+async def test_saga_undo_fails_the_run_if_its_arguments_do_not_match_the_function_signature(
     mesh: Mesh, serve: Serve, given: dict[str, int], said: str
 ) -> None:
     agent = Agent("ann")

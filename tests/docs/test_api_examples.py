@@ -65,7 +65,7 @@ def agent() -> Agent:
         (Mesh.start, "summaries", ["Sales rose"]),
     ],
 )
-async def test_a_client_example_gets_its_result(
+async def test_mesh_docstring_examples_return_the_expected_results(
     mesh: Mesh, agent: Agent, method: Callable[..., Any], variable: str, expected: Any
 ) -> None:
     async with working(mesh, agent):
@@ -100,7 +100,7 @@ async def test_the_limit_example_declares_a_limit_and_uses_it(mesh: Mesh, agent:
         (Run.signal, "payment", None),
     ],
 )
-async def test_a_workflow_example_gets_its_result(
+async def test_run_method_docstring_examples_return_the_expected_results(
     mesh: Mesh,
     agent: Agent,
     method: Callable[..., Any],
@@ -138,6 +138,6 @@ async def test_the_status_example_is_visible_to_clients(mesh: Mesh, agent: Agent
     assert await handle.status() == {"stage": "shipping", "parcels": 3}
 
 
-async def test_the_mesh_docstring_declares_every_attribute_public_or_internal(mesh: Mesh) -> None:
+async def test_mesh_docstring_mentions_every_attribute_without_a_leading_underscore(mesh: Mesh) -> None:
     attributes = {name for name in dir(mesh) if name[0] != "_" and not inspect.ismethod(getattr(mesh, name))}
     assert attributes <= set(re.findall(r"``(\w+)``", Mesh.__doc__ or ""))

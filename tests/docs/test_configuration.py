@@ -38,7 +38,7 @@ def test_every_environment_variable_is_listed() -> None:
     assert set(table("Environment variables")) - generic == used - generic
 
 
-def test_the_defaults_of_variables_are_right() -> None:
+def test_documented_environment_variable_defaults_match_the_code() -> None:
     listed = {name: cells[0] for name, cells in table("Environment variables").items()}
     switches = ("STREAMMESH_NAMESPACE", "STREAMMESH_EMBEDDED", "STREAMMESH_UNSAFE", "STREAMMESH_TRACING")
     assert from_env({name: listed[name] for name in switches}) == from_env({})

@@ -313,7 +313,7 @@ def test_page_commands_produce_the_documented_output(page: Page, folder: Path) -
         if held_by(line)
     ],
 )
-def test_command_that_cannot_run_here_is_still_valid(line: Line) -> None:
+def test_documented_commands_that_tests_cannot_execute_pass_a_static_check(line: Line) -> None:
     check = held_by(line)
     assert check
     check(line)
@@ -372,7 +372,7 @@ def test_documented_key_layout_matches_the_keys_module() -> None:
     assert shown.splitlines() == re.findall(r"^    (\{mesh\}.*)$", inspect.getdoc(keys) or "", re.MULTILINE)
 
 
-def test_the_architecture_diagram_shows_the_enforced_groups() -> None:
+def test_architecture_diagram_matches_the_package_groups_in_the_import_rules() -> None:
     page = Page(ROOT / "docs" / "architecture.md")
     diagram = next(block.text for block in page.blocks if block.kind == "text")
     shown = {group: set(packages.split()) for group, packages in re.findall(r"│ (\w+(?: \w+)?) +│(.+)│", diagram)}
@@ -502,7 +502,7 @@ def test_page_checker_passes_a_correct_page(folder: Path) -> None:
 
 
 @pytest.mark.full
-def test_page_checker_finds_every_planted_flaw(folder: Path) -> None:
+def test_page_checker_reports_every_error_in_a_deliberately_wrong_page(folder: Path) -> None:
     tiny = markdown.blocks(GOOD)[0]
     flawed = markdown.blocks(BAD)
     good = [line.number for line in typed(flawed)[:2]]

@@ -80,7 +80,9 @@ def port(start: Start) -> int:
 
 @pytest.mark.timeout(180)
 @pytest.mark.full
-def test_an_answer_survives_a_reload_and_a_killed_agent(start: Start, port: int, lines: ExitStack) -> None:
+def test_streamed_http_response_resumes_after_a_reconnect_and_a_killed_agent(
+    start: Start, port: int, lines: ExitStack
+) -> None:
     def request(method: str, path: str, body: str | None = None, last: str = "") -> HTTPResponse:
         line = HTTPConnection("127.0.0.1", port, timeout=60)
         lines.callback(line.close)

@@ -27,7 +27,9 @@ from tests.support.data_scan import places_with
 from tests.support.eventually import eventually
 
 
-async def test_erase_needs_the_storage_and_no_agent(mesh: Mesh, ada: Customer, tmp_path: Path) -> None:
+async def test_erase_fails_without_the_external_storage_but_works_without_a_running_agent(
+    mesh: Mesh, ada: Customer, tmp_path: Path
+) -> None:
     async def check_rejected() -> None:
         async with Mesh.connect(mesh.url, namespace=mesh.namespace) as without:
             with pytest.raises(ConfigError, match="set STREAMMESH_STORAGE_URL"):
@@ -53,7 +55,9 @@ async def test_erase_needs_the_storage_and_no_agent(mesh: Mesh, ada: Customer, t
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_the_unfinished_file_of_a_crashed_archiver_is_deleted(mesh: Mesh, ada: Customer, tmp_path: Path) -> None:
+async def test_erase_deletes_the_temporary_file_left_by_a_crashed_archive_write(
+    mesh: Mesh, ada: Customer, tmp_path: Path
+) -> None:
     await mesh.store.external.verify(owner=True)
     unfinished = tmp_path / "storage" / mesh.namespace / ".tmp" / "crashed.tmp"
     unfinished.write_text(ADA)
@@ -63,7 +67,9 @@ async def test_the_unfinished_file_of_a_crashed_archiver_is_deleted(mesh: Mesh, 
 
 
 @pytest.mark.usefixtures("served")
-async def test_a_damaged_archived_run_is_erased_by_its_key_or_reported(mesh: Mesh, ada: Customer) -> None:
+async def test_corrupt_archived_run_is_erased_if_its_id_is_known_and_reported_otherwise(
+    mesh: Mesh, ada: Customer
+) -> None:
     storage = mesh.store.external
     assert storage is not None
     run = await mesh.start("order", {"text": ADA, "does": []}, id="known", headers=ada.headers)
@@ -82,7 +88,9 @@ async def test_a_damaged_archived_run_is_erased_by_its_key_or_reported(mesh: Mes
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_a_repeated_erase_outwaits_an_archiver_that_dies_after_its_write(mesh: Mesh, ada: Customer) -> None:
+async def test_restarted_erase_waits_for_a_pending_archive_write_and_deletes_the_archived_run(
+    mesh: Mesh, ada: Customer
+) -> None:
     keys, storage = mesh.keys, mesh.store.external
     assert storage is not None
     run = await mesh.start("order", {"text": ADA}, id="order-7", headers=ada.headers)
@@ -114,7 +122,7 @@ async def test_a_repeated_erase_outwaits_an_archiver_that_dies_after_its_write(m
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_an_archiver_deletes_a_run_that_was_erased_during_its_write(
+async def test_run_erased_while_it_is_being_archived_is_also_deleted_from_the_archive(
     mesh: Mesh, ada: Customer, served: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage, writing, erased, written = served.store.external, asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -143,7 +151,7 @@ async def test_an_archiver_deletes_a_run_that_was_erased_during_its_write(
     await eventually(is_deleted)
 
 
-async def test_a_value_without_a_reference_is_deleted_and_a_live_writer_uploads_it_again(
+async def test_erase_deletes_unreferenced_large_values_and_a_pending_enqueue_uploads_its_value_again(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.erasure.unheld_values.PATIENCE_S", 1.0)
@@ -156,7 +164,7 @@ async def test_a_value_without_a_reference_is_deleted_and_a_live_writer_uploads_
         assert (await mesh.task("late").record()).payload == {"text": BOB + PADDING}
 
 
-async def test_a_handler_that_ignores_its_cancellation_writes_nothing_back(mesh: Mesh, ada: Customer) -> None:
+async def test_erased_task_stores_no_data_even_if_its_handler_ignores_cancellation(mesh: Mesh, ada: Customer) -> None:
     agent, started, erased, ended = Agent("stubborn", lease=1.0), list[str](), asyncio.Event(), list[str]()
 
     @agent.capability("work", retries=3)
@@ -183,7 +191,7 @@ async def test_a_handler_that_ignores_its_cancellation_writes_nothing_back(mesh:
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_a_result_that_is_uploaded_after_its_erasure_is_deleted(
+async def test_large_result_is_deleted_if_its_task_or_run_was_erased_before_the_result_was_recorded(
     mesh: Mesh, ada: Customer, served: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run, uploaded, erased = served.store.run, list[str](), asyncio.Event()
@@ -232,7 +240,7 @@ asyncio.run(main())
 
 
 @pytest.mark.usefixtures("served")
-async def test_descendants_are_found_after_a_kill_has_removed_their_parents(
+async def test_repeated_erase_finds_descendants_whose_parents_an_interrupted_erase_deleted(
     mesh: Mesh, directory_url: str, script: Callable[..., subprocess.Popen[str]]
 ) -> None:
     run = await mesh.start("order", {"text": ADA, "does": ["detach detach call fail"]}, id=ADA)
@@ -274,7 +282,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.full
-async def test_dead_letters_of_0_3_are_erased_if_their_owner_is_known(
+async def test_dead_letters_written_by_release_0_3_are_erased_if_their_customer_can_be_identified(
     url: str, namespace: str, directory_url: str, tmp_path: Path
 ) -> None:
     environment = unpack_release("a1d1212c", tmp_path / "release")

@@ -119,14 +119,18 @@ async def has_no_leaks(mesh: Mesh) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
-async def test_erase_leaves_no_trace_of_generated_work(url: str, namespace: str, storage_url: str, seed: int) -> None:
+async def test_erase_leaves_no_trace_of_randomly_generated_tasks_and_runs(
+    url: str, namespace: str, storage_url: str, seed: int
+) -> None:
     chance = random.Random(seed)
     storage = storage_url if seed % 5 else None
     async with Mesh.connect(url, namespace=namespace, shards=chance.choice([1, 4]), storage=storage) as mesh:
         await check_rule(mesh, seed, chance.choices(STATES, k=chance.randint(1, 25)))
 
 
-async def test_an_operator_erases_work_in_every_state(url: str, namespace: str, directory_url: str) -> None:
+async def test_operator_acl_role_can_erase_tasks_and_runs_in_every_state(
+    url: str, namespace: str, directory_url: str
+) -> None:
     if "cluster" in url:
         pytest.skip("not applicable: ACL users belong to one server")
     users = Users(url)

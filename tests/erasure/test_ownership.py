@@ -37,7 +37,7 @@ async def test_an_invalid_filter_is_rejected(filter: dict[str, Any], error: type
             await mesh.erase(**filter)
 
 
-def test_the_sync_client_erases_only_what_has_all_headers() -> None:
+def test_sync_client_erases_only_tasks_and_runs_that_match_every_given_header() -> None:
     with sync.Mesh.connect("memory://") as mesh:
         mesh.enqueue("echo", id="both", headers={"customer": "ada", "shop": "1"})
         mesh.enqueue("echo", id="one", headers={"customer": "ada"})
@@ -57,7 +57,7 @@ async def test_a_dry_run_changes_nothing_and_predicts_the_counts(mesh: Mesh, ada
 
 
 @pytest.mark.usefixtures("served")
-async def test_ids_select_work_without_headers_and_what_it_started(mesh: Mesh) -> None:
+async def test_erase_by_id_removes_runs_tasks_and_descendants_that_have_no_headers(mesh: Mesh) -> None:
     does = ["child child call echo", "detach call hold-limited", "call fail"]
     run = await mesh.start("order", {"text": ADA, "does": does}, id=ADA, retention=0)
     task = await mesh.enqueue("fail", text=ADA + PADDING, id=f"{ADA}-task")
@@ -85,7 +85,9 @@ async def _is_parked(mesh: Mesh, id: str) -> bool:
 
 
 @pytest.mark.usefixtures("served")
-async def test_a_parent_and_a_child_of_another_customer_continue(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+async def test_erasing_a_run_keeps_its_parent_or_child_running_if_another_customer_owns_it(
+    mesh: Mesh, ada: Customer, bob: Customer
+) -> None:
     parent = await mesh.start("order", {"text": BOB, "does": [f"for {ADA}"]}, id="b", headers=bob.headers)
     await mesh.start("order", {"text": ADA, "does": [f"for {BOB}"]}, id="a", headers=ada.headers)
     for id in ("a:theirs", "b:theirs"):
@@ -99,7 +101,9 @@ async def test_a_parent_and_a_child_of_another_customer_continue(mesh: Mesh, ada
 
 
 @pytest.mark.usefixtures("served")
-async def test_another_customers_run_with_the_same_id_stays(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+async def test_erase_keeps_the_run_of_another_customer_that_reused_the_run_id(
+    mesh: Mesh, ada: Customer, bob: Customer
+) -> None:
     for customer in (ada, bob):
         input = {"text": customer.name, "does": ["call echo", "vote"]}
         run = await mesh.start("order", input, id="order-7", headers=customer.headers, on_conflict="replace")
@@ -111,7 +115,9 @@ async def test_another_customers_run_with_the_same_id_stays(mesh: Mesh, ada: Cus
     assert [(one.id, one.state) for one in await mesh.runs()] == [("order-7", "succeeded")]
 
 
-async def test_work_that_changes_its_owner_after_the_search_stays(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+async def test_erase_keeps_a_matched_task_whose_customer_header_changes_before_the_deletion(
+    mesh: Mesh, ada: Customer, bob: Customer
+) -> None:
     task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
     erasure = Erasure(mesh.store, mesh.keys, Selection.of(ada.headers, (), ()))
     items = await erasure.find()
@@ -121,7 +127,7 @@ async def test_work_that_changes_its_owner_after_the_search_stays(mesh: Mesh, ad
 
 
 @pytest.mark.usefixtures("served")
-async def test_a_fork_keeps_the_large_value_that_it_shares(mesh: Mesh) -> None:
+async def test_erasing_a_run_keeps_a_large_value_that_its_fork_still_uses(mesh: Mesh) -> None:
     run = await mesh.start("order", {"text": PADDING, "does": ["call echo"]}, id="order:1")
     await run.result()
     fork = await run.fork("echo.0", id="order:2")
@@ -134,7 +140,7 @@ async def test_a_fork_keeps_the_large_value_that_it_shares(mesh: Mesh) -> None:
     assert await places_with(PADDING[:1000], mesh) == {}
 
 
-async def test_work_that_no_index_lists_is_erased(mesh: Mesh, ada: Customer) -> None:
+async def test_erase_finds_tasks_and_runs_that_are_missing_from_the_header_index(mesh: Mesh, ada: Customer) -> None:
     await ada.delayed_run()
     await ada.delayed_and_queued_tasks()
     for shard in range(mesh.keys.shards):
@@ -145,7 +151,9 @@ async def test_work_that_no_index_lists_is_erased(mesh: Mesh, ada: Customer) -> 
     assert await traces_of(ADA, mesh) == []
 
 
-async def test_a_waiter_gets_an_error_and_the_debounce_key_is_free(mesh: Mesh, ada: Customer) -> None:
+async def test_erasing_a_task_raises_task_cancelled_in_waiting_callers_and_frees_its_debounce_key(
+    mesh: Mesh, ada: Customer
+) -> None:
     task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
     waiter = asyncio.ensure_future(task.result(timeout=20))
     await eventually(lambda: _has_waiter(mesh, task.id))
@@ -156,7 +164,9 @@ async def test_a_waiter_gets_an_error_and_the_debounce_key_is_free(mesh: Mesh, a
 
 
 @pytest.mark.parametrize(("kind", "name"), [("task", "echo"), ("run", "order")])
-async def test_a_gateway_call_is_erased_with_its_history(mesh: Mesh, kind: str, name: str) -> None:
+async def test_erase_removes_a_call_submitted_through_the_gateway_and_its_message_history(
+    mesh: Mesh, kind: str, name: str
+) -> None:
     offer: Any = type("Offer", (), {"kind": kind, "name": name, "version": 1})
     id, calls = f"{kind[0]}-{'a' * 32}", CallRecords(mesh)
     await calls.submit(offer, {"text": ADA}, id=id, owner=ADA, notify=True)
@@ -166,7 +176,9 @@ async def test_a_gateway_call_is_erased_with_its_history(mesh: Mesh, kind: str, 
     assert not await calls.has_open(ADA, 1)
 
 
-async def test_a_replayed_dead_letter_has_its_headers(mesh: Mesh, ada: Customer, served: Mesh) -> None:
+async def test_replayed_dead_letter_keeps_its_headers_even_if_its_task_record_is_gone(
+    mesh: Mesh, ada: Customer, served: Mesh
+) -> None:
     await ada.dead_letter_without_record()
     (letter,) = [letter async for letter in mesh.dead.letters()]
     await mesh.pause("fail")
@@ -174,7 +186,9 @@ async def test_a_replayed_dead_letter_has_its_headers(mesh: Mesh, ada: Customer,
     assert (await mesh.task(letter.id).record()).headers == ada.headers
 
 
-async def test_ownerless_traces_stay_while_a_caller_may_read_them(mesh: Mesh, ada: Customer) -> None:
+async def test_erase_deletes_old_chunks_and_replies_of_expired_tasks_but_keeps_recent_ones(
+    mesh: Mesh, ada: Customer
+) -> None:
     keys, now = mesh.keys, 1000 * int((await mesh.store.command("TIME"))[0])
     for id, at in (("old", now - 700_000), ("recent", now)):
         shard = keys.shard_of(id)
@@ -193,7 +207,7 @@ async def test_ownerless_traces_stay_while_a_caller_may_read_them(mesh: Mesh, ad
     assert await places_with("its error", mesh) == {}
 
 
-async def test_the_task_of_an_auction_stays_if_an_erased_run_has_the_same_id(mesh: Mesh, ada: Customer) -> None:
+async def test_erasing_a_run_does_not_remove_the_task_of_an_auction_with_the_same_id(mesh: Mesh, ada: Customer) -> None:
     await mesh.start("order", id="42", headers=ada.headers)
     await mesh.queue.put("echo", "42/work", b"{}", "normal", ())
     assert await mesh.erase(header=ada.headers) == Erased(1, 0, 0, 0, ())

@@ -120,7 +120,9 @@ async def test_invalid_raw_payload_is_dead_lettered_and_other_tasks_succeed(
     ],
     ids=range(8),
 )
-async def test_valid_payload_that_looks_deeply_nested_succeeds(mesh: Mesh, redis: Redis, text: bytes) -> None:
+async def test_valid_json_payload_near_the_nesting_or_number_limits_is_accepted(
+    mesh: Mesh, redis: Redis, text: bytes
+) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"payload": text})
     assert (await run_until_idle(mesh, taker())).succeeded == 1
 
@@ -140,7 +142,7 @@ FLAWS: dict[str, tuple[dict[str, bytes], str, str]] = {
 
 
 @pytest.mark.parametrize("flaw", FLAWS)
-async def test_entry_with_an_invalid_field_is_dead_lettered(mesh: Mesh, redis: Redis, flaw: str) -> None:
+async def test_stream_entry_with_an_invalid_field_is_dead_lettered(mesh: Mesh, redis: Redis, flaw: str) -> None:
     reason, said = FLAWS[flaw][1:]
     fields: dict[Any, Any] = {"payload": b'{"n": 1}', **FLAWS[flaw][0]}
     await redis.xadd(mesh.keys.tasks("take"), fields)
@@ -152,7 +154,9 @@ async def test_entry_with_an_invalid_field_is_dead_lettered(mesh: Mesh, redis: R
     assert await leaked_keys(mesh) == []
 
 
-async def test_raw_entry_cannot_forge_task_record_fields(mesh: Mesh, redis: Redis) -> None:
+async def test_stream_entry_written_with_xadd_cannot_overwrite_internal_task_record_fields(
+    mesh: Mesh, redis: Redis
+) -> None:
     """A stranger's entry cannot forge the record of its task."""
     fields: dict[Any, Any] = dict.fromkeys(
         (
@@ -187,7 +191,7 @@ async def test_entry_with_thousands_of_fields_is_dead_lettered(mesh: Mesh, redis
     assert [letter.error for letter in await letters(mesh)] == ["the entry has 10001 fields, but the limit is 1000"]
 
 
-async def test_entry_without_known_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
+async def test_stream_entry_without_known_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"hello": b"world"})
     await redis.xadd(mesh.keys.tasks("other"), {"hello": b"world"})
     report = await run_until_idle(mesh, taker(), timeout=5)
@@ -272,7 +276,7 @@ async def test_conflicting_enqueue_arguments_raise_invalid_payload(mesh: Mesh) -
         await mesh.enqueue_many("take", [{"n": 1}, {"n": 2}], ids=["one"])
 
 
-async def test_invalid_payload_in_a_bulk_enqueue_is_reported(mesh: Mesh) -> None:
+async def test_enqueue_many_raises_invalid_payload_if_one_payload_is_not_a_dict(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match="the payload is a str"):
         await mesh.enqueue_many("take", [{"n": 1}, "n", {"n": 2}])  # type: ignore[list-item]
 

@@ -154,7 +154,9 @@ async def test_client_waits_for_a_server_that_is_loading_its_dataset() -> None:
         (b"-ERR max number of clients reached\r\n", "max number of clients"),
     ],
 )
-async def test_persistent_transient_error_raises_store_unavailable_with_its_cause(refusal: bytes, cause: str) -> None:
+async def test_redis_error_that_outlasts_the_retries_raises_store_unavailable_with_its_cause(
+    refusal: bytes, cause: str
+) -> None:
     async with FakeServer({"INFO": info(), "EVALSHA": refusal}) as server:
         with pytest.raises(StoreUnavailable, match=cause) as caught:
             await Mesh.connect(server.url, patience=0.2).open()
@@ -301,7 +303,7 @@ async def test_malformed_url_raises_config_error_without_leaking_the_password(ty
 
 
 @pytest.mark.parametrize("odd", ["/", "#", "?", "@", ":", "[", "%", " ", "/?#@:["])
-async def test_special_character_in_a_password_does_not_leak_it(odd: str) -> None:
+async def test_url_error_does_not_leak_a_password_that_contains_unescaped_special_characters(odd: str) -> None:
     """Such a character should have been percent-encoded; half of the password must not end up in an error."""
     url = f"redis://ada:{CANARY}{odd}{CANARY}@{CLOSED}/0"
     with pytest.raises(MeshError) as caught:

@@ -127,7 +127,9 @@ async def test_unresponsive_connection_raises_store_unavailable(
         assert (await far.enqueue("count", n=1)).created
 
 
-async def test_unconfirmed_call_times_out_with_a_hint_to_pass_an_id(mesh: Mesh, line: Line) -> None:
+async def test_call_that_gets_no_reply_from_redis_times_out_and_suggests_passing_a_task_id(
+    mesh: Mesh, line: Line
+) -> None:
     async with client(line, mesh) as far:
         line.hold()
         with pytest.raises(ResultTimeout, match=r"no answer from Redis.*Pass id="):
@@ -178,7 +180,7 @@ async def _done(mesh: Mesh) -> bool:
     return await entries(mesh) == 0 and await mesh.timers.waiting() == 0
 
 
-async def test_settlement_with_a_lost_reply_is_applied_once_for_every_outcome(mesh: Mesh, line: Line) -> None:
+async def test_each_task_outcome_is_recorded_once_even_if_the_redis_reply_is_lost(mesh: Mesh, line: Line) -> None:
     agent = Agent("settler", lease=LEASE)
     again = tenacity.Retrying(wait=tenacity.wait_fixed(0.01), stop=tenacity.stop_after_attempt(3))
 
@@ -299,7 +301,7 @@ async def test_work_resumes_after_a_server_restart(mesh: Mesh, own: Server) -> N
 
 
 @pytest.mark.full
-async def test_server_frozen_for_three_leases_causes_no_takeover(mesh: Mesh, own: Server) -> None:
+async def test_agents_keep_their_tasks_if_redis_freezes_for_three_lease_periods(mesh: Mesh, own: Server) -> None:
     """Nobody could beat, so nobody counts as dead: what ran goes on where it is."""
     ran: Counter[int] = Counter()
     go_on = asyncio.Event()

@@ -57,7 +57,7 @@ async def spoil(redis: Redis, key: str) -> None:
     await redis.set(key, "not what you think")
 
 
-async def test_enqueue_into_a_wrong_type_stream_reports_the_key(mesh: Mesh, redis: Redis) -> None:
+async def test_enqueue_error_names_the_queue_key_if_it_has_the_wrong_redis_type(mesh: Mesh, redis: Redis) -> None:
     key = mesh.keys.tasks("broken")
     await spoil(redis, key)
     with pytest.raises(MeshError, match="WRONGTYPE") as caught:
@@ -66,7 +66,9 @@ async def test_enqueue_into_a_wrong_type_stream_reports_the_key(mesh: Mesh, redi
     assert (await mesh.enqueue("sound", n=1)).created
 
 
-async def test_wrong_type_task_record_fails_only_its_own_task(mesh: Mesh, redis: Redis) -> None:
+async def test_task_record_key_of_the_wrong_redis_type_fails_only_the_enqueue_of_that_task(
+    mesh: Mesh, redis: Redis
+) -> None:
     await spoil(redis, mesh.keys.task("bad"))
     verdicts = await asyncio.gather(
         *(mesh.enqueue("sound", {"n": n}, id=id) for n, id in enumerate(("good-1", "bad", "good-2"))),
@@ -78,7 +80,7 @@ async def test_wrong_type_task_record_fails_only_its_own_task(mesh: Mesh, redis:
         assert [await mesh.task(id).result(5) for id in ("good-1", "good-2")] == [0, 2]
 
 
-async def test_entry_with_a_wrong_type_record_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
+async def test_task_is_dead_lettered_if_its_record_key_has_the_wrong_redis_type(mesh: Mesh, redis: Redis) -> None:
     await spoil(redis, mesh.keys.task("bad"))
     await redis.xadd(mesh.keys.tasks("sound"), {"payload": '{"n": 1}', "id": "bad"})
     async with working(mesh, worker()):
@@ -149,7 +151,9 @@ async def _attempts(mesh: Mesh, id: str, least: int) -> bool:
 @pytest.mark.parametrize(
     "key", ["due", "sweep", "inboxes", "events", "members", "control", "broadcast", "caps", "dead"]
 )
-async def test_tasks_succeed_despite_a_wrong_type_key(mesh: Mesh, redis: Redis, key: str) -> None:
+async def test_tasks_succeed_even_if_an_internal_key_has_the_wrong_redis_type(
+    mesh: Mesh, redis: Redis, key: str
+) -> None:
     async with working(mesh, worker()):
         await spoil(redis, mesh.keys.prefix() + ("dead:sound" if key == "dead" else key))
         for n in range(5):

@@ -64,7 +64,9 @@ def extend(text: str, event: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
-async def test_the_python_client_answers_a_question(gateways: Gateways, binding: str) -> None:
+async def test_python_a2a_client_can_answer_a_workflow_question_and_list_and_cancel_tasks(
+    gateways: Gateways, binding: str
+) -> None:
     await gateways.agent()
     url = await gateways.serve(protocols=["a2a"])
     config = ClientConfig(httpx_client=gateways.client(url, ADA), supported_protocol_bindings=[binding])
@@ -85,7 +87,7 @@ async def test_the_python_client_answers_a_question(gateways: Gateways, binding:
 
 
 @pytest.mark.sharded
-async def test_one_message_id_on_two_gateways_runs_once(gateways: Gateways) -> None:
+async def test_same_message_sent_to_two_gateways_runs_its_task_once(gateways: Gateways) -> None:
     agent, runs = Agent("once"), []
 
     @agent.capability("add")
@@ -148,7 +150,9 @@ async def test_callers_cannot_tell_that_the_call_of_another_caller_exists(gatewa
 
 
 @pytest.mark.sharded
-async def test_push_reports_questions_and_completion_without_exposing_credentials(gateways: Gateways) -> None:
+async def test_push_notifications_report_questions_and_completion_and_the_api_hides_their_token(
+    gateways: Gateways,
+) -> None:
     await gateways.agent()
     async with Receiver() as receiver:
         await gateways.agent(push_agent(receiver.targets()))
@@ -174,7 +178,7 @@ class Order:
     quantity: int
 
 
-async def test_text_part_is_parsed_as_json_parameters_and_never_ignored(gateways: Gateways) -> None:
+async def test_text_message_is_parsed_as_json_arguments_or_rejected_if_it_is_not_json(gateways: Gateways) -> None:
     agent = Agent("text")
 
     @agent.capability("search")
@@ -220,7 +224,7 @@ async def test_stream_sends_all_chunks_before_the_question_that_follows_them(gat
         assert events[-1]["statusUpdate"]["status"]["state"] == "TASK_STATE_INPUT_REQUIRED"
 
 
-async def test_push_notification_waits_for_a_delivery_agent_and_includes_a_large_result(
+async def test_large_result_is_pushed_once_an_agent_that_sends_push_notifications_starts(
     gateways: Gateways, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, report = Agent("reports"), "x" * 2**21

@@ -82,7 +82,7 @@ async def test_questions_addressed_to_others_are_hidden_from_the_caller(http, me
     assert (await http.post(f"/v1/calls/{id}/answers/{question.path}", json="yes")).status_code == 409
 
 
-async def test_the_quota_counts_open_calls(http):
+async def test_caller_gets_429_while_its_unfinished_calls_fill_its_quota(http):
     ids = [(await start(http, "gated", wait=0))["id"] for _ in range(3)]
     assert (await start(http, "add", a=1, b=2))["status"] == 429
     await http.post(f"/v1/calls/{ids[0]}/signals/go", json=7)
@@ -104,7 +104,7 @@ async def test_closed_stream_no_longer_counts_toward_the_stream_quota(gateways):
     await eventually(opens)
 
 
-async def test_a_mounted_gateway_identifies_callers_and_links_below_its_path(gateways, mesh):
+async def test_gateway_mounted_in_an_asgi_app_authenticates_callers_and_returns_prefixed_urls(gateways, mesh):
     await gateways.agent()
     gateway = Gateway(mesh, expose=["add"], identify=lambda request: request.headers.get("x-user"))
     transport = httpx.ASGITransport(Starlette(routes=[*gateway.well_known, Mount("/mesh", gateway)]))
@@ -116,7 +116,7 @@ async def test_a_mounted_gateway_identifies_callers_and_links_below_its_path(gat
         assert (await http.get(f"{location}?wait=30")).json()["result"] == 3
 
 
-async def test_a_webhook_needs_its_signature_and_runs_once(http, gateways, mesh):
+async def test_webhook_rejects_a_bad_signature_and_starts_one_task_for_a_repeated_delivery(http, gateways, mesh):
     sender, body = gateways.client(str(http.base_url), None), b'{"ref":"main"}'
     signed = {**JSON, "x-signature-256": "sha256=" + hmac.new(b"s" * 16, body, "sha256").hexdigest()}
     assert (await sender.post("/v1/hooks/on_event", content=body + b" ", headers=signed)).status_code == 403
@@ -127,7 +127,7 @@ async def test_a_webhook_needs_its_signature_and_runs_once(http, gateways, mesh)
 
 @pytest.mark.full
 @on_both
-async def test_calls_and_streams_survive_the_loss_of_their_gateway(gateways, mesh):
+async def test_calls_and_streams_continue_on_a_second_gateway_after_the_first_is_killed(gateways, mesh):
     await gateways.agent_process()
     first, second = await gateways.process(), await gateways.process()
     a, b = gateways.client(first.url), gateways.client(second.url)
@@ -181,7 +181,7 @@ async def test_a_stream_restarts_when_its_agent_is_killed(gateways):
 
 
 @pytest.mark.full
-async def test_a_generated_client_runs_a_workflow(http, tmp_path):
+async def test_client_generated_from_the_openapi_schema_can_run_a_workflow(http, tmp_path):
     (tmp_path / "openapi.json").write_bytes((await http.get("/openapi.json")).content)
     (tmp_path / "config.json").write_text('{"post_hooks": []}')
     generate = "generate --path openapi.json --config config.json --meta none --output-path shop --fail-on-warning"

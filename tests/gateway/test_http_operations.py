@@ -24,13 +24,13 @@ def test_a_tokens_file_may_have_comments_after_tabs_and_commas_between_patterns(
     assert parse_tokens(text) == {ADA: Caller("ada"), f"{ADA}#2": Caller("bob", ("add*", "echo"))}
 
 
-async def test_a_pattern_that_matches_nothing_is_logged(gateways, caplog):
+async def test_expose_pattern_that_matches_no_capability_or_workflow_is_logged(gateways, caplog):
     await gateways.agent()
     await gateways.client(await gateways.serve(expose=["add", "ecko"])).get("/openapi.json")
     assert [record.args for record in caplog.records if "nothing matches" in record.msg] == [("ecko",)]
 
 
-async def test_caller_acl_role_is_enough_for_the_gateway(gateways, mesh, redis, caplog):
+async def test_gateway_works_with_a_redis_user_that_has_only_the_caller_acl_role(gateways, mesh, redis, caplog):
     await gateways.agent()
     await redis.execute_command("ACL", "SETUSER", "gate", "on", ">pw", *acl_rule("caller", mesh.namespace).split())
     try:
@@ -79,7 +79,7 @@ async def test_a_large_result_reaches_the_caller_in_each_protocol(gateways):
         assert [text in str(reply) for reply in replies] == [True] * 3
 
 
-async def test_an_operator_cannot_reopen_an_ended_call(gateways, mesh):
+async def test_operator_cannot_retry_or_replay_a_failed_gateway_call(gateways, mesh):
     await gateways.agent()
     http = gateways.client(await gateways.serve())
     task = (await http.post("/v1/start/crash?wait=30")).json()["id"]
@@ -108,7 +108,7 @@ async def test_requests_get_503_while_redis_is_down(gateways, tmp_path):
 
 
 @pytest.mark.full
-async def test_sigterm_ends_waiting_requests_and_their_calls_finish_later(gateways, mesh):
+async def test_gateway_answers_long_poll_requests_on_sigterm_and_their_tasks_still_finish(gateways, mesh):
     agent = await gateways.agent_process()
     agent.terminate()
     await asyncio.to_thread(agent.process.wait)
@@ -123,7 +123,7 @@ async def test_sigterm_ends_waiting_requests_and_their_calls_finish_later(gatewa
 
 
 @pytest.mark.full
-async def test_generated_requests_cause_no_server_error(gateways, tmp_path):
+async def test_requests_fuzzed_from_the_openapi_schema_cause_no_5xx_response(gateways, tmp_path):
     agent = Agent("generated")
 
     @agent.capability("book")

@@ -113,7 +113,7 @@ async def choose_large(context, params):
     return ElicitResult(action="accept", content={"answer": "large"})
 
 
-async def test_the_python_client_answers_a_question(shop):
+async def test_python_mcp_client_can_answer_a_workflow_question(shop):
     async with (
         httpx2.AsyncClient(headers={"Authorization": f"Bearer {ADA}"}, timeout=60) as http,
         Client(streamable_http_client(f"{shop.url}/mcp", http_client=http), elicitation_callback=choose_large) as mcp,
@@ -124,7 +124,7 @@ async def test_the_python_client_answers_a_question(shop):
 
 
 @pytest.mark.full
-async def test_the_typescript_clients_answer_a_question(shop):
+async def test_typescript_mcp_clients_can_answer_a_workflow_question(shop):
     results = json.loads(await run_script(SCRIPTS / "mcp_clients.mjs", f"{shop.url}/mcp", ADA))
     assert results == {"sdk": "small", "client": "large", "tasks": "small", "updated": True}
 
@@ -139,7 +139,7 @@ async def test_mcp_host_answers_a_question_over_stdio(shop, url, namespace, mode
         assert (await mcp.call_tool("order")).structured_content == {"result": "large"}
 
 
-async def test_invalid_form_answer_repeats_the_question_and_nested_fields_take_json(shop, gateways):
+async def test_form_is_shown_again_after_an_invalid_answer_and_accepts_json_for_nested_fields(shop, gateways):
     state = (await call(shop.http, "ship"))["requestState"]
     again = await call(shop.http, "ship", requestState=state, inputResponses={"parcel": accept(weights="heavy")})
     form = again["inputRequests"]["parcel"]["params"]
@@ -161,7 +161,7 @@ async def test_question_stays_open_after_an_invalid_answer_and_can_be_declined(s
     assert (await task_in(shop.http, id, "completed"))["result"]["structuredContent"] == {"result": "declined"}
 
 
-async def test_a_client_without_tasks_continues_a_slow_call(shop, monkeypatch):
+async def test_client_without_mcp_task_support_gets_a_slow_result_by_calling_mesh_continue(shop, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(server, "PENDING_AFTER_S", 0.01)
         id = (await call(shop.http, "hold", {}))["structuredContent"]["pending"]["id"]
@@ -169,7 +169,7 @@ async def test_a_client_without_tasks_continues_a_slow_call(shop, monkeypatch):
     assert (await call(shop.http, "mesh_continue", {}, {"id": id}))["structuredContent"] == {"result": "released"}
 
 
-async def test_a_client_without_tasks_cancels_a_running_call(shop, monkeypatch):
+async def test_client_without_mcp_task_support_can_cancel_a_running_call(shop, monkeypatch):
     monkeypatch.setattr(server, "PENDING_AFTER_S", 0.01)
     monkeypatch.setattr(server, "TASK_AFTER_S", 30)
     id = (await call(shop.http, "hold", {}))["structuredContent"]["pending"]["id"]

@@ -72,7 +72,7 @@ async def test_conformance_suite_gets_the_expected_score(gateways, tmp_path, rev
 
 
 @pytest.mark.slow
-async def test_conformance_score_holds_through_a_proxy_over_two_gateways(gateways, tmp_path):
+async def test_conformance_suite_gets_the_same_score_if_requests_alternate_between_two_gateways(gateways, tmp_path):
     urls = cycle([await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone) for _ in range(2)])
 
     async def proxy(scope, receive, send):

@@ -77,7 +77,9 @@ async def test_remote_results_and_failures_reach_the_workflow(gateways, mesh, pr
 
 
 @pytest.mark.parametrize(("protocol", "mode"), [("mcp", "task"), ("mcp", "inline"), ("a2a", "task")])
-async def test_remote_question_is_asked_locally_and_no_secret_is_stored(gateways, mesh, caplog, protocol, mode):
+async def test_question_from_a_remote_server_can_be_answered_locally_and_no_secret_is_stored(
+    gateways, mesh, caplog, protocol, mode
+):
     caplog.set_level(logging.DEBUG)
     url = await connect(gateways, protocol, "approve", mode=mode)
     run = await relay(mesh, "approve", amount=5)
@@ -109,7 +111,7 @@ async def test_cancelling_the_run_cancels_the_remote_task(gateways, mesh, protoc
     await remote_is(gateways, "cancelled")
 
 
-async def test_cancelling_a_plain_mcp_call_withdraws_its_question(gateways, mesh):
+async def test_cancelling_a_run_removes_the_open_question_of_its_inline_mcp_call(gateways, mesh):
     await connect(gateways, "mcp", "approve", mode="inline")
     run = await relay(mesh, "approve", amount=5)
     await question(mesh)
@@ -119,7 +121,7 @@ async def test_cancelling_a_plain_mcp_call_withdraws_its_question(gateways, mesh
 
 
 @pytest.mark.full
-async def test_a_pending_result_of_a_gateway_is_polled(gateways, mesh, monkeypatch):
+async def test_outbound_mcp_call_polls_a_remote_gateway_until_the_result_is_ready(gateways, mesh, monkeypatch):
     monkeypatch.setattr("streammesh.gateway.mcp.server.PENDING_AFTER_S", 0.01)
     await connect(gateways, "mcp", "slow", mode="inline")
     run = await relay(mesh, "slow")
@@ -184,7 +186,7 @@ async def test_remote_form_with_several_fields_is_validated_and_answered(gateway
 
 
 @pytest.mark.full
-async def test_long_polling_workflow_continues_as_new(gateways, mesh, monkeypatch):
+async def test_workflow_that_polls_a_remote_task_starts_a_new_journal_after_many_polls(gateways, mesh, monkeypatch):
     monkeypatch.setattr(workflows, "POLLS_PER_JOURNAL", 2)
     await connect(gateways, "a2a", "slow")
     run = await relay(mesh, "slow")
@@ -220,7 +222,9 @@ async def test_outbound_call_survives_sigkill_without_starting_a_second_remote_t
 
 @pytest.mark.full
 @pytest.mark.parametrize(("protocol", "idempotent"), [("mcp", False), ("mcp", True), ("a2a", True)])
-async def test_sigkill_before_the_first_reply_starts_no_second_task(gateways, mesh, monkeypatch, protocol, idempotent):
+async def test_agent_killed_before_the_remote_server_replies_does_not_start_a_second_remote_task(
+    gateways, mesh, monkeypatch, protocol, idempotent
+):
     await gateways.agent()
     url = await gateways.serve(protocols=[protocol], expose=["approve:task"])
     monkeypatch.setenv("OUTBOUND_TEST_GATEWAY", f"{protocol} {url}")
@@ -330,7 +334,7 @@ class Greeter(AgentExecutor):
         raise NotImplementedError
 
 
-async def test_declared_function_calls_a_third_party_a2a_server(gateways, mesh):
+async def test_workflow_can_call_a_third_party_a2a_server_and_answer_its_question(gateways, mesh):
     app, agent = Starlette(), Agent("calling")
     async with serving(app) as url:
         interface = a2a.AgentInterface(url=url, protocol_binding="JSONRPC", protocol_version="1.0")

@@ -28,7 +28,7 @@ async def test_push_connects_to_the_validated_ip_and_keeps_the_host_name_for_tls
     assert receiver.resolved == ["hooks.example.test"]
 
 
-async def test_urls_outside_the_list_are_rejected_before_resolution(receiver: Receiver) -> None:
+async def test_push_url_that_is_not_on_the_allowlist_is_rejected_before_any_dns_lookup(receiver: Receiver) -> None:
     for url in (
         *("http://hooks.example.test/", "https://hooks.example.test:8443/", "https://hooks.example.test:0/"),
         *("https://example.test/", "https://notexample.test/", "https://hooks.example.test.other.test/"),

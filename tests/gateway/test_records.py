@@ -179,7 +179,7 @@ async def test_result_is_kept_for_the_retention_period_of_its_call(mesh: Mesh, s
 
 
 @pytest.mark.parametrize(("how", "shown"), [("reject", 'no "stock"'), ("crash", None)])
-async def test_caller_sees_only_reject_messages_and_no_other_errors(
+async def test_caller_sees_the_message_of_a_reject_exception_but_not_of_other_exceptions(
     mesh: Mesh, serve: Serve, how: str, shown: str | None
 ) -> None:
     await serve(shop())
@@ -226,7 +226,9 @@ async def test_caller_sees_validation_errors_but_not_the_details_of_a_validator_
     assert caplog.text.count("coupons.db") == 1
 
 
-async def test_a_watcher_is_notified_of_each_change_of_a_run(mesh: Mesh, serve: Serve) -> None:
+async def test_watching_a_call_yields_each_state_status_and_question_change_of_its_run(
+    mesh: Mesh, serve: Serve
+) -> None:
     id = await submit(mesh, "run", "order")
     run = mesh.run(id)
     async with aclosing(CallRecords(mesh).watch(id, "ada")) as changes:
@@ -247,7 +249,7 @@ async def test_a_watcher_is_notified_of_each_change_of_a_run(mesh: Mesh, serve: 
         assert await anext(changes, None) is None
 
 
-async def test_a_watcher_sees_progress_and_the_chunks_so_far(mesh: Mesh, serve: Serve) -> None:
+async def test_caller_can_read_the_progress_and_streamed_output_of_a_running_task(mesh: Mesh, serve: Serve) -> None:
     calls, release = CallRecords(mesh), asyncio.Event()
     id = await submit(mesh, "task", "slow")
     async with aclosing(calls.watch(id, "ada")) as changes:
@@ -260,7 +262,7 @@ async def test_a_watcher_sees_progress_and_the_chunks_so_far(mesh: Mesh, serve: 
         await until(changes, lambda call: call.state == "succeeded")
 
 
-async def test_question_key_is_never_reused_and_a_question_can_be_declined(mesh: Mesh, serve: Serve) -> None:
+async def test_question_asked_twice_gets_a_new_key_and_can_be_declined(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     id = await submit(mesh, "run", "confirm", {"times": 2})
     await mesh.inbox.answer((await reached(mesh, id, lambda call: call.questions)).questions["sure"], "yes")
@@ -306,7 +308,9 @@ async def test_push_notifications_are_enqueued_for_caller_questions_and_finished
         await mesh.dead.remove(letter)
 
 
-async def test_call_list_has_only_the_calls_of_its_owner_and_none_of_their_steps(mesh: Mesh, serve: Serve) -> None:
+async def test_call_list_omits_calls_of_other_callers_and_work_started_by_workflow_steps(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(shop())
     calls, ids = CallRecords(mesh), []
     for n in range(3):
@@ -330,7 +334,7 @@ async def test_call_list_has_only_the_calls_of_its_owner_and_none_of_their_steps
         await calls.page("ada", cursor="nonsense")
 
 
-async def test_open_calls_are_counted_exactly(mesh: Mesh) -> None:
+async def test_count_of_unfinished_calls_per_caller_excludes_cancelled_and_finished_calls(mesh: Mesh) -> None:
     calls = CallRecords(mesh)
     tasks = [await submit(mesh, "task", "add") for _ in range(3)]
     run = await submit(mesh, "run", "order")

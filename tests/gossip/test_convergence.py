@@ -35,7 +35,7 @@ def rounds_until_known(network: Network, limit: int) -> int:
     ],
 )
 @pytest.mark.full
-def test_change_reaches_every_node_within_the_round_bound(
+def test_change_reaches_every_node_within_the_expected_number_of_gossip_rounds(
     n: int, seeds: int, loss: float, record_property: Figure
 ) -> None:
     taken = []

@@ -54,7 +54,7 @@ def storm(seed: int, n: int = 12, rounds: int = 60) -> tuple[Network, set[tuple[
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_all_views_match_their_owners_after_random_faults(seed: int) -> None:
+def test_every_node_has_the_current_state_of_all_other_nodes_after_random_faults(seed: int) -> None:
     network, deleted = storm(seed)
     assert deleted
     assert network.converged()
@@ -98,7 +98,7 @@ def test_node_that_missed_a_deletion_and_its_tombstone_still_drops_the_key() -> 
     assert network.nodes["a.9"].counters.resets == 1
 
 
-def test_departed_owner_is_forgotten_and_not_restored_by_a_slower_node() -> None:
+def test_state_of_a_departed_node_is_dropped_and_not_restored_by_a_peer_that_still_has_it() -> None:
     quick, slow = Gossip("a.1", 1, owner_grace=10.0), Gossip("a.2", 1, owner_grace=1e9)
     gone = Gossip("a.3", 1)
     gone.set("card", 1)

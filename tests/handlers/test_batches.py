@@ -128,7 +128,7 @@ class Checked:
             raise ValueError("nobody owns nothing")
 
 
-async def test_payloads_are_built_in_the_handler_thread_and_an_invalid_payload_fails_alone(
+async def test_payloads_are_deserialized_in_the_handler_thread_and_only_the_invalid_task_fails(
     mesh: Mesh, serve: Serve
 ) -> None:
     agent = Agent("ann", lease=1.0)
@@ -201,7 +201,9 @@ async def test_batches_do_not_mix_keys_and_sync_handlers_run_in_a_thread(mesh: M
     assert await (await mesh.start("load")).result() == 30
 
 
-async def test_batches_by_key_fill_up_when_keys_are_interleaved(mesh: Mesh, serve: Serve) -> None:
+async def test_batches_grouped_by_key_reach_full_size_even_if_keys_are_enqueued_interleaved(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, calls = Agent("ann", lease=1.0), []
 
     @agent.batch("insert", size=10, wait=30, by="key")
@@ -214,7 +216,9 @@ async def test_batches_by_key_fill_up_when_keys_are_interleaved(mesh: Mesh, serv
     assert calls == [(1, 10)] * 30
 
 
-async def test_agent_that_batches_by_key_leaves_excess_tasks_of_a_key_to_other_agents(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_claims_at_most_two_batches_of_one_key_and_leaves_the_rest_to_other_agents(
+    mesh: Mesh, serve: Serve
+) -> None:
     held, release = [], asyncio.Event()
 
     def make(name: str) -> Agent:
@@ -412,7 +416,9 @@ async def test_batch_deserializes_payloads_like_a_capability(
     assert [await mesh.call(declared.with_options(timeout=10), payload)] == got == [payload]
 
 
-async def test_model_with_an_alias_rejects_a_misspelled_field(mesh: Mesh, serve: Serve) -> None:
+async def test_batch_payload_with_an_unknown_field_is_rejected_if_its_model_uses_field_aliases(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("a")
 
     @agent.batch("mails", wait=0)
@@ -436,7 +442,7 @@ async def test_context_annotation_may_be_imported_only_for_type_checking(mesh: M
     assert await mesh.call("ids", n=1, id="first", timeout=10) == "first"
 
 
-async def test_result_is_serialized_before_the_next_call_can_mutate_it(mesh: Mesh, serve: Serve) -> None:
+async def test_batch_result_is_serialized_before_a_concurrent_batch_can_mutate_it(mesh: Mesh, serve: Serve) -> None:
     agent, buffer, both = Agent("ann", lease=1.0), {"text": ""}, asyncio.Barrier(2)
 
     @agent.batch("echo", size=1, at_once=2)
@@ -449,7 +455,7 @@ async def test_result_is_serialized_before_the_next_call_can_mutate_it(mesh: Mes
     assert [one["text"] async for one in mesh.map("echo", [{"text": "a"}, {"text": "b"}])] == ["a", "b"]
 
 
-async def test_task_is_deferred_briefly_while_an_earlier_call_cleans_up(
+async def test_task_is_deferred_briefly_while_a_timed_out_batch_handler_is_still_cleaning_up(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, cleaned = Agent("shop"), asyncio.Event()

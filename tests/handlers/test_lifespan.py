@@ -157,7 +157,9 @@ async def test_error_keeps_its_cause_through_middleware(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("hangs", ["before", "after"])
-async def test_batch_timeout_covers_the_middleware_of_its_tasks(mesh: Mesh, hangs: str) -> None:
+async def test_task_whose_middleware_hangs_times_out_without_failing_the_rest_of_its_batch(
+    mesh: Mesh, hangs: str
+) -> None:
     agent = Agent("shop")
 
     @agent.around
@@ -288,7 +290,7 @@ async def test_resources_are_injected_into_listeners_voters_and_steps_but_not_wo
         await agent.serve(mesh)
 
 
-async def test_run_middleware_is_retried_on_setup_failure_and_sees_the_workflow_error(mesh: Mesh) -> None:
+async def test_run_is_retried_if_middleware_setup_fails_and_middleware_sees_the_workflow_error(mesh: Mesh) -> None:
     agent, seen, away = Agent("shop"), [], [True]
 
     @agent.around
@@ -495,7 +497,7 @@ async def test_agent_drains_when_a_background_task_of_its_lifespan_fails(
     assert await mesh.agents() == []
 
 
-async def test_thread_abandoned_by_middleware_keeps_its_slot(mesh: Mesh) -> None:
+async def test_slot_stays_taken_while_a_handler_thread_runs_on_after_a_middleware_timeout(mesh: Mesh) -> None:
     agent, go = Agent("a", slots=1), threading.Event()
 
     @agent.around
@@ -527,7 +529,7 @@ async def test_thread_abandoned_by_middleware_keeps_its_slot(mesh: Mesh) -> None
         assert await task.result(10) == 1
 
 
-async def test_step_blocked_on_a_resource_that_its_run_middleware_holds_is_logged(
+async def test_agent_logs_a_hint_if_step_middleware_waits_for_a_lock_that_run_middleware_holds(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(around, "SLOW_MIDDLEWARE_S", 0.01)

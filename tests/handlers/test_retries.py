@@ -130,7 +130,7 @@ async def test_rejected_task_fails_without_a_retry_or_dead_letter(mesh: Mesh) ->
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.parametrize("stop", [tenacity.stop_after_delay(1), tenacity.stop_before_delay(1)], ids=["after", "before"])
 @pytest.mark.full
-async def test_policy_stop_delay_is_measured_from_the_first_attempt(
+async def test_tenacity_stop_after_delay_counts_from_the_first_attempt_and_not_from_enqueue(
     mesh: Mesh, mesh_clock: MeshClock, serve: Serve, isolation: Isolation, stop: Any
 ) -> None:
     """And not when the task was enqueued, nor anew with each attempt."""

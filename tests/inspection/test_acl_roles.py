@@ -172,7 +172,9 @@ NOBODY = (
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_role_is_denied_everything_else(users: Users, namespace: str, role: str) -> None:
+def test_each_role_gets_a_permission_error_for_commands_and_keys_that_it_does_not_need(
+    users: Users, namespace: str, role: str
+) -> None:
     with redis.Redis.from_url(users.role(role, namespace)) as client:
         for words in (*REFUSED[role], *NOBODY):
             command = words.replace("K2:", f"{{{namespace}2}}:").replace("K:", f"{{{namespace}}}:").split(" ")
@@ -183,7 +185,9 @@ def test_role_is_denied_everything_else(users: Users, namespace: str, role: str)
 # -- the command line
 
 
-def test_acl_rule_matches_the_server_version(users: Users, namespace: str) -> None:
+def test_acl_command_prints_a_rule_with_waitaof_only_if_the_redis_version_supports_it(
+    users: Users, namespace: str
+) -> None:
     cli = Cli(users.url, namespace)
     rule = cli.ok("acl", "--role", "producer").out.strip()
     old = users.client.info("server")["redis_version"].startswith("7.0")
@@ -193,7 +197,7 @@ def test_acl_rule_matches_the_server_version(users: Users, namespace: str) -> No
     assert cli("acl", "--role", "king").code == 2
 
 
-def test_doctor_reports_which_roles_the_permissions_satisfy(users: Users, namespace: str) -> None:
+def test_doctor_reports_the_roles_for_which_the_redis_user_has_enough_permissions(users: Users, namespace: str) -> None:
     Cli(users.url, namespace).ok("enqueue", "x", "-q")
 
     def judged(url: str) -> dict[str, str]:

@@ -27,7 +27,7 @@ async def test_an_agent_reports_its_version(mesh: Mesh, serve: Serve, caplog: py
     assert [finding.verdict for finding in findings if finding.subject == "versions"] == ["ok"]
 
 
-def test_doctor_names_agents_with_another_version_or_none() -> None:
+def test_doctor_lists_agents_whose_streammesh_version_is_different_or_unknown() -> None:
     cards = {"same.1": {"version": __version__}, "newer.2": {"version": "99.0.0"}, "old.3": {}, "old.4": {}}
     findings = examine_versions(AgentInfo.of(id, card, whole_card=True) for id, card in cards.items())
     assert [(finding.verdict, finding.text.partition(", but")[0]) for finding in findings] == [
@@ -41,5 +41,5 @@ def test_doctor_shortens_a_long_list_of_old_agents() -> None:
     assert "old.19 and 15 more run" in finding.text
 
 
-def test_doctor_reports_no_versions_without_agents() -> None:
+def test_doctor_version_check_reports_nothing_if_no_agent_is_running() -> None:
     assert examine_versions([]) == []

@@ -49,7 +49,7 @@ async def limit(mesh: Mesh, order: str = "line", **options: Any) -> None:
     await mesh.limits.declare([Limit.make("tenant", **options)], {"report": f"{order} tenant"})
 
 
-async def test_overdue_tasks_and_schedules_are_runnable_without_agents(sharded: Mesh) -> None:
+async def test_runnable_metrics_count_overdue_tasks_and_schedules_even_if_no_agent_is_running(sharded: Mesh) -> None:
     await sharded.enqueue_many("remind", [{}] * 4, delay=3600)
     await sharded.schedule("purge", task="purge", every=3600)
     await sharded.schedule("backup", workflow="backup", version=2, every=3600)
@@ -61,7 +61,7 @@ async def test_overdue_tasks_and_schedules_are_runnable_without_agents(sharded: 
     assert found["streammesh_wakeup_needed",] == 1
 
 
-async def test_queued_runs_and_overdue_sleeps_are_runnable_without_agents(sharded: Mesh) -> None:
+async def test_runnable_metric_counts_queued_runs_and_overdue_sleeps_even_if_no_agent_is_running(sharded: Mesh) -> None:
     agent = Agent("reminders", grace=0)
 
     @agent.workflow("nap", version=2)
@@ -88,7 +88,9 @@ async def test_tasks_of_a_paused_capability_do_not_count_as_runnable(mesh: Mesh)
 
 
 @pytest.mark.parametrize("options", [{"concurrency": 2}, {"rate": (2, 3600), "burst": 2}])
-async def test_per_key_limits_bound_runnable_tasks(mesh: Mesh, options: dict[str, Any]) -> None:
+async def test_runnable_metric_counts_only_as_many_tasks_as_the_per_key_limits_allow(
+    mesh: Mesh, options: dict[str, Any]
+) -> None:
     agent, gate = Agent("reports"), asyncio.Event()
     agent.limit("tenant", each="key", **options)
 
@@ -128,7 +130,7 @@ async def test_task_awaiting_a_retry_under_strict_ordering_counts_as_runnable(me
     assert await metric(mesh, "tasks_runnable", "report") == 1
 
 
-async def test_runnable_count_includes_limit_keys_that_were_not_sampled(
+async def test_runnable_metric_extrapolates_from_a_sample_if_there_are_many_limit_keys(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runnable_work, "LOOKED_AT", 20)
@@ -138,7 +140,7 @@ async def test_runnable_count_includes_limit_keys_that_were_not_sampled(
 
 
 @pytest.mark.parametrize("order", ["line", "fair"])
-async def test_the_oldest_age_includes_tasks_that_wait_for_a_limit(mesh: Mesh, order: str) -> None:
+async def test_oldest_task_age_metric_includes_tasks_blocked_by_a_concurrency_limit(mesh: Mesh, order: str) -> None:
     await limit(mesh, order, concurrency=1)
     tasks = [await mesh.enqueue("report", key=key) for key in ("acme", "globex", "initech")]
     await mesh.store.command("HSET", mesh.keys.task(tasks[1].id), "enqueued_at", "2020-01-01T00:00:00.000Z")
@@ -159,7 +161,7 @@ async def test_a_delay_does_not_count_toward_the_oldest_age(mesh: Mesh) -> None:
     assert found["streammesh_task_oldest_age_seconds", "report"] < 86_400
 
 
-async def test_delayed_tasks_are_counted_across_several_script_calls(
+async def test_delayed_task_metric_counts_more_tasks_than_one_lua_script_call_can_read(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(overview, "DELAYED_SEEN", 100)
@@ -208,7 +210,7 @@ async def test_counters_never_decrease(mesh: Mesh) -> None:
     assert before["streammesh_entries_added_total", "report"] > 30
 
 
-async def test_counters_reported_as_other_do_not_depend_on_which_capabilities_are_busy(mesh: Mesh) -> None:
+async def test_counter_metrics_keep_their_labels_and_values_when_a_different_capability_gets_busy(mesh: Mesh) -> None:
     await mesh.enqueue("first")
     seen = await mesh.status.overview()
     names = [*(f"c{n:03}" for n in range(LISTED + 5)), "other"]

@@ -66,7 +66,9 @@ def orders() -> Agent:
 @pytest.mark.sharded
 @pytest.mark.leaves_work
 @pytest.mark.usefixtures("no_scan")
-async def test_every_combination_of_filters_matches_the_records(mesh: Mesh, serve: Serve) -> None:
+async def test_run_list_returns_exactly_the_matching_runs_for_every_filter_combination(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(orders())
     choose = random.Random(1).choice
     runs = {
@@ -123,7 +125,7 @@ async def test_every_combination_of_filters_matches_the_records(mesh: Mesh, serv
 
 
 @pytest.mark.usefixtures("no_scan")
-async def test_a_search_continues_over_several_script_calls(mesh: Mesh) -> None:
+async def test_run_list_finds_a_match_beyond_the_runs_that_one_lua_script_call_reads(mesh: Mesh) -> None:
     await mesh.start("order", id="oldest", delay=3600)
     await asyncio.gather(*(mesh.start("order", id=f"queued-{n}") for n in range(40)))
     listed = await mesh.runlist.runs({"parked"}, looked_at=3)
@@ -257,7 +259,7 @@ async def test_runs_that_an_earlier_release_dropped_from_its_run_list_are_still_
     assert len(set(await all_pages(mesh.runs, prefix="old-", limit=4000))) == 10_010
 
 
-async def test_tasks_of_an_earlier_release_are_found_before_and_after_a_sweep(
+async def test_tasks_from_an_earlier_release_are_found_by_header_before_and_after_indexing(
     mesh: Mesh, request: pytest.FixtureRequest
 ) -> None:
     await mesh.enqueue("mail", id="old", headers={"user": "ada"})
@@ -283,7 +285,7 @@ async def test_invalid_filter_error_names_the_filter(mesh: Mesh, filters: dict[s
             await fetch(**filters)
 
 
-async def test_the_in_memory_server_has_the_same_lists(namespace: str) -> None:
+async def test_run_and_task_list_filters_work_on_the_in_memory_server(namespace: str) -> None:
     async with Mesh.connect(f"memory://{namespace}") as mesh:
         for n in range(5):
             await mesh.start("order", id=f"r{n}", headers={"odd": str(n % 2)})
@@ -295,7 +297,9 @@ async def test_the_in_memory_server_has_the_same_lists(namespace: str) -> None:
 
 
 @pytest.mark.parametrize("role", ["caller", "observer"])
-async def test_restricted_users_write_and_read_the_indexes(server: Server, namespace: str, role: str) -> None:
+async def test_runs_and_tasks_can_be_created_and_listed_by_header_with_restricted_acl_roles(
+    server: Server, namespace: str, role: str
+) -> None:
     with closing(Users(server.url)) as users:
         async with Mesh.connect(users.role("agent", namespace), namespace=namespace) as mesh:
             await sweep(mesh)

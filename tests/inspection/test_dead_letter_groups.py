@@ -25,7 +25,7 @@ def letter(error: str) -> DeadLetter:
         "ApiError: status_code={code}, order {id}",
     ],
 )
-def test_http_statuses_form_separate_groups(template: str) -> None:
+def test_dead_letters_with_different_http_status_codes_go_into_separate_groups(template: str) -> None:
     failures = [(500, "Internal Server Error", 404), (500, "Internal Server Error", 17), (502, "Bad Gateway", 17)]
     letters = [letter(template.format(code=code, phrase=phrase, id=id)) for code, phrase, id in failures]
     larger, smaller = grouped(letters)

@@ -27,7 +27,7 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
     return [f"{one.text} -> {one.cure}" for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == kind]
 
 
-def test_doctor_covers_every_incident_event_type() -> None:
+def test_doctor_checks_for_every_event_type_that_signals_lost_data_or_another_fault() -> None:
     aside = {
         kind for kind in TOLD if re.search(r"set_aside|unusable|too_large|lost|recreated|poison|went_back|held", kind)
     }

@@ -67,7 +67,7 @@ def test_doctor_reports_an_unreadable_fsync_policy_as_unknown(hosted) -> None:
     assert "unknown" in durability["text"]
 
 
-async def test_replica_downgrades_a_missing_append_only_file_to_a_note(hosted) -> None:
+async def test_doctor_reports_disabled_aof_as_a_note_instead_of_a_fault_if_redis_has_a_replica(hosted) -> None:
     primary = hosted(appendonly="no", repl_diskless_sync_delay="0")
     alone = (await findings(primary.url))["durability"]
     assert (alone.verdict, "provider" in alone.cure) == ("fault", True)
@@ -80,7 +80,9 @@ async def test_replica_downgrades_a_missing_append_only_file_to_a_note(hosted) -
     assert (await findings(primary.url, brief=True))["durability"].verdict == "note"
 
 
-async def test_eviction_fix_does_not_suggest_config_if_config_is_unavailable(hosted, monkeypatch) -> None:
+async def test_doctor_does_not_suggest_config_set_for_eviction_if_the_provider_disables_config(
+    hosted, monkeypatch
+) -> None:
     url = hosted(maxmemory_policy="volatile-lru").url
     eviction = (await findings(url))["eviction"]
     assert (eviction.verdict, "parameter group" in eviction.cure, "CONFIG" in eviction.cure) == ("fault", True, False)
@@ -93,7 +95,9 @@ async def test_eviction_fix_does_not_suggest_config_if_config_is_unavailable(hos
         await mesh.enqueue("send")
 
 
-async def test_a_durability_level_that_cannot_be_confirmed_is_a_fault(server: Server) -> None:
+async def test_doctor_reports_a_fault_if_replica_durability_is_set_but_redis_lacks_the_wait_command(
+    server: Server,
+) -> None:
     with HostedProxy(server.port, missing=["WAIT"]) as proxy:
         found = (await findings(f"{proxy.url}?durability=replica"))["durability"]
     assert (found.verdict, "needs the WAIT command" in found.text) == ("fault", True)

@@ -67,7 +67,7 @@ def worker(ran: Counter[int]) -> Agent:
 
 
 @pytest.mark.full
-async def test_counts_are_exact_after_retries_and_deaths(
+async def test_task_metrics_are_exact_after_retries_and_an_agent_crash(
     mesh: Mesh, script: Callable[[str], subprocess.Popen[str]], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.CRITICAL, "streammesh.agent")
@@ -141,7 +141,7 @@ async def test_statistics_add_at_most_1500_bytes_to_a_heartbeat(mesh: Mesh) -> N
     assert {one["succeeded"] for one in totals.values()} == {1}
 
 
-async def test_excess_capabilities_are_folded_into_other(mesh: Mesh) -> None:
+async def test_capabilities_beyond_the_label_limit_are_aggregated_under_the_label_other(mesh: Mesh) -> None:
     """A number for each would be more than Prometheus should keep."""
     await mesh.enqueue("busy")
     await mesh.enqueue("busy")

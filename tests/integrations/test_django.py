@@ -127,7 +127,7 @@ async def test_payload_cannot_import_or_call_an_unregistered_function(
     assert f"{APP}.never_imported" not in sys.modules
 
 
-def test_a_payload_cannot_load_a_lazy_module(
+def test_task_name_in_a_payload_cannot_trigger_the_import_of_a_lazily_loaded_module(
     shop: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (source := tmp_path / "lazy.py").write_text("raise AssertionError('imported')")
@@ -163,7 +163,9 @@ async def test_run_after_option_delays_a_task_which_can_still_be_cancelled(
         assert (await finished(result)).errors[0].exception_class.__name__ == "TaskCancelled"
 
 
-async def test_higher_priority_starts_first_and_unserved_queues_wait(shop: SimpleNamespace, serve: Serve) -> None:
+async def test_higher_priority_task_starts_first_and_task_in_a_queue_without_an_agent_stays_ready(
+    shop: SimpleNamespace, serve: Serve
+) -> None:
     mail = await shop.tasks.add.using(queue_name="mail").aenqueue(1)
     results = [await shop.tasks.add.using(priority=priority).aenqueue(1) for priority in (-5, 0, 5)]
     await serve(shop.adapter.create_agent(queues=["default"], slots=1))

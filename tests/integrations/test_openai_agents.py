@@ -98,7 +98,7 @@ async def test_durable_run_sends_the_same_model_requests_as_the_plain_sdk(
     assert sorted(kit.ran) == ran
 
 
-def test_a_recorded_journal_replays(kit: Any) -> None:
+def test_previously_recorded_journal_replays_without_model_or_tool_calls(kit: Any) -> None:
     """Never record this journal again: it stands for the open runs of users who upgrade."""
     provider = kit.Provider([])
     assert_replays(kit.worker(kit.support_agents(), provider, approvals_to="finance"), JOURNAL, id="ticket")
@@ -116,7 +116,9 @@ async def test_an_unanswered_approval_is_rejected(kit: Any, sdk: Any, execute: E
     assert (kit.outputs(provider.requests[1]), kit.ran) == (["The tool call was not approved in time."], [])
 
 
-async def test_coerced_arguments_do_not_bypass_an_approval_predicate(kit: Any, sdk: Any, execute: Execute) -> None:
+async def test_tool_argument_sent_as_a_string_instead_of_an_int_does_not_bypass_approval(
+    kit: Any, sdk: Any, execute: Execute
+) -> None:
     async def is_large(context: Any, arguments: dict[str, Any], call_id: str) -> bool:
         return arguments["amount"] == 900
 
@@ -294,7 +296,7 @@ async def test_run_retry_does_not_mix_up_equal_tool_calls_from_different_convers
     assert (await handle.result(30), sent, len(provider.requests)) == (["a", "b", "c"], ["b", "c", "a"], 7)
 
 
-async def test_a_session_is_read_and_written_once(kit: Any, sdk: Any, execute: Execute) -> None:
+async def test_replay_does_not_add_duplicate_items_to_the_sdk_session(kit: Any, sdk: Any, execute: Execute) -> None:
     provider, session = kit.Provider([[kit.say("one")], [kit.say("two")]]), sdk.SQLiteSession("chat")
 
     async def flow(run: Run) -> None:
@@ -322,7 +324,9 @@ async def test_llm_agent_used_as_a_tool_is_journaled_as_one_step(
     assert paths[1:] == ["openai-a:model.0", "openai-a:tool.expert.0", "openai-a:model.1"]
 
 
-async def test_a_replay_does_not_restore_changes_to_the_context(kit: Any, sdk: Any, execute: Execute) -> None:
+async def test_tool_changes_to_the_sdk_context_object_are_not_reapplied_on_replay(
+    kit: Any, sdk: Any, execute: Execute
+) -> None:
     async def remember(context: Any, arguments: str) -> str:
         context.context.append("item")
         return "ok"
@@ -338,7 +342,9 @@ async def test_a_replay_does_not_restore_changes_to_the_context(kit: Any, sdk: A
     assert (sizes[0], sizes[-1]) == (1, 0)
 
 
-async def test_spans_are_exported_once(kit: Any, sdk: Any, execute: Execute, caplog: pytest.LogCaptureFixture) -> None:
+async def test_replay_does_not_export_tracing_spans_again(
+    kit: Any, sdk: Any, execute: Execute, caplog: pytest.LogCaptureFixture
+) -> None:
     exported: list[Any] = []
     exporter = type("Exporter", (), {"export": staticmethod(exported.extend)})()
     processor = import_module("agents.tracing.processors").BatchTraceProcessor(exporter)
@@ -358,7 +364,9 @@ async def test_spans_are_exported_once(kit: Any, sdk: Any, execute: Execute, cap
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-async def test_unsupported_features_are_rejected_by_name(kit: Any, sdk: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_unsupported_sdk_feature_fails_the_run_with_an_error_that_names_the_feature(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve
+) -> None:
     provider = kit.Provider([[kit.call("expert", "e", input="?")], [kit.call("refund", "r", amount=1)]])
     shell = sdk.Agent("shell", tools=[sdk.LocalShellTool(executor=print)])
     typed = sdk.FunctionTool("typed", "", {}, print, output_json_schema={"type": "object", "properties": {}})
@@ -392,7 +400,9 @@ async def test_unsupported_features_are_rejected_by_name(kit: Any, sdk: Any, mes
         await kit.run_agent(object(), shell, "x")
 
 
-async def test_cancelling_the_run_stops_the_agent(kit: Any, sdk: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_cancelling_the_run_stops_the_llm_agent_during_a_tool_call(
+    kit: Any, sdk: Any, mesh: Mesh, serve: Serve
+) -> None:
     started = asyncio.Event()
 
     @sdk.function_tool
@@ -411,6 +421,8 @@ async def test_cancelling_the_run_stops_the_agent(kit: Any, sdk: Any, mesh: Mesh
 
 
 @pytest.mark.parametrize("runs", [3, pytest.param(10, marks=pytest.mark.slow)])
-async def test_no_journaled_call_is_repeated_after_a_kill(mesh: Mesh, tmp_path: Path, runs: int) -> None:
+async def test_completed_model_and_tool_calls_are_not_repeated_after_the_agent_is_killed(
+    mesh: Mesh, tmp_path: Path, runs: int
+) -> None:
     results = await results_despite_kills(mesh, "tests.integrations.openai_support:agent", tmp_path / "calls", runs)
     assert results == [str(sum(n * n for n in range(36)))] * runs

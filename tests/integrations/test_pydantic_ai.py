@@ -74,13 +74,13 @@ def test_the_conformance_suite_passes_without_skips() -> None:
     assert int(summary[1]) >= 14
 
 
-def test_importing_streammesh_imports_no_framework() -> None:
+def test_importing_streammesh_does_not_import_llm_frameworks_or_django() -> None:
     code = "import sys, streammesh; streammesh.Agent, streammesh.Mesh, streammesh.current_run; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
     assert {"pydantic_ai", "agents", "langgraph", "django", "streammesh.integrations"}.isdisjoint(loaded)
 
 
-async def test_no_journaled_call_is_repeated_after_three_kills(
+async def test_completed_model_and_tool_calls_are_not_repeated_after_three_agent_kills(
     apps: Any, mesh: Mesh, serve: Serve, script: Script, tmp_path: Path
 ) -> None:
     handles = [await mesh.start("ticket", text=f"run{number}", id=f"run{number}") for number in range(10)]
@@ -118,7 +118,7 @@ async def test_an_unanswered_approval_is_denied(apps: Any, mesh: Mesh, serve: Se
     assert await (await mesh.start("ticket")).result(30) == f"{ORDERS} | The tool call was not approved in time."
 
 
-def test_a_recorded_journal_replays(apps: Any) -> None:
+def test_previously_recorded_journal_still_replays(apps: Any) -> None:
     """Never record this journal again: it stands for the open runs of users who upgrade either package."""
     assert_replays(apps.refunds(), Path(__file__).with_name("journals") / "pydantic_ai_refund.jsonl", id="refund")
 
@@ -150,7 +150,7 @@ async def test_the_model_gets_the_same_requests_as_without_the_adapter(apps: Any
     assert requests[:3] == requests[3:6] == requests[6:]
 
 
-async def test_tokens_are_streamed_immediately_and_restart_once_after_a_kill(
+async def test_model_output_streams_immediately_and_restarts_once_after_the_agent_is_killed(
     apps: Any, mesh: Mesh, serve: Serve, script: Script
 ) -> None:
     process = script(f"{IMPORTS}apps.serve_forever(apps.writer(asyncio.Event().wait), URL, SPACE)")
@@ -171,7 +171,7 @@ async def test_tokens_are_streamed_immediately_and_restart_once_after_a_kill(
 
 
 @pytest.mark.parametrize(("status", "attempts"), [(503, 2), (400, 1)])
-async def test_a_model_error_keeps_its_class_live_and_in_a_replay(
+async def test_workflow_catches_the_same_model_http_error_on_first_execution_and_on_replay(
     apps: Any, mesh: Mesh, serve: Serve, status: int, attempts: int
 ) -> None:
     from pydantic_ai.exceptions import ModelHTTPError
@@ -374,7 +374,7 @@ async def test_run_retry_does_not_mix_up_llm_agents_with_different_deps(apps: An
     assert (await handle.result(), bank.effects) == ([f"receipt for {name}" for name in "abc"], ["a", "c", "b"])
 
 
-def test_framework_errors_survive_the_journal() -> None:
+def test_pydantic_ai_errors_keep_their_type_and_message_when_serialized_for_the_journal() -> None:
     """This also pins the framework's private codec for model errors."""
     import json
 
@@ -407,7 +407,7 @@ async def test_a_failing_tool_is_not_retried_and_fails_the_run(apps: Any, mesh: 
     assert await steps(mesh, handle.id) == ["support:model.request.0", "support:tool.charge.0"]
 
 
-async def test_a_replay_does_not_restore_changes_to_deps(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_tool_changes_to_the_deps_object_are_not_reapplied_on_replay(apps: Any, mesh: Mesh, serve: Serve) -> None:
     from pydantic_ai import RunContext
 
     async def remember(ctx: RunContext[list[str]]) -> None:
@@ -430,7 +430,7 @@ async def test_a_replay_does_not_restore_changes_to_deps(apps: Any, mesh: Mesh, 
     assert lengths == [2, 0]
 
 
-async def test_capability_works_as_a_tool_and_each_model_request_takes_a_permit(
+async def test_capability_works_as_an_llm_tool_and_each_model_request_passes_a_rate_limit_step(
     apps: Any, mesh: Mesh, serve: Serve
 ) -> None:
     from pydantic_ai.exceptions import UserError
@@ -465,7 +465,9 @@ async def test_capability_works_as_a_tool_and_each_model_request_takes_a_permit(
         as_tool(len)
 
 
-async def test_resume_token_delivers_an_external_event_to_its_run(apps: Any, mesh: Mesh, serve: Serve) -> None:
+async def test_deferred_tool_call_can_be_approved_by_a_signal_addressed_with_its_resume_token(
+    apps: Any, mesh: Mesh, serve: Serve
+) -> None:
     from pydantic_ai import Tool
     from pydantic_ai.capabilities import HandleDeferredToolCalls
 

@@ -32,7 +32,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_wrapper_from_another_module_raises_config_error(isolation: Any) -> None:
+def test_isolated_handler_raises_config_error_if_its_name_imports_the_undecorated_function(isolation: Any) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
         with pytest.raises(
             ConfigError, match=r"imports tests\.isolation\.slow_handlers:where, but that name refers to a different"
@@ -42,7 +42,9 @@ def test_wrapper_from_another_module_raises_config_error(isolation: Any) -> None
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_wrapper_in_the_same_module_runs_or_fails_the_task(url: str, tmp_path: Path, isolation: str) -> None:
+def test_decorated_handler_runs_with_its_decorator_or_fails_but_never_runs_undecorated(
+    url: str, tmp_path: Path, isolation: str
+) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         assert [agent.mesh.call(name, timeout=30) for name in ("top", "plain")] == ["refused", "all data"]

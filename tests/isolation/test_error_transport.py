@@ -49,11 +49,11 @@ def carried(error: BaseException) -> Any:
 
 
 @pytest.mark.parametrize("error", [KeyError("a"), FileNotFoundError(2, "no", "x"), Quota("no"), Busy(5)], ids=repr)
-def test_transported_error_keeps_its_class_and_message(error: BaseException) -> None:
+def test_exception_from_a_worker_process_keeps_its_class_and_message(error: BaseException) -> None:
     assert (type(carried(error)), str(carried(error))) == (type(error), str(error))
 
 
-def test_transported_error_keeps_its_attributes() -> None:
+def test_exception_from_a_worker_process_keeps_its_attributes() -> None:
     quota = Quota("no")
     quota.left = 3
     assert (carried(quota).code, carried(quota).left) == (429, 3)
@@ -62,13 +62,13 @@ def test_transported_error_keeps_its_attributes() -> None:
 
 
 @pytest.mark.parametrize("error", [KeyError("a"), Refused(object())], ids=["exact", "look-alike"])
-def test_transported_error_can_be_pickled(error: BaseException) -> None:
+def test_exception_from_a_worker_process_can_be_pickled(error: BaseException) -> None:
     again = pickle.loads(pickle.dumps(carried(error)))  # noqa: S301
     assert isinstance(again, type(error))
     assert str(again) == str(error)
 
 
-def test_transported_traceback_ends_with_the_handler_frames() -> None:
+def test_traceback_from_a_worker_process_ends_with_the_handler_frames() -> None:
     def charge() -> None:
         raise KeyError("card")
 
@@ -81,7 +81,7 @@ def test_transported_traceback_ends_with_the_handler_frames() -> None:
     assert traceback.format_tb(error.__traceback__)[-1].endswith('in charge\n    raise KeyError("card")\n')
 
 
-def test_transported_exception_group_keeps_its_members() -> None:
+def test_exception_group_from_a_worker_process_keeps_its_members() -> None:
     group = ExceptionGroup("two", [KeyError("card"), ExceptionGroup("one", [OSError(28, "full")])])
     assert [type(one) for one in carried(group).exceptions] == [KeyError, OSError]
     error = ValueError("no order")

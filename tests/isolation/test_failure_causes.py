@@ -93,7 +93,7 @@ def test_gradual_memory_growth_is_reported_as_a_memory_limit_error(agent: AtWork
         agent.mesh.call(name, timeout=30)
 
 
-def test_memory_limit_ignores_the_cache_of_another_handler(agent: AtWork) -> None:
+def test_memory_cached_by_another_handler_does_not_count_toward_the_memory_limit_of_a_task(agent: AtWork) -> None:
     for _ in range(2):
         agent.mesh.call("caches", timeout=30)
         assert agent.mesh.call("small", timeout=30)

@@ -74,7 +74,7 @@ def callbacks(queue: Queue, path: Path, own: Job) -> Job:
     "write", [system, a_function, a_former_name, an_order_of_its_own, a_copy_of_an_order, callbacks]
 )
 @pytest.mark.full
-def test_foreign_rq_job_fails_without_being_run(
+def test_rq_job_not_signed_by_the_agent_fails_without_being_run(
     deeds: AtWork, queue: Queue, tmp_path: Path, write: Callable[..., Job]
 ) -> None:
     job = write(queue, tmp_path / "mark", own_job(queue))

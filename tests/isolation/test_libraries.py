@@ -88,7 +88,7 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_process_pools_and_c_output_work_in_a_worker(
+def test_isolated_handler_can_use_multiprocessing_and_its_c_stdout_reaches_the_agent_log(
     url: str, tmp_path: Path, isolation: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
@@ -108,7 +108,7 @@ def test_process_pools_and_c_output_work_in_a_worker(
 
 
 @pytest.mark.full
-def test_task_cancelled_before_its_rq_work_horse_starts_does_not_complete(url: str, tmp_path: Path) -> None:
+def test_task_cancelled_before_rq_forks_its_job_process_does_not_complete(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = 'rq'{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
         for _ in range(5):
@@ -128,7 +128,7 @@ def test_task_cancelled_before_its_rq_work_horse_starts_does_not_complete(url: s
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")
 @pytest.mark.parametrize("seconds", [0, 60])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_subprocess_with_its_own_environment_and_session_is_killed(
+def test_detached_subprocess_of_a_handler_is_killed_on_timeout_or_agent_shutdown(
     url: str, tmp_path: Path, isolation: str, seconds: int
 ) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = {isolation!r}{SCRIPT}")
@@ -165,13 +165,15 @@ if __name__ == "__main__":
 """
 
 
-def test_worker_runs_the_handler_of_its_own_agent(url: str, tmp_path: Path) -> None:
+def test_worker_process_runs_the_right_handler_if_two_agents_declare_the_same_capability(
+    url: str, tmp_path: Path
+) -> None:
     (tmp_path / "library.py").write_text(REGIONS)
     with at_work(url, tmp_path, "library.py") as agent:
         assert agent.mesh.call("export", timeout=30) == "eu"
 
 
-def test_transported_error_keeps_its_cause_and_simple_attribute_types() -> None:
+def test_exception_from_a_worker_process_keeps_its_cause_and_simple_attribute_types() -> None:
     error = RuntimeError("declined")
     error.__cause__ = ConnectionResetError(104, "by the peer")
     given = {"status": HTTPStatus.GONE, "amount": Decimal("1.5"), "day": date(2027, 1, 1), "pair": (1, 2)}

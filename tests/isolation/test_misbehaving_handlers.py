@@ -24,7 +24,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("isolation", "one"), CASES)
-def test_misbehaving_handler_has_the_expected_outcome_and_the_next_task_succeeds(
+def test_misbehaving_handler_does_not_crash_the_agent_or_break_the_next_task(
     deeds: AtWork, isolation: str, one: Deed, tmp_path: Path
 ) -> None:
     payload = {**one.payload, "path": str(tmp_path / "flag")} if "path" in one.payload else one.payload
@@ -51,7 +51,7 @@ def test_context_variables_do_not_leak_between_tasks(deeds: AtWork, name: str) -
     assert found == [["nobody", "0.3333333333333333333333333333"]] * 3
 
 
-def test_process_state_that_a_task_removes_is_restored_for_the_next_task(deeds: AtWork) -> None:
+def test_environ_sys_path_and_recursion_limit_are_restored_for_the_next_task(deeds: AtWork) -> None:
     found = [deeds.mesh.call("process-takes-away-its-surroundings", timeout=30) for _ in range(2)]
     assert found == [[True, True, True]] * 2
 

@@ -161,7 +161,7 @@ def test_handlers_defined_in_the_main_script_run_in_workers(url: str, tmp_path: 
     ],
     ids=["in a child of multiprocessing", "without stdin, stdout and stderr"],
 )
-def test_worker_processes_start_for_every_way_in_which_a_script_can_start_its_agent(
+def test_worker_processes_start_if_the_agent_is_a_multiprocessing_child_or_has_no_stdio(
     url: str, tmp_path: Path, start: str
 ) -> None:
     (tmp_path / "library.py").write_text(
@@ -345,7 +345,9 @@ async def test_process_settings_changed_by_a_task_are_restored(mesh: Mesh) -> No
     assert [await task.result() for task in tasks] == [[None, True, True]] * 2
 
 
-async def test_unimportable_retry_policy_is_evaluated_in_the_agent(mesh: Mesh, tmp_path: Path) -> None:
+async def test_retry_policy_that_a_worker_process_cannot_import_still_applies_to_its_errors(
+    mesh: Mesh, tmp_path: Path
+) -> None:
     """It is declared in this test alone; the error that it sees has the class, the text and the attributes."""
     agent, seen = Agent("here", slots=1), []
 

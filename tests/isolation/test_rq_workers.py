@@ -59,7 +59,7 @@ def _script(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(SCRIPT)
 
 
-def test_timeout_does_not_kill_a_later_task(url: str, tmp_path: Path) -> None:
+def test_timeout_of_one_task_does_not_kill_the_next_task_on_the_same_rq_worker(url: str, tmp_path: Path) -> None:
     with at_work(url, tmp_path, "app.py") as agent:
         tasks = agent.mesh.enqueue_many("brief", [{"seconds": seconds} for seconds in (30, 0.05) * 12])
         assert agent.mesh.results(tasks, raising=False, timeout=100)[1::2] == [""] * 12
@@ -169,7 +169,7 @@ def test_rq_suspend_does_not_pause_agent_workers(tmp_path: Path) -> None:
         server.kill()
 
 
-def test_maximum_size_result_made_of_quotes_is_delivered(url: str, tmp_path: Path) -> None:
+def test_maximum_size_result_is_delivered_even_if_every_character_needs_json_escaping(url: str, tmp_path: Path) -> None:
     with at_work(url, tmp_path, "app.py") as agent:
         count = (MAX_BYTES - 2) // 2
         assert agent.mesh.call("quotes", count=count, timeout=30) == '"' * count

@@ -114,7 +114,7 @@ def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
         yield agent
 
 
-def test_module_client_and_cache_keep_working_across_tasks(agent: AtWork) -> None:
+def test_module_level_client_and_cache_keep_working_across_tasks_in_one_worker_process(agent: AtWork) -> None:
     process, is_open = agent.mesh.call("client", timeout=30)
     assert is_open
     assert agent.mesh.call("client", timeout=30) == [process, True]
@@ -129,20 +129,22 @@ def test_leftover_timer_does_not_fail_the_next_task(agent: AtWork, deed: str) ->
     assert ("is restarting" in agent.log) == (deed == "die")
 
 
-def test_restarted_task_gets_its_full_timeout(agent: AtWork) -> None:
+def test_task_restarted_after_a_leftover_timer_stopped_its_worker_gets_its_full_timeout(agent: AtWork) -> None:
     agent.mesh.call("timer", deed="stop", timeout=30)
     assert agent.mesh.call("next-in-time", timeout=30) == "done"
     assert "is restarting" in agent.log
 
 
-def test_handler_keeps_its_running_event_loop_while_other_handlers_run(agent: AtWork) -> None:
+def test_event_loop_that_a_sync_handler_leaves_running_is_still_set_for_its_next_task(agent: AtWork) -> None:
     first = agent.mesh.call("browses", timeout=30)
     assert agent.mesh.call("runs-a-loop", timeout=30) == "done"
     assert agent.mesh.call("client", timeout=30)[1]
     assert agent.mesh.call("browses", timeout=30) == first
 
 
-def test_crashed_sync_handler_is_not_restarted_because_of_a_leftover_timer(agent: AtWork, tmp_path: Path) -> None:
+def test_sync_handler_that_crashes_is_not_rerun_even_if_an_earlier_task_left_a_timer(
+    agent: AtWork, tmp_path: Path
+) -> None:
     agent.mesh.call("timer", deed="exit", timeout=30)
     with pytest.raises(TaskDead):
         agent.mesh.call("crashes", timeout=30)

@@ -78,7 +78,7 @@ ENDS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize(("given", "said"), ENDS.values(), ids=ENDS)
-def test_worker_exit_flushes_files_and_handles_atexit_functions(
+def test_exiting_worker_process_flushes_files_and_runs_atexit_functions_with_a_time_limit(
     url: str, namespace: str, tmp_path: Path, given: dict[str, object], said: str
 ) -> None:
     assert said in burst(url, namespace, tmp_path, 1, **given)
@@ -122,7 +122,9 @@ def test_worker_exit_flushes_buffered_log_records_and_runs_finalizers(
 
 
 @pytest.mark.full
-def test_every_single_task_worker_flushes_its_files_on_exit(url: str, namespace: str, tmp_path: Path) -> None:
+def test_files_are_flushed_even_if_each_task_leaves_a_hanging_thread_in_its_worker_process(
+    url: str, namespace: str, tmp_path: Path
+) -> None:
     assert burst(url, namespace, tmp_path, 8, deed="hang()").endswith("exit code 0")
     assert (tmp_path / "rows").read_text() == "row" * 8
 
@@ -138,7 +140,7 @@ LEFT = {
 
 
 @pytest.mark.parametrize(("deed", "said"), LEFT.values(), ids=LEFT)
-def test_rq_work_horse_logs_the_leftover_work_that_it_cuts_off(
+def test_rq_job_process_waits_for_thread_pools_and_logs_leftover_threads_and_subprocesses(
     url: str, namespace: str, tmp_path: Path, deed: str, said: str
 ) -> None:
     assert said in burst(url, namespace, tmp_path, isolation="rq", deed=deed).replace(deed, "")
@@ -154,7 +156,9 @@ def test_compressed_file_left_open_by_a_handler_is_complete_after_exit(
     assert import_module(kind).decompress((tmp_path / "packed").read_bytes()) == b"row"
 
 
-def test_rq_work_horse_does_not_wait_for_a_shut_down_thread_pool(url: str, namespace: str, tmp_path: Path) -> None:
+def test_rq_job_process_does_not_wait_for_a_thread_pool_shut_down_with_wait_false(
+    url: str, namespace: str, tmp_path: Path
+) -> None:
     job = "lambda: time.sleep(8) or print('SENT'.lower())"
     deed = f"track.pool = futures.ThreadPoolExecutor(); track.pool.submit({job}); track.pool.shutdown(wait=False)"
     said = burst(url, namespace, tmp_path, isolation="rq", imported="from concurrent import futures", deed=deed)
@@ -213,7 +217,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize(
     "pair", [os.pipe, lambda: [one.detach() for one in socket.socketpair()]], ids=["pipe", "socket"]
 )
-def test_log_stream_is_blocking_again_after_a_worker_dies(
+def test_agent_stderr_is_restored_to_blocking_mode_after_a_worker_process_dies(
     url: str, namespace: str, tmp_path: Path, isolation: str, pair: Callable[[], Sequence[int]]
 ) -> None:
     (tmp_path / "app.py").write_text(BLOCKS)
@@ -246,7 +250,7 @@ if __name__ == "__main__":
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux can reopen a pipe")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_agent_pipe_stays_blocking_while_a_task_makes_it_non_blocking(
+def test_task_that_makes_its_stderr_non_blocking_does_not_affect_the_agent_stderr(
     url: str, namespace: str, tmp_path: Path, isolation: str
 ) -> None:
     (tmp_path / "app.py").write_text(BESIDE)

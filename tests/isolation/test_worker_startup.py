@@ -51,7 +51,7 @@ def test_slow_module_import_causes_no_timeout_and_loses_no_file_output(
 
 
 @pytest.mark.full
-def test_import_that_needs_prior_setup_fails_with_a_setup_hint(url: str, tmp_path: Path) -> None:
+def test_handler_import_that_needs_django_setup_fails_the_task_with_a_hint(url: str, tmp_path: Path) -> None:
     (tmp_path / "rows.py").write_text("import django.contrib.contenttypes.models\ndef count(): return 1\n")
     (tmp_path / "shop.py").write_text(
         "import django, django.conf, streammesh\n"
@@ -89,7 +89,9 @@ async def test_task_fails_if_no_rq_worker_can_start(mesh: Mesh, monkeypatch: pyt
             await mesh.call("rq", timeout=30)
 
 
-async def test_workers_start_under_their_former_module_names(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_processes_can_still_be_started_by_their_old_streammesh_handlers_module_paths(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # An agent that was running during an upgrade uses these names.
     command_for, started = process_pool.command_for, []
 
@@ -135,7 +137,7 @@ if __name__ == "__main__":
 
 @pytest.mark.full
 @pytest.mark.parametrize("before", [(), ("-m", "cProfile", "-o", "profile.out")])
-def test_script_handler_can_stream_more_data_than_the_result_size_limit(
+def test_handler_defined_in_a_script_can_stream_more_data_than_the_result_size_limit(
     url: str, tmp_path: Path, before: tuple[str, ...]
 ) -> None:
     (tmp_path / "library.py").write_text(EXPORT)

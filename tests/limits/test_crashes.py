@@ -121,7 +121,7 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.full
-async def test_faults_do_not_exceed_limits_leak_slots_or_reorder_tasks(
+async def test_concurrency_limits_and_task_order_hold_despite_agent_crashes_and_redis_restarts(
     own_server: Server, namespace: str, tmp_path: Path, seed: int
 ) -> None:
     ledger, dice = Ledger(tmp_path / "ledger"), random.Random(seed)

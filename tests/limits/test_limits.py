@@ -70,7 +70,7 @@ async def test_rate_limit_delays_tasks_and_starts_them_on_time(mesh: Mesh) -> No
     assert 0.9 < starts[-1] - starts[0] < 8
 
 
-async def test_throttled_task_pauses_only_its_own_key(mesh: Mesh) -> None:
+async def test_raising_throttled_delays_only_tasks_with_the_same_limit_key(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("host", concurrency=1, each="key")
     tries: list[tuple[str, float]] = []
@@ -92,7 +92,7 @@ async def test_throttled_task_pauses_only_its_own_key(mesh: Mesh) -> None:
     assert times[1] - times[0] >= 0.45
 
 
-async def test_task_reports_its_actual_token_usage(mesh: Mesh) -> None:
+async def test_token_usage_reported_with_ctx_spend_is_charged_to_the_rate_limit(mesh: Mesh) -> None:
     agent = Agent("ann")
     agent.limit("tokens", rate=(1000, 1), burst=100)
 
@@ -111,7 +111,7 @@ async def test_task_reports_its_actual_token_usage(mesh: Mesh) -> None:
         assert time.monotonic() - began > 1.0
 
 
-async def test_operator_can_skip_a_dead_task_that_blocks_its_key(mesh: Mesh) -> None:
+async def test_operator_can_skip_a_dead_task_to_unblock_later_tasks_with_the_same_ordering_key(mesh: Mesh) -> None:
     agent, begun = Agent("ann"), []
     agent.limit("chat", each="key", strict=True, on_dead="stop")
 
@@ -135,7 +135,9 @@ async def test_operator_can_skip_a_dead_task_that_blocks_its_key(mesh: Mesh) -> 
         assert begun == [0, 1]
 
 
-async def test_doctor_reports_a_limit_that_one_task_holds_for_long(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_doctor_reports_a_long_running_task_that_blocks_others_on_a_concurrency_limit(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     agent, begun, go_on = Agent("ann"), asyncio.Event(), asyncio.Event()
     agent.limit("ledger", concurrency=1)
 
@@ -307,7 +309,7 @@ async def test_low_priority_tasks_do_not_starve_under_a_limit(mesh: Mesh) -> Non
     assert 3 <= started[:60].count("low") < started[:60].count("high")
 
 
-async def test_explain_reports_a_throttled_limit_and_an_unfinished_debounced_task(mesh: Mesh) -> None:
+async def test_explain_says_that_a_task_waits_for_a_throttled_limit_or_an_earlier_debounced_task(mesh: Mesh) -> None:
     await mesh.limits.declare([Limit.make("api", rate=(10, 1))], {"ask": "line api"})
     await mesh.limits.close("api", 60)
     first = await mesh.enqueue("ask", debounce=0.001)

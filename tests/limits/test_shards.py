@@ -74,7 +74,7 @@ async def test_limit_applies_across_shards(mesh: Mesh) -> None:
     assert asker.most == 2
 
 
-async def test_strict_order_follows_call_order_across_shards(mesh: Mesh) -> None:
+async def test_strictly_ordered_tasks_start_in_enqueue_order_across_shards(mesh: Mesh) -> None:
     agent, begun = Agent("ann"), []
     agent.limit("chat", each="key", strict=True)
 
@@ -105,7 +105,7 @@ async def test_limited_task_failure_reaches_the_caller_and_leaves_one_dead_lette
         assert asker.begun.count(-2) == 2
 
 
-async def test_limited_task_of_another_shard_can_be_explained_and_cancelled(mesh: Mesh) -> None:
+async def test_task_waiting_for_a_limit_stored_on_another_shard_can_be_explained_and_cancelled(mesh: Mesh) -> None:
     asker = Asker()
     asker.go_on.clear()
     ids = [f"t{n}" for n in range(99) if mesh.keys.shard_of(f"t{n}")][:3]

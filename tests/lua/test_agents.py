@@ -23,7 +23,7 @@ def test_each_join_gets_a_unique_agent_id(shard: Shard) -> None:
     assert members(shard) == [("joined", "ann.1"), ("joined", "ann.2"), ("joined", "bob.3")]
 
 
-def test_join_stores_the_agent_card_with_a_lease(shard: Shard) -> None:
+def test_join_stores_the_agent_record_with_a_ttl_of_one_lease(shard: Shard) -> None:
     shard.join("ann", "x", boot="b1")
     card = shard.redis.hgetall(shard.key("agent:ann.1"))
     assert card.pop("joined_at")
@@ -47,7 +47,7 @@ def test_heartbeat_returns_the_paused_capabilities(shard: Shard) -> None:
     assert (reply[0], reply[2:]) == ("ok", ["y"])
 
 
-def test_heartbeat_and_leave_cannot_use_the_id_of_another_process(shard: Shard) -> None:
+def test_heartbeat_and_leave_are_rejected_if_another_process_owns_the_agent_id(shard: Shard) -> None:
     shard.join("ann", "x", boot="theirs")
     before = shard.dump()
     assert shard.beat("ann.1", "x", boot="mine") == "taken"
@@ -65,7 +65,7 @@ def test_heartbeat_restores_a_lost_registration(shard: Shard) -> None:
     assert shard.beat("ann.7", "x") == "ok"
 
 
-def test_epoch_never_decreases(shard: Shard) -> None:
+def test_agent_id_counter_does_not_go_back_when_an_older_agent_rejoins(shard: Shard) -> None:
     for _ in range(3):
         shard.join("ann")
     shard.redis.delete(shard.key("agent:ann.1"))
@@ -112,7 +112,7 @@ def test_dead_agent_rejoins_with_its_next_heartbeat(shard: Shard) -> None:
     assert shard.bury_agents() == ([], ["ann.1"])
 
 
-def test_stream_open_creates_and_registers_streams_with_their_groups(shard: Shard) -> None:
+def test_stream_open_creates_and_registers_streams_and_their_consumer_groups(shard: Shard) -> None:
     shard.raw(payload="{}")
     shard.open("ann.1")
     assert shard.redis.smembers(shard.key("caps")) == {"x"}
@@ -131,7 +131,7 @@ def test_stream_open_reports_and_skips_a_key_of_the_wrong_type(shard: Shard) -> 
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_mesh_open_keeps_the_settings_of_the_first_call(shard: Shard) -> None:
+def test_opening_an_existing_mesh_does_not_overwrite_its_settings(shard: Shard) -> None:
     assert shard.run("mesh_open", 1, 4, "a b c d")[:5] == ["created", "1", "4", "", "a b c d"]
     assert shard.run("mesh_open", 2, 8, "x")[:5] == ["ok", "1", "4", "", "a b c d"]
 
@@ -148,7 +148,7 @@ def test_mesh_open_builds_the_dead_letter_index_for_an_older_mesh(shard: Shard) 
     assert shard.redis.zrange(shard.key("letters"), 0, -1, withscores=True) == [("x", float(entry.partition("-")[0]))]
 
 
-def test_mesh_open_creates_the_mesh_if_its_metadata_has_only_an_epoch(shard: Shard) -> None:
+def test_mesh_open_creates_the_mesh_even_if_an_agent_heartbeat_arrived_first(shard: Shard) -> None:
     """After FLUSHALL an agent may come back before a client opens the mesh."""
     shard.beat("ann.3")
     assert shard.run("mesh_open", 1, 4, "a b c d")[:5] == ["created", "1", "4", "", "a b c d"]
@@ -204,14 +204,14 @@ def test_expiry_waits_one_more_lease_if_most_agents_miss_their_heartbeats(shard:
     assert expire(shard) == (["ann.2", "ann.3"], 0, 0)
 
 
-def test_two_silent_agents_of_five_expire_without_delay(shard: Shard) -> None:
+def test_agents_that_miss_their_heartbeats_expire_without_extra_delay_if_they_are_a_minority(shard: Shard) -> None:
     for _ in range(5):
         shard.join("ann", "x")
     silence(shard, "ann.1", "ann.2", ago=LEASE + 1)
     assert expire(shard) == (["ann.1", "ann.2"], 3, 0)
 
 
-def test_no_agent_expires_during_the_grace_period_after_a_sweep_gap(shard: Shard) -> None:
+def test_agents_get_a_grace_period_before_expiry_if_no_liveness_check_ran_for_a_whole_lease(shard: Shard) -> None:
     shard.join("ann", "x")
     shard.join("bob", "x")
     silence(shard, "ann.1", ago=99 * LEASE)
@@ -266,7 +266,7 @@ def test_agent_is_not_removed_if_it_sent_a_heartbeat_after_the_disconnect(shard:
     assert shard.dump() == before
 
 
-def test_agent_marked_as_vanished_rejoins_with_its_next_heartbeat(shard: Shard) -> None:
+def test_agent_removed_as_disconnected_rejoins_with_its_next_heartbeat(shard: Shard) -> None:
     shard.join("ann", "x")
     vanish(shard, ann_1=beat_of(shard, "ann.1"))
     assert shard.beat("ann.1", "x") == "back"

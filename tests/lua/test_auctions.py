@@ -19,7 +19,7 @@ def sale(shard: Shard) -> Sale:
 # -- opening
 
 
-def test_opening_an_auction_sends_a_call_to_every_bidder(sale: Sale) -> None:
+def test_opening_an_auction_sends_a_bid_request_to_every_bidder(sale: Sale) -> None:
     assert sale.open(payload='{"n":1}') == "ok"
     assert sale.state() == "open"
     assert [sale.mail(bidder) for bidder in THREE] == [["auction.call"]] * 3
@@ -29,7 +29,7 @@ def test_opening_an_auction_sends_a_call_to_every_bidder(sale: Sale) -> None:
     assert list(sale.shard.redis.zrange(sale.shard.key("due"), 0, -1)) == ["auction a"]
 
 
-def test_reopening_an_auction_id_is_a_duplicate_or_a_conflict(sale: Sale) -> None:
+def test_reused_auction_id_returns_duplicate_for_the_same_payload_and_conflict_otherwise(sale: Sale) -> None:
     sale.open()
     before = sale.shard.dump()
     assert sale.open() == "duplicate open"
@@ -72,7 +72,7 @@ def test_malformed_bid_is_rejected_as_invalid(sale: Sale, bad: dict[str, Any]) -
     assert sale.audit() == ["open", "invalid"]
 
 
-def test_bids_from_uninvited_agents_and_old_epochs_are_rejected(sale: Sale) -> None:
+def test_bids_from_uninvited_agents_or_earlier_instances_of_a_bidder_are_rejected(sale: Sale) -> None:
     sale.open()
     assert [sale.bid(who, eta=1) for who in ("stranger.9", "b1.0", "b1", "")] == ["foreign"] * 4
     assert sale.bid("b1.1", "never-opened") == "missing"
@@ -105,7 +105,9 @@ def test_auction_closes_as_soon_as_all_bidders_have_answered(sale: Sale) -> None
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "all_refused"), ("queue", "queued")])
-def test_auction_ends_or_falls_back_if_all_bidders_decline(sale: Sale, fallback: str, state: str) -> None:
+def test_auction_ends_or_queues_its_task_as_configured_if_all_bidders_decline(
+    sale: Sale, fallback: str, state: str
+) -> None:
     sale.open(fallback=fallback, waiters="c-1")
     for bidder in THREE:
         sale.refuse(bidder)
@@ -182,7 +184,7 @@ def test_bid_below_the_minimum_score_does_not_win(sale: Sale) -> None:
     assert (sale.state("b"), sale.record("b")["reason"]) == ("no_bids", "no_acceptable_bid")
 
 
-def test_past_failures_lower_a_bid_score_and_past_successes_do_not_exclude_new_bidders(sale: Sale) -> None:
+def test_bidder_with_a_past_failure_ranks_below_bidders_without_any_history(sale: Sale) -> None:
     assert sale.finish(sale.working(), "b1.1") == "ok"
     assert sale.finish(sale.working("b"), "b1.1", "reject", "no") == "ok"
     for id, winner in (("c", "b2.2"), ("d", "b2.2")):
@@ -194,7 +196,7 @@ def test_past_failures_lower_a_bid_score_and_past_successes_do_not_exclude_new_b
         assert '"b1.1":-0.33' in sale.record(id)["scores"]
 
 
-def test_initiator_scores_decide_the_winner_with_weights_as_the_fallback(sale: Sale) -> None:
+def test_client_supplied_scores_pick_the_winner_and_bid_weights_apply_if_none_arrive_in_time(sale: Sale) -> None:
     sale.open(scorer="c-1")
     sale.all_bid()
     assert sale.state() == "deciding"
@@ -263,7 +265,7 @@ def test_declined_award_passes_to_the_next_bidder(sale: Sale) -> None:
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "no_bids"), ("queue", "queued")])
-def test_auction_has_exactly_one_more_round_if_no_ranked_bidder_confirms(sale: Sale, fallback: str, state: str) -> None:
+def test_auction_reopens_bidding_only_once_if_no_winner_accepts_the_task(sale: Sale, fallback: str, state: str) -> None:
     sale.open(fallback=fallback)
     sale.all_bid()
     sale.pass_time()
@@ -279,7 +281,7 @@ def test_auction_has_exactly_one_more_round_if_no_ranked_bidder_confirms(sale: S
     assert [record["id"] for record in sale.shard.entries().values()] == (["a/work"] if state == "queued" else [])
 
 
-def test_completing_the_fallback_task_ends_the_auction(sale: Sale) -> None:
+def test_auction_without_bidders_ends_when_its_task_completes_from_the_normal_queue(sale: Sale) -> None:
     sale.open(fallback="queue", bidders=(), waiters="c-1")
     held = sale.shard.take("zed.9")
     assert sale.shard.settle("zed.9", complete(held)) == ["ok"]

@@ -113,7 +113,7 @@ def test_task_of_a_dead_winner_is_queued_when_no_bidder_remains(sale: Sale) -> N
     assert [one.id for one in sale.shard.claim("zed.9")] == ["a/work"]
 
 
-def test_auction_timer_queues_the_task_if_no_agent_advances_the_auction(sale: Sale) -> None:
+def test_task_of_a_dead_winner_is_queued_by_a_timer_if_no_other_bidder_takes_it_in_time(sale: Sale) -> None:
     sale.working()
     sale.shard.drain("b1.1", "x")
     sale.shard.redis.zadd(sale.shard.key("due"), {"task:a/work": 1})
@@ -123,7 +123,7 @@ def test_auction_timer_queues_the_task_if_no_agent_advances_the_auction(sale: Sa
     assert sale.state() == "queued"
 
 
-def test_auctioned_task_that_kills_its_agents_fails_as_poison(sale: Sale) -> None:
+def test_auctioned_task_is_dead_lettered_after_three_agents_crash_while_running_it(sale: Sale) -> None:
     sale.working()
     for agent in ("b1.1", "b2.2"):
         sale.shard.drain(agent, "x")
@@ -133,7 +133,7 @@ def test_auctioned_task_that_kills_its_agents_fails_as_poison(sale: Sale) -> Non
 
 
 @pytest.mark.parametrize("tried", ["0", "3"])
-def test_auctioned_task_is_dead_lettered_as_poison_only_after_two_crashes_while_running_alone(
+def test_auctioned_task_is_not_dead_lettered_if_another_task_may_have_crashed_its_agents(
     sale: Sale, tried: str
 ) -> None:
     """It waited for its turn, or had it for the first time: another task may kill these agents."""
@@ -143,19 +143,19 @@ def test_auctioned_task_is_dead_lettered_as_poison_only_after_two_crashes_while_
     assert sale.shard.state("a/work") == "delayed"
 
 
-def test_auction_fails_if_its_dead_winner_was_the_only_provider(sale: Sale) -> None:
+def test_auction_fails_if_its_winner_dies_and_no_other_agent_has_the_capability(sale: Sale) -> None:
     sale.working()
     assert sale.shard.drain("b1.1") == ("ok", 0, 1)
     assert sale.state() == "failed"
 
 
-def test_auction_calls_to_dead_agents_create_no_dead_letters(sale: Sale) -> None:
+def test_bid_requests_sent_to_dead_agents_create_no_dead_letters(sale: Sale) -> None:
     sale.open()
     assert sale.shard.drain("b1.1", "x") == ("ok", 0, 0)
     assert sale.shard.entries("dead:inbox") == {}
 
 
-def test_due_auction_is_reported_by_the_timer_script_and_cleared_by_the_auction_script(sale: Sale) -> None:
+def test_expired_auction_timer_is_returned_by_due_fire_and_removed_once_the_auction_advances(sale: Sale) -> None:
     sale.open()
     sale.pass_time()
     sale.shard.redis.zadd(sale.shard.key("due"), {"auction a": 1})

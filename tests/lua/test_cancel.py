@@ -30,7 +30,7 @@ def test_delayed_task_is_cancelled_immediately(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("where", [{"priority": "high"}, {"priority": "low"}, {"to": "ann.1"}])
-def test_cancel_removes_the_entry_from_any_stream(shard: Shard, where: dict[str, Any]) -> None:
+def test_cancel_removes_a_task_from_a_priority_queue_or_an_agent_inbox(shard: Shard, where: dict[str, Any]) -> None:
     task = New("a", **where)
     shard.enqueue(task)
     assert shard.cancel("a") == ["ok"]
@@ -46,7 +46,7 @@ def test_cancel_marks_a_running_task_and_leaves_it_running(shard: Shard) -> None
     assert list(shard.pending()) == [one.entry]
 
 
-def test_task_that_was_read_but_not_started_is_cancelled(shard: Shard) -> None:
+def test_cancel_prevents_a_prefetched_task_from_starting(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -104,7 +104,7 @@ def test_waiting_twice_registers_the_client_once(shard: Shard) -> None:
     assert shard.record("a")["waiters"] == "cli"
 
 
-def test_waiter_name_that_is_a_substring_of_another_is_registered_separately(shard: Shard) -> None:
+def test_waiting_client_is_registered_even_if_its_name_is_a_substring_of_another_client_name(shard: Shard) -> None:
     shard.new("a", extra={"waiters": "client"})
     shard.wait("cli", "a")
     assert shard.record("a")["waiters"] == "client cli"
@@ -127,7 +127,7 @@ def test_wait_treats_a_record_of_the_wrong_type_as_missing(shard: Shard) -> None
 # -- progress
 
 
-def test_only_the_owner_of_an_attempt_can_report_progress(shard: Shard) -> None:
+def test_only_the_agent_running_the_current_attempt_can_report_progress(shard: Shard) -> None:
     one = shard.running("a")
     assert shard.run("task_progress", "a", "ann.1", 1, "0.5") == "ok"
     assert shard.record("a")["progress"] == "0.5"

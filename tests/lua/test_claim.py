@@ -28,7 +28,7 @@ def test_task_is_not_claimed_twice(shard: Shard) -> None:
     assert shard.claim("bob.2") == []
 
 
-def test_claim_respects_count_and_stream_order(shard: Shard) -> None:
+def test_claim_returns_at_most_count_tasks_and_takes_higher_priority_tasks_first(shard: Shard) -> None:
     shard.enqueue(*(New(f"low{n}") for n in range(3)), *(New(f"high{n}", priority="high") for n in range(3)))
     streams = ["inbox:ann.1", "tasks:x:high", "tasks:x"]
     assert [one.id for one in shard.claim(count=2, streams=streams)] == ["high0", "high1"]
@@ -44,7 +44,7 @@ def test_claim_and_settle_handle_1000_tasks_in_one_call(shard: Shard) -> None:
     assert shard.entries() == {} == shard.pending()
 
 
-def test_claim_recreates_a_missing_group_and_emits_an_event(shard: Shard) -> None:
+def test_claim_recreates_a_missing_consumer_group_and_emits_an_event(shard: Shard) -> None:
     shard.raw(payload="{}")
     assert shard.claim() == []
     assert {event["stream"] for event in shard.events("stream.group_recreated")} == {
@@ -62,7 +62,7 @@ def test_claim_recreates_and_registers_a_deleted_stream(shard: Shard) -> None:
     assert shard.redis.zrange(shard.key("inboxes"), 0, -1) == ["ann.1"]
 
 
-def test_claim_starts_an_entry_that_the_agent_already_read(shard: Shard) -> None:
+def test_claim_starts_a_task_that_the_agent_prefetched(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     assert shard.read() == [entry]
@@ -115,7 +115,7 @@ def test_claim_repeated_after_a_lost_reply_does_not_delete_the_stream_entry(shar
     assert (again.id, again.attempt) == ("a", 2)
 
 
-def test_redelivered_entry_of_a_running_task_stays_with_its_owner(shard: Shard) -> None:
+def test_running_task_stays_with_its_agent_after_the_consumer_group_is_recreated(shard: Shard) -> None:
     """A group that was deleted and made anew hands out everything once more."""
     one = shard.running("a", "ann.1")
     shard.redis.xgroup_destroy(shard.key("tasks:x"), "agents")
@@ -128,7 +128,7 @@ def test_redelivered_entry_of_a_running_task_stays_with_its_owner(shard: Shard) 
     assert shard.entries() == {}
 
 
-def test_task_runs_again_if_its_owner_died_while_the_entry_was_redelivered(shard: Shard) -> None:
+def test_task_runs_again_if_its_agent_dies_after_the_consumer_group_is_recreated(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.redis.xgroup_destroy(shard.key("tasks:x"), "agents")
     shard.claim("bob.2")
@@ -226,7 +226,9 @@ def test_raw_xadd_can_set_the_task_id_and_deadline(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("bad", ["", "a b", "{a}", "a" * 129, "ä", "order~t6f3qk/x.0", "a/work", "r1f2e~1-0"])
-def test_invalid_raw_id_is_replaced_and_kept_in_the_entry_fields(shard: Shard, bad: str) -> None:
+def test_invalid_task_id_in_a_raw_xadd_is_replaced_by_a_generated_id_and_kept_as_a_field(
+    shard: Shard, bad: str
+) -> None:
     entry = shard.raw(id=bad, payload="{}")
     shard.open()
     one = shard.take()
@@ -288,7 +290,7 @@ def test_stream_of_the_wrong_type_does_not_block_claims_from_other_streams(shard
 # -- the inbox
 
 
-def test_claimed_message_has_no_task_record(shard: Shard) -> None:
+def test_claiming_an_agent_message_creates_no_task_record(shard: Shard) -> None:
     ann = shard.join("ann")
     assert shard.send(ann, id="m1", type="hello", payload="1") == "ok"
     one = shard.take(ann)
@@ -298,7 +300,7 @@ def test_claimed_message_has_no_task_record(shard: Shard) -> None:
     assert shard.entries(f"mail:{ann}") == {}
 
 
-def test_every_mailbox_entry_is_claimed_as_a_message(shard: Shard) -> None:
+def test_mailbox_entry_without_a_type_field_is_claimed_as_a_message_and_not_as_a_task(shard: Shard) -> None:
     ann = shard.join("ann")
     assert shard.claim(ann) == [], "makes the groups"
     shard.raw(f"mail:{ann}", payload="1")
@@ -307,14 +309,14 @@ def test_every_mailbox_entry_is_claimed_as_a_message(shard: Shard) -> None:
     assert shard.settle(ann, ack(one)) == ["ok"]
 
 
-def test_message_in_the_inbox_is_claimed_as_a_message(shard: Shard) -> None:
+def test_task_inbox_entry_with_a_type_field_is_claimed_as_a_message_and_not_as_a_task(shard: Shard) -> None:
     assert shard.claim("ann.1") == [], "makes the groups"
     shard.raw("inbox:ann.1", type="hello", payload="1")
     one = shard.take("ann.1")
     assert (one.id, one.fields["type"]) == ("", "hello")
 
 
-def test_directed_task_carries_its_capability(shard: Shard) -> None:
+def test_task_addressed_to_an_agent_is_claimed_only_by_it_and_includes_the_capability_name(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     assert shard.claim("bob.2") == []
     one = shard.take("ann.1")
@@ -331,7 +333,7 @@ def test_equal_entry_ids_in_two_inboxes_create_two_tasks(shard: Shard) -> None:
 # -- settled before
 
 
-def test_released_and_failed_tasks_are_claimed_by_their_new_entry_only(shard: Shard) -> None:
+def test_released_task_gets_a_new_stream_entry_and_is_not_claimed_again_once_it_is_dead(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", release(one))
     two = shard.take("bob.2")

@@ -27,7 +27,7 @@ def test_unique_key_allows_one_unfinished_task_at_a_time(shard: Shard) -> None:
     assert shard.deduplicate("b", "finished 0 keep q3") == "ok"
 
 
-def test_repeated_unique_enqueue_is_reported_as_a_duplicate(shard: Shard) -> None:
+def test_repeating_a_unique_enqueue_with_the_same_task_id_returns_duplicate(shard: Shard) -> None:
     """Its reply was lost."""
     assert shard.deduplicate("a", "finished 0 keep q3") == "ok"
     assert shard.deduplicate("a", "finished 0 keep q3") == "duplicate queued"
@@ -44,7 +44,7 @@ def test_unique_until_started_frees_the_key_when_the_task_starts(shard: Shard) -
     assert shard.deduplicate("c", "finished 0 keep k") == "unique b"
 
 
-def test_unique_key_is_held_for_the_within_period_only_if_the_task_succeeded(shard: Shard) -> None:
+def test_unique_key_stays_reserved_after_success_but_is_freed_after_failure(shard: Shard) -> None:
     shard.deduplicate("a", f"finished {HOUR} keep k")
     shard.settle("ann.1", reject(shard.take()))
     assert shard.deduplicate("b", f"finished {HOUR} keep k") == "ok"
@@ -65,7 +65,7 @@ def test_unique_key_is_freed_if_the_task_record_is_deleted(shard: Shard) -> None
     assert shard.redis.exists(shard.key("unique:x:k")) == 0
 
 
-def test_finishing_an_earlier_task_keeps_the_unique_key_of_its_successor(shard: Shard) -> None:
+def test_finishing_a_task_does_not_free_a_unique_key_that_a_newer_task_now_holds(shard: Shard) -> None:
     shard.deduplicate("a", "started 0 keep k")
     first = shard.take()
     shard.deduplicate("b", "started 0 keep k")
@@ -119,7 +119,7 @@ def test_debounce_merges_list_fields_without_duplicates(shard: Shard) -> None:
     assert json.loads(shard.record("a")["payload"]) == {"docs": ["x", "y", "]}", "z"]}
 
 
-def test_debounced_task_starts_when_its_collected_payload_is_full_and_later_calls_get_a_new_task(shard: Shard) -> None:
+def test_debounce_starts_the_pending_task_and_creates_another_if_merged_payloads_are_too_large(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     assert shard.deduplicate("a", "50000 0 1 k", "debounce", payload=large) == "ok"
     assert shard.deduplicate("b", "50000 0 1 k", "debounce", payload=large) == "ok"
@@ -184,7 +184,7 @@ def test_debounced_tasks_stay_in_order_if_a_task_between_them_is_cancelled(shard
     assert [one.id for one in started(shard, 10)] == ["c"]
 
 
-def test_debounced_tasks_with_full_collected_payloads_run_in_order(shard: Shard) -> None:
+def test_debounced_tasks_too_large_to_merge_run_in_enqueue_order(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     for id in "abc":
         assert shard.deduplicate(id, "1 0 1 k", "debounce", payload=large) == "ok"
@@ -194,7 +194,7 @@ def test_debounced_tasks_with_full_collected_payloads_run_in_order(shard: Shard)
     assert [first.id, *(one.id for one in started(shard, 10))] == ["a", "c"]
 
 
-def test_a_debounced_task_starts_if_the_previous_record_is_deleted(shard: Shard) -> None:
+def test_debounced_task_stops_waiting_if_the_record_of_the_previous_task_is_deleted(shard: Shard) -> None:
     debounce(shard, "a")
     started(shard)
     debounce(shard, "b")

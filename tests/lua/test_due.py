@@ -40,7 +40,7 @@ def test_unclaimed_task_expires_at_its_deadline(shard: Shard) -> None:
     assert sorted(one["id"] for one in shard.replies("client") if one["state"] == "expired") == [*"abcd"]
 
 
-def test_timer_expires_a_running_task_only_if_its_agent_died(shard: Shard) -> None:
+def test_deadline_timer_expires_a_running_task_only_if_its_agent_died(shard: Shard) -> None:
     held = shard.running("a", extra={"deadline": "+2000"})
     assert shard.fire(ahead=3000)[0] == 0
     assert shard.state("a") == "running"
@@ -72,7 +72,7 @@ def test_task_that_is_not_due_stays_delayed(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_firing_timers_reports_no_wait_if_another_timer_is_overdue(shard: Shard) -> None:
+def test_firing_timers_returns_a_zero_wait_time_if_overdue_timers_remain(shard: Shard) -> None:
     shard.enqueue(New("a", when="1"), New("b", when="2"))
     assert shard.fire(limit=1) == (1, "0")
     assert shard.fire(limit=1) == (1, "")
@@ -97,7 +97,7 @@ def test_1000_due_tasks_are_fired_in_batches(shard: Shard) -> None:
     assert len(shard.entries()) == 1000
 
 
-def test_timer_of_a_task_that_is_no_longer_delayed_is_only_removed(shard: Shard) -> None:
+def test_stale_timer_is_removed_without_changing_its_task(shard: Shard) -> None:
     shard.running("running")
     shard.redis.set(shard.key("task:odd"), "mine")
     for id in ("running", "gone", "odd"):

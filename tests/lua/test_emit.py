@@ -9,7 +9,7 @@ def chunks(shard: Shard, id: str = "a") -> list[dict[str, str]]:
     return list(shard.entries(f"chunks:{id}").values())
 
 
-def test_only_the_owner_adds_chunks_and_each_reader_is_notified_once(shard: Shard) -> None:
+def test_only_the_agent_running_a_task_can_emit_chunks_and_readers_get_one_notification(shard: Shard) -> None:
     shard.running("a")
     shard.running("b")
     shard.wait("reader", "a", "b")
@@ -23,7 +23,7 @@ def test_only_the_owner_adds_chunks_and_each_reader_is_notified_once(shard: Shar
     assert 0 < shard.ttl("chunks:a") <= 3_600_000
 
 
-def test_abandoned_step_cannot_add_chunks_to_the_run_stream(shard: Shard) -> None:
+def test_cancelled_step_cannot_emit_chunks_to_the_output_stream_of_its_run(shard: Shard) -> None:
     shard.running("a")
     shard.redis.hset(shard.key("task:a"), mapping={"run": "r", "step": "write.0", "emit_to": "run"})
     assert shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["x"]') == ["ok"]
@@ -32,7 +32,7 @@ def test_abandoned_step_cannot_add_chunks_to_the_run_stream(shard: Shard) -> Non
     assert [one["chunks"] for one in chunks(shard, "run r")] == ['["x"]']
 
 
-def test_takeover_writes_a_restart_marker_after_earlier_chunks(shard: Shard) -> None:
+def test_task_taken_over_from_a_dead_agent_gets_a_restart_marker_in_its_output_stream(shard: Shard) -> None:
     shard.running("a")
     shard.wait("reader", "a")
     shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["x"]')
@@ -43,7 +43,7 @@ def test_takeover_writes_a_restart_marker_after_earlier_chunks(shard: Shard) -> 
     assert len(shard.replies("reader")) == 2
 
 
-def test_takeover_writes_no_marker_if_nothing_was_emitted(shard: Shard) -> None:
+def test_task_taken_over_before_it_emitted_output_gets_no_restart_marker(shard: Shard) -> None:
     shard.running("a")
     shard.crash("ann.1")
     shard.take("bob.2", orphans=[("tasks:x", "ann.1")])

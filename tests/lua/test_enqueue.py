@@ -28,13 +28,13 @@ def test_task_enqueued_before_the_first_agent_is_delivered(shard: Shard) -> None
     assert shard.read("ann.1") == [entry]
 
 
-def test_entry_fields_are_written_in_wire_order(shard: Shard) -> None:
+def test_enqueue_writes_stream_entry_fields_in_a_fixed_order(shard: Shard) -> None:
     shard.new("a", extra={"deadline": "99999999999999", "correlation": "c", "header.tenant": "acme"})
     ((_, fields),) = shard.entries().items()
     assert list(fields) == ["id", "payload", "attempt", "at", "deadline", "correlation", "tenant"]
 
 
-def test_priority_and_waiters_are_stored_only_in_the_record(shard: Shard) -> None:
+def test_priority_and_waiting_clients_are_stored_in_the_task_record_but_not_the_stream_entry(shard: Shard) -> None:
     shard.new("a", priority="high", extra={"waiters": "cli", "header.tenant": "acme"})
     record = shard.record("a")
     assert (record["priority"], record["waiters"], record["header.tenant"]) == ("high", "cli", "acme")
@@ -75,7 +75,7 @@ def test_id_is_reusable_after_its_record_expires(shard: Shard) -> None:
     assert shard.enqueue(New("a", "other")) == ["ok"]
 
 
-def test_a_delayed_task_has_a_record_and_a_due_time_and_no_entry(shard: Shard) -> None:
+def test_delayed_task_gets_a_record_and_a_timer_but_no_stream_entry(shard: Shard) -> None:
     assert shard.enqueue(New("a", when="+5000")) == ["ok"]
     record = shard.record("a")
     assert record["state"] == "delayed"
@@ -99,7 +99,7 @@ def test_relative_deadline_is_resolved_with_the_server_clock(shard: Shard) -> No
     assert fields["deadline"] == str(deadline)
 
 
-def test_directed_task_goes_to_the_agent_inbox(shard: Shard) -> None:
+def test_task_addressed_to_an_agent_goes_to_its_inbox_instead_of_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     ((_, fields),) = shard.entries("inbox:ann.1").items()
     assert fields["capability"] == "x"

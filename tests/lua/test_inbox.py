@@ -22,7 +22,7 @@ def test_send_adds_an_entry_and_registers_the_inbox(shard: Shard) -> None:
     assert shard.redis.zrange(shard.key("inboxes"), 0, -1) == [ann]
 
 
-def test_the_inbox_of_a_live_agent_is_not_drained(shard: Shard) -> None:
+def test_inbox_cleanup_leaves_the_inbox_of_a_live_agent_unchanged(shard: Shard) -> None:
     ann = shard.join("ann", "x")
     shard.new("a", to=ann)
     before = shard.dump()
@@ -30,7 +30,7 @@ def test_the_inbox_of_a_live_agent_is_not_drained(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_drain_moves_a_queued_task_to_the_shared_queue(shard: Shard) -> None:
+def test_queued_task_in_the_inbox_of_a_dead_agent_moves_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1", priority="high", extra={"header.tenant": "acme"})
     assert shard.drain("ann.1", "x") == ("ok", 1, 0)
     assert "to" not in shard.record("a")
@@ -41,7 +41,7 @@ def test_drain_moves_a_queued_task_to_the_shared_queue(shard: Shard) -> None:
     assert (one.attempt, one.deaths) == (1, 0)
 
 
-def test_drain_requeues_a_running_task_and_rejects_the_outcome_from_its_dead_agent(shard: Shard) -> None:
+def test_inbox_cleanup_requeues_a_running_task_and_rejects_the_outcome_from_its_dead_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
     assert shard.drain("ann.1", "x") == ("ok", 1, 0)
@@ -50,7 +50,7 @@ def test_drain_requeues_a_running_task_and_rejects_the_outcome_from_its_dead_age
     assert (two.attempt, two.deaths) == (2, 1)
 
 
-def test_drain_dead_letters_a_task_that_no_other_agent_offers(shard: Shard) -> None:
+def test_task_in_the_inbox_of_a_dead_agent_is_dead_lettered_if_no_other_agent_can_run_it(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
     assert shard.drain("ann.1", "y") == ("ok", 0, 1)
     assert (shard.state("a"), shard.record("a")["reason"]) == ("dead", "agent_died")
@@ -58,7 +58,7 @@ def test_drain_dead_letters_a_task_that_no_other_agent_offers(shard: Shard) -> N
     assert [reply["state"] for reply in shard.replies("cli")] == ["dead"]
 
 
-def test_drain_fails_pending_requests_and_dead_letters_other_messages(shard: Shard) -> None:
+def test_inbox_cleanup_fails_pending_requests_and_dead_letters_other_messages(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m1", type="ask", payload="1", reply_to="cli")
     shard.send(ann, id="m2", type="tell", payload="2")
@@ -69,7 +69,7 @@ def test_drain_fails_pending_requests_and_dead_letters_other_messages(shard: Sha
     assert (letter["id"], letter["payload"], letter["reason"]) == ("m2", "2", "message_undelivered")
 
 
-def test_second_drain_changes_nothing(shard: Shard) -> None:
+def test_second_cleanup_of_the_inbox_of_a_dead_agent_changes_nothing(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.drain("ann.1", "x")
     before = shard.dump()
@@ -77,7 +77,7 @@ def test_second_drain_changes_nothing(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_long_inbox_is_drained_in_batches(shard: Shard) -> None:
+def test_long_inbox_of_a_dead_agent_is_cleaned_up_in_batches(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}", to="ann.1") for n in range(1000)))
     assert shard.drain("ann.1", "x", limit=600) == ("more", 600, 0)
     assert shard.drain("ann.1", "x", limit=600) == ("ok", 400, 0)
@@ -93,7 +93,9 @@ def test_cancelled_task_is_removed_from_the_inbox(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("claimed", [False, True])
-def test_drained_raw_task_keeps_its_id(shard: Shard, claimed: bool) -> None:
+def test_task_added_with_xadd_keeps_its_id_when_moved_out_of_the_inbox_of_a_dead_agent(
+    shard: Shard, claimed: bool
+) -> None:
     entry = shard.raw("inbox:ann.1", payload='{"n":1}', capability="x", tenant="acme")
     shard.open("ann.1")
     id = f"{shard.raw_word('inbox:ann.1')}~{entry}"
@@ -104,13 +106,13 @@ def test_drained_raw_task_keeps_its_id(shard: Shard, claimed: bool) -> None:
     assert (two.id, two.fields["payload"], two.fields["tenant"]) == (id, '{"n":1}', "acme")
 
 
-def test_drain_dead_letters_an_unrecognized_entry(shard: Shard) -> None:
+def test_inbox_cleanup_dead_letters_an_unrecognized_stream_entry(shard: Shard) -> None:
     shard.raw("inbox:ann.1", payload="{}")
     assert shard.drain("ann.1", "x") == ("ok", 0, 1)
     assert len(shard.letters("inbox")) == 1
 
 
-def test_record_of_the_wrong_type_does_not_stop_the_drain(shard: Shard) -> None:
+def test_task_record_of_the_wrong_redis_type_does_not_stop_inbox_cleanup(shard: Shard) -> None:
     shard.redis.set(shard.key("task:a"), "mine")
     shard.raw("inbox:ann.1", id="a", payload="{}", capability="x")
     shard.new("b", to="ann.1")
@@ -119,7 +121,7 @@ def test_record_of_the_wrong_type_does_not_stop_the_drain(shard: Shard) -> None:
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_drain_unregisters_an_inbox_of_the_wrong_type(shard: Shard) -> None:
+def test_inbox_cleanup_unregisters_an_inbox_key_of_the_wrong_redis_type(shard: Shard) -> None:
     shard.redis.set(shard.key("inbox:ann.1"), "mine")
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": 1})
     assert shard.drain("ann.1", "x") == ("ok", 0, 0)
@@ -161,7 +163,7 @@ def test_message_resent_after_a_lost_reply_is_delivered_once(shard: Shard) -> No
     assert 0 < shard.ttl("sent:m-1") <= 60_000
 
 
-def test_directed_task_is_dead_lettered_when_its_third_agent_dies(shard: Shard) -> None:
+def test_task_addressed_to_an_agent_is_dead_lettered_after_a_third_agent_crash(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
     one = shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), "deaths", "2")
@@ -172,7 +174,7 @@ def test_directed_task_is_dead_lettered_when_its_third_agent_dies(shard: Shard) 
     assert shard.settle("ann.1", complete(one)) == ["stale"]
 
 
-def test_long_running_directed_task_is_requeued_when_its_third_agent_dies(shard: Shard) -> None:
+def test_long_running_task_is_requeued_instead_of_dead_lettered_after_a_third_agent_crash(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), mapping={"deaths": "2", "started_at": "2024-01-01T00:00:00.000Z"})
@@ -180,7 +182,7 @@ def test_long_running_directed_task_is_requeued_when_its_third_agent_dies(shard:
     assert (shard.state("a"), shard.record("a")["deaths"]) == ("queued", "3")
 
 
-def test_routed_task_can_be_reassigned_but_a_task_addressed_by_id_cannot(shard: Shard) -> None:
+def test_task_can_move_to_another_agent_unless_the_client_addressed_it_to_an_agent_id(shard: Shard) -> None:
     shard.new("strict", to="ann.1")
     shard.new("loose", to="ann.1", extra={"chosen": "1", "header.tenant": "acme"})
     bob = shard.join("bob", "x")

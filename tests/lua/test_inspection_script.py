@@ -43,7 +43,7 @@ def test_inspection_script_only_reads_and_never_scans_all_keys() -> None:
     }
 
 
-def test_tasks_are_found_in_every_state(shard: Shard) -> None:
+def test_task_listing_finds_tasks_in_every_state(shard: Shard) -> None:
     shard.settle("ann.1", complete(shard.running("done")))
     shard.settle("ann.1", dead(shard.running("dead")))
     shard.settle("ann.1", reject(shard.running("failed")))
@@ -79,7 +79,7 @@ def test_retried_task_is_listed_under_its_current_state(shard: Shard) -> None:
     assert tasks(shard)[1] == ["a"]
 
 
-def test_runs_are_found_in_every_state(shard: Shard) -> None:
+def test_inspection_lists_and_counts_runs_by_state(shard: Shard) -> None:
     runs = Runs(shard)
     runs.parked("waits", task())
     for state in ("succeeded", "failed", "cancelled"):

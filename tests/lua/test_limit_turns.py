@@ -50,7 +50,9 @@ def run_minutes(shard: Shard, minutes: int, streams: Sequence[str] = BOTH) -> li
 
 
 @EACH
-def test_priorities_share_a_limit_in_a_6_3_1_ratio_in_any_claim_order(shard: Shard, each: str | None) -> None:
+def test_high_normal_and_low_priority_tasks_share_a_concurrency_limit_in_a_6_3_1_ratio(
+    shard: Shard, each: str | None
+) -> None:
     declare(shard, Limit.make("smtp", concurrency=1, each=each))
     for lane in ("high", "", "low"):
         shard.enqueue(*(New(f"{lane or 'normal'}-{n}", priority=lane) for n in range(30)))
@@ -59,13 +61,15 @@ def test_priorities_share_a_limit_in_a_6_3_1_ratio_in_any_claim_order(shard: Sha
 
 
 @EACH
-def test_costly_task_is_not_overtaken_by_cheap_tasks(shard: Shard, each: str | None) -> None:
+def test_task_that_needs_many_rate_tokens_is_not_starved_by_tasks_that_need_few(shard: Shard, each: str | None) -> None:
     share_tokens(shard, each)
     assert run_minutes(shard, 14)[:3] == ["c0", "big", "c1"]
 
 
 @pytest.mark.parametrize("reason", ["cancelled", "paused", "no agent"])
-def test_next_task_in_line_does_not_block_the_limit_if_it_cannot_start(shard: Shard, reason: str) -> None:
+def test_cancelled_paused_or_unserved_task_does_not_block_other_tasks_under_a_shared_rate_limit(
+    shard: Shard, reason: str
+) -> None:
     share_tokens(shard)
     assert run_minutes(shard, 3) == ["c0"]
     if reason == "cancelled":
@@ -77,7 +81,7 @@ def test_next_task_in_line_does_not_block_the_limit_if_it_cannot_start(shard: Sh
     assert run(shard, ["tasks:cheap"])[0] == "c1"
 
 
-def test_a_task_that_waits_for_another_limit_reserves_no_tokens(shard: Shard) -> None:
+def test_task_blocked_by_a_concurrency_limit_does_not_reserve_rate_limit_tokens(shard: Shard) -> None:
     share_tokens(shard, costly="tokens gpu")
     shard.claim(streams=BOTH)
     shard.new("render", capability="render")
@@ -85,7 +89,7 @@ def test_a_task_that_waits_for_another_limit_reserves_no_tokens(shard: Shard) ->
     assert len(run_minutes(shard, 6)) == 5
 
 
-def test_a_task_with_two_busy_limits_gets_both(shard: Shard) -> None:
+def test_task_under_two_concurrency_limits_starts_even_if_both_are_always_in_demand(shard: Shard) -> None:
     declare(shard, Limit.make("a", concurrency=1), Limit.make("b", concurrency=1), x="a b", a="a", b="b")
     shard.enqueue(*(New(f"{name}{n}", capability=name) for name in "ab" for n in range(30)))
     streams = ["tasks:a", "tasks:b", "tasks:x"]
@@ -102,7 +106,7 @@ def test_a_task_with_two_busy_limits_gets_both(shard: Shard) -> None:
 
 
 @EACH
-def test_throttled_limit_stays_paused_after_a_token_refund_or_a_rate_change(shard: Shard, each: str | None) -> None:
+def test_token_refund_or_rate_change_does_not_end_the_pause_of_a_rate_limit(shard: Shard, each: str | None) -> None:
     declare(shard, Limit.make("tokens", rate=(1000, 60), burst=1000, each=each))
     first = shard.running("first", extra={"cost": "1000"})
     shard.run("limit_act", "close", "tokens", "", 30_000)
@@ -136,7 +140,7 @@ def test_a_raised_rate_applies_immediately(shard: Shard, each: str | None, how: 
     assert run(shard) == ["t1"]
 
 
-def test_blocked_keys_are_rechecked_in_pages_and_only_after_the_limit_changes(shard: Shard) -> None:
+def test_raising_a_per_key_limit_from_zero_unblocks_the_waiting_keys_in_batches(shard: Shard) -> None:
     limit = Limit.make("tenant", concurrency=1, each="key")
     declare(shard, limit)
     shard.run("limit_act", "set", "tenant", "ada", "concurrency", 0)
@@ -167,7 +171,7 @@ def test_strict_order_includes_tasks_enqueued_before_the_limit_existed(shard: Sh
     assert started + members(shard, "wait:x") == [*(f"t{n}" for n in range(1100)), "late"]
 
 
-def test_strict_order_holds_between_xadd_and_enqueue(shard: Shard) -> None:
+def test_strict_order_holds_for_a_mix_of_enqueued_tasks_and_tasks_added_with_xadd(shard: Shard) -> None:
     declare(shard, STRICT)
     shard.open()
     for n in range(0, 6, 2):

@@ -38,7 +38,7 @@ def test_agent_without_free_slots_wakes_another_agent_for_the_remaining_tasks(sh
     assert shard.read("cid.3", count=9) == []
 
 
-def test_capability_without_limits_has_no_wait_queue(shard: Shard) -> None:
+def test_task_without_limits_is_claimed_directly_and_creates_no_limit_wait_queue(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1), y="api")
     assert shard.new("a")
     assert shard.take().id == "a"
@@ -76,7 +76,7 @@ def test_task_costing_more_than_the_burst_starts_when_the_bucket_is_full(shard: 
     assert 3900 < int(shard.opens) <= 4000
 
 
-def test_task_takes_the_slots_of_all_its_limits_or_none(shard: Shard) -> None:
+def test_task_blocked_by_one_concurrency_limit_holds_no_slot_of_its_other_limits(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=5), Limit.make("gpu", concurrency=1), x="api gpu", y="gpu")
     shard.new("a", capability="y")
     shard.claim("ann.1", streams=["tasks:y"])
@@ -86,7 +86,7 @@ def test_task_takes_the_slots_of_all_its_limits_or_none(shard: Shard) -> None:
     assert flaws(shard, "x", "y") == []
 
 
-def test_fair_keys_share_turns_by_weight(shard: Shard) -> None:
+def test_fair_scheduling_starts_tasks_of_each_key_in_proportion_to_the_key_weight(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=1), fair=True)
     shard.enqueue(*(New(f"a{n}", extra={"key": "a"}) for n in range(20)))
     shard.enqueue(*(New(f"b{n}", extra={"key": "b"}) for n in range(20)))
@@ -107,7 +107,7 @@ def test_fair_keys_share_turns_by_weight(shard: Shard) -> None:
 
 
 @pytest.mark.full
-def test_fair_key_is_not_starved_by_thousands_of_tasks_of_another_key(shard: Shard) -> None:
+def test_fair_scheduling_keeps_thousands_of_tasks_of_one_key_from_starving_another_key(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=100), fair=True)
     shard.enqueue(*(New(f"a{n}", extra={"key": "a"}) for n in range(5000)))
     shard.enqueue(*(New(f"b{n}", extra={"key": "b"}) for n in range(100)))
@@ -159,7 +159,7 @@ def test_raw_xadd_entries_obey_limits(shard: Shard) -> None:
     assert flaws(shard) == []
 
 
-def test_limits_reject_directed_tasks_and_move_inbox_tasks_to_the_wait_queue(shard: Shard) -> None:
+def test_limits_reject_new_tasks_addressed_to_one_agent_and_also_apply_to_those_already_sent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     declare(shard, Limit.make("api", concurrency=1))
     assert shard.enqueue(New("b", to="ann.1")) == ["refused limits"]
@@ -168,7 +168,7 @@ def test_limits_reject_directed_tasks_and_move_inbox_tasks_to_the_wait_queue(sha
     assert flaws(shard) == []
 
 
-def test_operator_override_applies_from_the_next_claim_until_reset(shard: Shard) -> None:
+def test_limit_changed_by_an_operator_overrides_the_declared_limit_until_it_is_reset(shard: Shard) -> None:
     limit = Limit.make("api", concurrency=1)
     declare(shard, limit)
     shard.enqueue(*(New(f"t{n}") for n in range(6)))
@@ -243,7 +243,9 @@ def test_task_keeps_its_limit_slot_when_another_agent_takes_it_over(shard: Shard
 
 
 @pytest.mark.parametrize("size", [600_000])
-def test_tasks_that_exceed_the_reply_size_keep_their_limit_slots_until_the_next_claim(shard: Shard, size: int) -> None:
+def test_limited_tasks_that_do_not_fit_in_one_claim_reply_are_returned_in_order_by_later_claims(
+    shard: Shard, size: int
+) -> None:
     declare(shard, Limit.make("api", concurrency=50))
     shard.enqueue(*(New(f"t{n:02}", payload='"' + "x" * size + '"') for n in range(20)))
     found = shard.claim("ann.1", count=20)
@@ -254,7 +256,7 @@ def test_tasks_that_exceed_the_reply_size_keep_their_limit_slots_until_the_next_
     assert flaws(shard) == []
 
 
-def test_dead_task_blocks_its_key_until_retried_or_skipped(shard: Shard) -> None:
+def test_dead_task_blocks_later_tasks_with_the_same_ordering_key_until_retried_or_skipped(shard: Shard) -> None:
     declare(shard, Limit.make("chat", each="key", strict=True, on_dead="stop"))
     shard.enqueue(*(New(f"{key}{n}", extra={"key": key}) for n in range(3) for key in "ab"))
     first = {one.id: one for one in shard.claim()}

@@ -223,7 +223,9 @@ def rest(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("case", [pass_on, skip, rest])
-def test_fixed_limit_scenario_keeps_the_invariants(shard: Shard, case: Callable[[Shard], None]) -> None:
+def test_task_blocked_by_a_limit_or_a_full_agent_does_not_hold_up_other_tasks(
+    shard: Shard, case: Callable[[Shard], None]
+) -> None:
     case(shard)
 
 
@@ -268,7 +270,9 @@ EACH = [
 
 
 @pytest.mark.parametrize("mistake", EACH)
-def test_injected_script_bug_is_detected(shard: Shard, mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_limit_tests_detect_each_bug_injected_into_the_lua_scripts(
+    shard: Shard, mistake: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     name, right, wrong, test = MISTAKES[mistake]
     sources = scripts._sources()
     assert right in sources[name]

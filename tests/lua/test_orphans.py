@@ -7,7 +7,7 @@ import pytest
 from tests.lua.shard import LEASE, New, Shard, complete, dead
 
 
-def test_task_is_not_charged_with_an_agent_death_if_it_had_not_started(shard: Shard) -> None:
+def test_agent_crash_is_not_counted_against_a_task_that_had_not_started(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -17,7 +17,7 @@ def test_task_is_not_charged_with_an_agent_death_if_it_had_not_started(shard: Sh
     assert shard.pending() == {entry: "bob.2"}
 
 
-def test_a_task_of_a_dead_agent_is_taken_over_and_its_death_is_counted(shard: Shard) -> None:
+def test_task_of_a_crashed_agent_is_taken_over_and_the_crash_is_counted_against_the_task(shard: Shard) -> None:
     first = shard.running("a", "ann.1")
     shard.crash("ann.1")
     second = shard.take("bob.2", orphans=[("tasks:x", "ann.1")])
@@ -35,7 +35,7 @@ def test_agent_that_renewed_within_its_lease_keeps_its_tasks(shard: Shard) -> No
     assert shard.record("a")["agent"] == "ann.1"
 
 
-def test_no_takeover_during_the_grace_period_after_a_stall(shard: Shard) -> None:
+def test_tasks_are_not_taken_over_during_the_grace_period_after_a_redis_outage(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.hset(shard.key("sweep"), "grace", str(shard.now() + 5000))
@@ -44,7 +44,7 @@ def test_no_takeover_during_the_grace_period_after_a_stall(shard: Shard) -> None
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "a"
 
 
-def test_task_is_poison_after_four_agent_deaths_if_it_ran_alone_for_two_of_them(shard: Shard) -> None:
+def test_task_is_dead_lettered_after_four_agent_crashes_if_it_was_the_only_task_in_two_of_them(shard: Shard) -> None:
     shard.new("a", payload='{"n":1}', extra={"waiters": "cli"})
     last = shard.take("a.1")
     for number in (1, 2, 3):
@@ -71,7 +71,7 @@ def test_task_is_poison_after_four_agent_deaths_if_it_ran_alone_for_two_of_them(
     assert shard.settle("a.4", dead(last)) == ["stale"], "what the last one says when it comes back was not recorded"
 
 
-def test_long_running_task_is_poison_only_after_six_deaths(shard: Shard) -> None:
+def test_long_running_task_is_dead_lettered_only_after_six_agent_crashes(shard: Shard) -> None:
     """A person who kills agents also interrupts the tasks that they are at."""
     shard.new("a")
     last = shard.take("a.1")
@@ -97,7 +97,7 @@ def test_a_cancelled_task_whose_agent_died_does_not_run_again(shard: Shard) -> N
     assert [reply["state"] for reply in shard.replies("cli")] == ["cancelled"]
 
 
-def test_an_orphan_past_its_deadline_expires(shard: Shard) -> None:
+def test_task_of_a_crashed_agent_expires_instead_of_running_again_if_its_deadline_has_passed(shard: Shard) -> None:
     one = shard.running("a", "ann.1", extra={"deadline": "+60000"})
     shard.redis.xdel(shard.key("tasks:x"), one.entry)
     assert shard.record("a")["state"] == "running"
@@ -112,7 +112,7 @@ def test_an_orphan_past_its_deadline_expires(shard: Shard) -> None:
     assert shard.state("b") == "expired"
 
 
-def test_deleted_orphan_entry_emits_entry_lost_and_leaves_nothing_pending(shard: Shard) -> None:
+def test_claim_emits_entry_lost_if_the_stream_entry_of_a_crashed_agent_was_deleted(shard: Shard) -> None:
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.xdel(shard.key("tasks:x"), one.entry)
@@ -121,7 +121,7 @@ def test_deleted_orphan_entry_emits_entry_lost_and_leaves_nothing_pending(shard:
     assert shard.pending() == {}
 
 
-def test_orphans_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
+def test_claim_still_works_if_the_stream_with_the_tasks_of_a_crashed_agent_was_deleted(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.delete(shard.key("tasks:x"))
@@ -130,7 +130,7 @@ def test_orphans_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "b"
 
 
-def test_tasks_of_dead_agents_are_claimed_before_new_tasks_and_within_the_count(shard: Shard) -> None:
+def test_claim_takes_tasks_of_crashed_agents_before_new_tasks_and_returns_at_most_count_tasks(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}") for n in range(5)))
     shard.claim("ann.1", count=3)
     shard.crash("ann.1")
@@ -139,7 +139,7 @@ def test_tasks_of_dead_agents_are_claimed_before_new_tasks_and_within_the_count(
 
 
 @pytest.mark.full
-def test_one_claim_deletes_thousands_of_obsolete_orphan_entries(shard: Shard) -> None:
+def test_one_claim_deletes_thousands_of_duplicate_stream_entries_held_by_crashed_agents(shard: Shard) -> None:
     """More entries to be dropped than Lua can pass as arguments of one call."""
     shard.open()
     with shard.redis.pipeline(transaction=False) as pipe:
@@ -174,7 +174,7 @@ def test_tasks_of_a_disconnected_agent_are_taken_over_without_waiting_for_the_le
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")], vanished=["ann.1"]).attempt == 2
 
 
-def test_suspect_task_is_charged_only_with_agent_deaths_while_it_was_running(shard: Shard) -> None:
+def test_agent_crash_is_not_counted_against_a_task_that_is_waiting_to_run_in_isolation(shard: Shard) -> None:
     """As batches do after a death: the others wait, and are not to blame for the next one."""
     taken = before = shard.running("a", "ann.1")
     for turn, agent, deaths in (

@@ -84,7 +84,7 @@ def test_heartbeats_and_agent_expiry_work_when_memory_is_full(shard: Shard) -> N
     assert shard.take("cal.3").id == "a"
 
 
-def test_orphans_are_taken_over_when_memory_is_full(shard: Shard) -> None:
+def test_tasks_of_a_crashed_agent_are_taken_over_when_memory_is_full(shard: Shard) -> None:
     shard.running("a", "ann.1")
     shard.crash("ann.1")
     with no_memory(shard):

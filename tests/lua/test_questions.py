@@ -131,7 +131,7 @@ def test_paused_or_stuck_run_keeps_its_question_and_accepts_the_answer(runs: Run
     assert runs.told()[-1] == ("done", "ask.0")
 
 
-def test_question_missing_from_the_index_is_listed_again(runs: Runs) -> None:
+def test_run_audit_restores_the_deleted_index_entry_and_timer_of_an_open_question(runs: Runs) -> None:
     runs.parked("r", question(lasts=60_000))
     due = runs.shard.due()
     runs.shard.redis.delete(runs.shard.key("asks"), runs.shard.key("due"))

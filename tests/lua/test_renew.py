@@ -14,7 +14,7 @@ def idle(shard: Shard, stream: str = "tasks:x") -> list[int]:
     return [one["time_since_delivered"] for one in found]
 
 
-def test_renew_resets_idle_time_without_counting_a_delivery(shard: Shard) -> None:
+def test_renew_resets_the_idle_time_of_a_stream_entry_without_raising_its_delivery_count(shard: Shard) -> None:
     one = shard.running("a")
     shard.age("ann.1")
     assert shard.renew("ann.1", [one]) == ([], [], 0)
@@ -87,7 +87,7 @@ def test_task_is_requeued_if_the_read_reply_was_lost(shard: Shard) -> None:
     assert shard.take("bob.2").attempt == 1
 
 
-def test_requeued_raw_task_keeps_its_id(shard: Shard) -> None:
+def test_task_added_with_xadd_keeps_its_generated_id_when_requeued(shard: Shard) -> None:
     shard.raw(payload="{}", tenant="acme")
     shard.open()
     one = shard.take("ann.1")
@@ -97,7 +97,7 @@ def test_requeued_raw_task_keeps_its_id(shard: Shard) -> None:
     assert (two.id, two.attempt, two.fields["tenant"]) == (one.id, 2, "acme")
 
 
-def test_requeued_raw_task_keeps_its_replacement_id(shard: Shard) -> None:
+def test_task_added_with_xadd_and_an_invalid_id_keeps_its_substitute_id_when_requeued(shard: Shard) -> None:
     shard.raw(id="a b", payload="{}")
     shard.open()
     one = shard.take("ann.1")
@@ -106,7 +106,7 @@ def test_requeued_raw_task_keeps_its_replacement_id(shard: Shard) -> None:
     assert shard.take("bob.2").id == one.id
 
 
-def test_raw_entry_that_was_only_read_is_requeued_with_its_fields(shard: Shard) -> None:
+def test_task_added_with_xadd_keeps_its_fields_if_requeued_before_it_was_claimed(shard: Shard) -> None:
     shard.raw(payload="{}", tenant="acme")
     shard.open()
     shard.read("ann.1")
@@ -115,7 +115,7 @@ def test_raw_entry_that_was_only_read_is_requeued_with_its_fields(shard: Shard) 
     assert shard.take("bob.2").fields["tenant"] == "acme"
 
 
-def test_stray_entry_of_a_settled_task_is_only_deleted(shard: Shard) -> None:
+def test_renew_deletes_a_duplicate_stream_entry_of_a_finished_task_without_rerunning_the_task(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", complete(one))
     shard.raw(id="a", payload="{}")
@@ -127,7 +127,7 @@ def test_stray_entry_of_a_settled_task_is_only_deleted(shard: Shard) -> None:
     assert shard.entries() == {}
 
 
-def test_stray_duplicate_entry_of_a_queued_task_is_only_deleted(shard: Shard) -> None:
+def test_renew_deletes_a_duplicate_stream_entry_of_a_queued_task_without_requeueing_the_task(shard: Shard) -> None:
     shard.open()
     shard.raw(id="a", payload="{}")
     shard.read("ann.1")
@@ -170,7 +170,7 @@ def test_deleted_streams_do_not_block_other_renewals(shard: Shard) -> None:
     assert max(idle(shard)) < LEASE
 
 
-def test_record_of_the_wrong_type_does_not_block_other_renewals(shard: Shard) -> None:
+def test_task_key_of_the_wrong_redis_type_does_not_block_the_renewal_of_other_tasks(shard: Shard) -> None:
     one = shard.running("a")
     two = shard.running("b")
     shard.redis.delete(shard.key("task:a"))
@@ -183,7 +183,7 @@ def test_record_of_the_wrong_type_does_not_block_other_renewals(shard: Shard) ->
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_renew_dead_letters_an_untracked_entry_with_thousands_of_fields(shard: Shard) -> None:
+def test_renew_dead_letters_an_abandoned_stream_entry_with_thousands_of_fields(shard: Shard) -> None:
     shard.open()
     shard.redis.xadd(shard.key("tasks:x"), {f"f{n}": "1" for n in range(5000)})
     shard.read("ann.1")
@@ -207,7 +207,7 @@ def test_renew_handles_many_held_tasks_in_one_call(shard: Shard) -> None:
     assert max(idle(shard)[:100]) < LEASE
 
 
-def test_renew_requeues_at_most_100_untracked_entries_per_call(shard: Shard) -> None:
+def test_renew_requeues_at_most_100_abandoned_tasks_per_call(shard: Shard) -> None:
     for n in range(120):
         shard.running(f"t{n}")
     shard.age("ann.1")

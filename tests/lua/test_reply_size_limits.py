@@ -9,7 +9,7 @@ MB = 1024 * 1024
 BUDGET = 8 * MB
 
 
-def test_claim_stops_at_its_byte_budget_and_returns_the_leftover_entries(shard: Shard) -> None:
+def test_claim_stops_at_the_reply_size_limit_and_leaves_the_remaining_tasks_for_later_claims(shard: Shard) -> None:
     for _ in range(8):
         shard.raw(payload="x" * 3 * MB)
     seen: list[str] = []
@@ -42,7 +42,7 @@ def test_oversized_entry_is_dead_lettered_and_not_delivered(shard: Shard) -> Non
     assert not shard.entries("mail:ann.1")
 
 
-def test_orphans_over_the_byte_budget_wait_for_the_next_claim(shard: Shard) -> None:
+def test_takeover_from_a_crashed_agent_spans_several_claims_if_the_tasks_exceed_the_reply_limit(shard: Shard) -> None:
     for _ in range(5):
         shard.raw(payload="x" * 3 * MB)
     shard.open("dead.9")

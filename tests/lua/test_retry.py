@@ -61,7 +61,7 @@ def test_second_retry_changes_nothing(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_outcome_from_before_the_retry_is_stale(shard: Shard) -> None:
+def test_settling_an_attempt_from_before_the_retry_is_rejected_as_stale(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", dead(one))
     shard.retry("a")
@@ -89,7 +89,7 @@ def test_replay_repeated_after_a_lost_reply_changes_nothing(shard: Shard) -> Non
     assert shard.dump() == before
 
 
-def test_dead_letter_is_replayed_from_its_fields_if_the_record_expired(shard: Shard) -> None:
+def test_dead_letter_can_be_replayed_after_its_task_record_has_expired(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a", payload='{"n":1}')))
     shard.redis.delete(shard.key("task:a"))
     (place,) = shard.entries("dead:x")
@@ -108,7 +108,7 @@ def test_dead_letter_is_kept_if_its_task_is_already_queued_again(shard: Shard) -
     assert len(shard.letters()) == 1
 
 
-def test_retried_directed_task_can_run_on_any_agent(shard: Shard) -> None:
+def test_retried_task_can_run_on_any_agent_even_if_it_was_addressed_to_one_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.settle("ann.1", fail(shard.take("ann.1")))
     shard.cancel("a")
@@ -128,7 +128,7 @@ def test_dead_letter_of_a_message_cannot_be_replayed(shard: Shard) -> None:
     assert shard.dump() == before
 
 
-def test_step_abandoned_by_its_run_cannot_be_retried(shard: Shard) -> None:
+def test_step_task_cannot_be_retried_if_its_run_no_longer_waits_for_it(shard: Shard) -> None:
     """An agent would cancel it at once: the letter, or the result, would be gone for nothing."""
     shard.settle("ann.1", dead(shard.running("a")))
     shard.redis.hset(shard.key("task:a"), mapping={"run": "r", "step": "charge.0"})
@@ -141,7 +141,7 @@ def test_step_abandoned_by_its_run_cannot_be_retried(shard: Shard) -> None:
     shard.redis.delete(shard.key("run:r"))
 
 
-def test_retry_treats_a_record_of_the_wrong_type_as_missing(shard: Shard) -> None:
+def test_retry_reports_the_task_as_missing_if_its_key_has_the_wrong_redis_type(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     shard.redis.delete(shard.key("task:a"))
@@ -153,7 +153,7 @@ def test_retry_treats_a_record_of_the_wrong_type_as_missing(shard: Shard) -> Non
     shard.redis.delete(shard.key("task:a"))
 
 
-def test_retry_into_a_stream_of_the_wrong_type_leaves_the_task_dead(shard: Shard) -> None:
+def test_retry_leaves_the_task_dead_if_its_queue_key_has_the_wrong_redis_type(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     shard.redis.delete(shard.key("tasks:x"))
     shard.redis.set(shard.key("tasks:x"), "mine")

@@ -22,7 +22,7 @@ def runs(shard: Shard) -> Runs:
 # -- words
 
 
-def test_commit_writes_records_and_effects_and_keeps_the_run_running(runs: Runs) -> None:
+def test_commit_appends_to_the_journal_enqueues_the_step_task_and_keeps_the_run_running(runs: Runs) -> None:
     one = runs.running()
     assert runs.commit(Doing(one, records=[CALL], effects=[task()])) == [["ok"]]
     assert runs.state() == "running"
@@ -31,7 +31,7 @@ def test_commit_writes_records_and_effects_and_keeps_the_run_running(runs: Runs)
     assert runs.wakes() == [one.entry]
 
 
-def test_commit_returns_records_delivered_since_the_last_read(runs: Runs) -> None:
+def test_commit_returns_signals_that_arrived_since_the_agent_last_read_the_journal(runs: Runs) -> None:
     one = runs.running()
     runs.signal("a")
     ((word, told),) = runs.commit(Doing(one, records=[CALL], seen=1))
@@ -40,7 +40,9 @@ def test_commit_returns_records_delivered_since_the_last_read(runs: Runs) -> Non
 
 
 @pytest.mark.parametrize("then", ["park", "succeeded", "failed", "cancelled", "again", "stuck"])
-def test_commit_returns_unread_records_instead_of_dropping_them(runs: Runs, then: str) -> None:
+def test_commit_that_would_park_or_end_a_run_changes_nothing_if_the_journal_has_unread_records(
+    runs: Runs, then: str
+) -> None:
     one = runs.running()
     runs.signal("a")
     before = runs.shard.dump()
@@ -71,7 +73,7 @@ def test_claim_reports_how_many_journal_records_an_earlier_execution_may_have_re
     assert runs.take().read == 0
 
 
-def test_parked_run_has_no_wake_up_or_pending_entry(runs: Runs) -> None:
+def test_parked_run_has_no_entry_in_the_workflow_queue(runs: Runs) -> None:
     one = runs.running()
     assert runs.do(one, "park") == "ok"
     assert runs.state() == "parked"
@@ -81,7 +83,7 @@ def test_parked_run_has_no_wake_up_or_pending_entry(runs: Runs) -> None:
 
 
 @pytest.mark.parametrize("state", ["succeeded", "failed", "cancelled"])
-def test_run_end_is_recorded_once_and_retained(runs: Runs, state: str) -> None:
+def test_finished_run_records_its_outcome_once_notifies_waiting_clients_and_gets_a_ttl(runs: Runs, state: str) -> None:
     one = runs.running(waiters="c-8 c-9")
     value = '{"n":1}' if state == "succeeded" else 'b"oom'
     assert runs.do(one, state, value) == "ok"
@@ -158,7 +160,7 @@ def test_repeated_commit_is_applied_once(runs: Runs, then: str) -> None:
 
 
 @pytest.mark.parametrize("then", ["continue", "park", "succeeded", "stuck", "again"])
-def test_commit_from_another_agent_or_attempt_is_fenced(runs: Runs, then: str) -> None:
+def test_commit_from_another_agent_or_attempt_is_rejected_and_changes_nothing(runs: Runs, then: str) -> None:
     one = runs.running()
     before = runs.shard.dump()
     effects = [task(), timer(), child(), ("status", "status", "{}")]
@@ -178,7 +180,7 @@ def test_step_task_is_linked_to_its_run(runs: Runs) -> None:
     assert runs.shard.take("wes.1").fields["k"] == "v"
 
 
-def test_step_fails_if_its_task_id_is_taken(runs: Runs) -> None:
+def test_step_fails_if_another_task_already_has_its_task_id(runs: Runs) -> None:
     runs.shard.new("r:x.0", payload='{"other":1}')
     one = runs.running()
     runs.do(one, effects=[task()])
@@ -187,7 +189,7 @@ def test_step_fails_if_its_task_id_is_taken(runs: Runs) -> None:
     assert "already" in runs.journal()[-1]["error"]
 
 
-def test_unusable_stream_fails_the_step_without_affecting_other_runs(runs: Runs) -> None:
+def test_queue_key_of_the_wrong_redis_type_fails_the_step_without_affecting_other_runs(runs: Runs) -> None:
     runs.shard.redis.set(runs.shard.key("tasks:x"), "text")
     one, two = runs.running("r1"), runs.running("r2")
     assert runs.commit(Doing(one, effects=[task("r1:x.0")]), Doing(two, "succeeded", "1")) == [["ok"], ["ok"]]
@@ -276,7 +278,7 @@ def test_child_awaited_by_two_steps_delivers_its_result_to_both(runs: Runs) -> N
     assert sorted(runs.told()) == [("done", "k.0"), ("done", "k.1")]
 
 
-def test_committed_status_is_readable_immediately(runs: Runs) -> None:
+def test_status_set_by_a_workflow_is_readable_as_soon_as_it_is_committed(runs: Runs) -> None:
     runs.do(runs.running(), effects=[("status", "status", '{"n":1}')])
     assert runs.head()["status"] == '{"n":1}'
 
@@ -326,7 +328,7 @@ def test_externally_cancelled_step_is_journaled_as_failed(runs: Runs) -> None:
     assert runs.told() == [("failed", "x.0")]
 
 
-def test_expired_or_poison_step_is_journaled_as_failed(runs: Runs) -> None:
+def test_step_is_journaled_as_failed_if_its_task_expires_or_keeps_crashing_agents(runs: Runs) -> None:
     runs.parked("r", task("r:x.0", "x.0", "{}", "deadline", "1"), task("r:x.1", "x.1"))
     taken = runs.shard.take("wes.1")
     assert taken.id == "r:x.1"
@@ -341,7 +343,7 @@ def test_expired_or_poison_step_is_journaled_as_failed(runs: Runs) -> None:
     assert runs.journal()[-1]["state"] == "dead"
 
 
-def test_abandoned_step_is_cancelled_on_takeover_and_its_waiters_are_notified(runs: Runs) -> None:
+def test_step_task_of_a_terminated_run_is_cancelled_instead_of_taken_over_if_its_agent_crashes(runs: Runs) -> None:
     runs.parked("r", task())
     runs.shard.wait("c-7", "r:x.0")
     runs.shard.take("wes.1")
@@ -366,7 +368,7 @@ def test_step_result_notifies_the_agent_that_still_runs_the_workflow(runs: Runs)
 # -- what a workflow gives out
 
 
-def test_run_emits_each_chunk_once_even_if_its_code_has_changed(runs: Runs) -> None:
+def test_replay_does_not_stream_output_chunks_again_even_if_the_workflow_code_has_changed(runs: Runs) -> None:
     one, later = runs.running(), 1 << 20
     first = ("emit", "emit", "a.0", 0, "1", "2"), ("emit", "emit", "a.0", 2, "3")
     runs.commit(Doing(one, effects=[*first]))

@@ -27,7 +27,7 @@ def skip(runs: Runs, path: str = "x.0", result: Any = 7, token: str = "t1") -> s
     return str(runs.shard.run("run_skip_step", "r", path, json.dumps(result), "ada", token))
 
 
-def test_fork_creates_a_queued_run_with_the_copied_records_and_clock(runs: Runs) -> None:
+def test_fork_creates_a_queued_run_with_the_copied_journal_records_and_its_own_start_time(runs: Runs) -> None:
     assert fork(runs, generation="2") == "ok"
     head = runs.head("f")
     assert (head["state"], head["forked_of"], head["forked_from"], head["generation"]) == ("queued", "r", "x.0", "2")
@@ -38,7 +38,7 @@ def test_fork_creates_a_queued_run_with_the_copied_records_and_clock(runs: Runs)
     assert runs.take().id == "f"
 
 
-def test_repeated_fork_attaches_and_a_different_fork_conflicts(runs: Runs) -> None:
+def test_repeating_a_fork_changes_nothing_and_reusing_its_id_for_another_fork_is_a_conflict(runs: Runs) -> None:
     assert fork(runs) == "ok"
     before = runs.shard.dump()
     assert fork(runs) == "attached queued"
@@ -49,7 +49,7 @@ def test_repeated_fork_attaches_and_a_different_fork_conflicts(runs: Runs) -> No
     assert before != after == runs.shard.dump()
 
 
-def test_a_fork_goes_to_the_stream_of_its_version(runs: Runs) -> None:
+def test_forked_run_is_added_to_the_queue_of_its_workflow_version(runs: Runs) -> None:
     assert fork(runs, version=3) == "ok"
     assert len(runs.wakes("f", stream="runs:w@3")) == 1
 

@@ -18,7 +18,7 @@ def runs(shard: Shard) -> Runs:
 # -- start
 
 
-def test_new_run_is_queued_with_one_wake_up_and_a_start_record(runs: Runs) -> None:
+def test_new_run_has_one_queue_entry_and_a_start_record_in_its_journal(runs: Runs) -> None:
     assert runs.start(input='{"n":1}', signals=["go"], waiters="c-9") == "ok"
     head = runs.head()
     assert (head["state"], head["capability"], head["version"], head["waiters"]) == ("queued", "w", "1", "c-9")
@@ -29,14 +29,14 @@ def test_new_run_is_queued_with_one_wake_up_and_a_start_record(runs: Runs) -> No
     assert runs.shard.ttl("run:r") == -1
 
 
-def test_later_workflow_version_has_a_separate_stream(runs: Runs) -> None:
+def test_each_workflow_version_has_a_separate_queue(runs: Runs) -> None:
     runs.start(version=2)
     assert len(runs.wakes(stream="runs:w@2")) == 1
     assert runs.claim() == []
     assert runs.take(stream="runs:w@2").id == "r"
 
 
-def test_start_with_an_existing_id_attaches_or_conflicts_by_policy(runs: Runs) -> None:
+def test_start_with_an_existing_id_reuses_the_run_or_reports_a_conflict_depending_on_the_policy(runs: Runs) -> None:
     runs.start()
     before = runs.shard.dump()
     assert runs.start() == "attached queued"
@@ -48,7 +48,7 @@ def test_start_with_an_existing_id_attaches_or_conflicts_by_policy(runs: Runs) -
     assert runs.start(policy="fail") == "conflict succeeded"
 
 
-def test_replacing_a_run_rejects_commits_from_its_old_executor(runs: Runs) -> None:
+def test_replacing_a_run_rejects_commits_from_the_agent_that_was_executing_the_old_run(runs: Runs) -> None:
     one = runs.parked("r", task(), timer(runs.shard.now() + 99_999), child())
     runs.signal()
     one = runs.take("bob.2")
@@ -100,7 +100,7 @@ def test_claiming_a_run_returns_its_journal_and_blocks_other_claims(runs: Runs) 
     assert runs.claim("bob.2") == []
 
 
-def test_orphaned_run_is_taken_over_with_a_new_attempt(runs: Runs) -> None:
+def test_run_of_a_crashed_agent_is_taken_over_with_a_new_attempt(runs: Runs) -> None:
     one = runs.running()
     runs.shard.crash("ann.1", "runs:w")
     two = runs.take("bob.2", dead="ann.1")
@@ -129,7 +129,7 @@ def test_run_that_repeatedly_crashes_its_agents_becomes_stuck(runs: Runs) -> Non
     assert runs.take().deaths == 0
 
 
-def test_run_that_has_lost_an_agent_is_not_taken_from_a_second_agent_that_is_only_silent(runs: Runs) -> None:
+def test_second_takeover_of_a_run_waits_until_its_unresponsive_agent_is_confirmed_dead(runs: Runs) -> None:
     """Were it taken from one that is merely silent, the next one would be lost while that one has not ended yet."""
     runs.running()
     runs.shard.crash("ann.1", "runs:w")
@@ -141,7 +141,7 @@ def test_run_that_has_lost_an_agent_is_not_taken_from_a_second_agent_that_is_onl
     assert (runs.state(), "bob.2 until it was declared dead [app.py:7]" in runs.head()["error"]) == ("stuck", True)
 
 
-def test_run_is_not_charged_with_agent_deaths_while_it_waits_to_run_in_isolation(runs: Runs) -> None:
+def test_agent_crashes_are_not_counted_against_a_run_that_is_waiting_to_run_in_isolation(runs: Runs) -> None:
     taken, before, counted = runs.running(), "ann.1", []
     for number in range(10):
         runs.shard.crash(before, "runs:w")
@@ -160,7 +160,7 @@ def test_run_is_not_charged_with_agent_deaths_while_it_waits_to_run_in_isolation
     assert not {"deaths", "tried"} & runs.head().keys()
 
 
-def test_claim_deletes_unknown_and_outdated_wake_ups(runs: Runs) -> None:
+def test_claim_deletes_queue_entries_that_match_no_queued_run(runs: Runs) -> None:
     runs.parked()
     runs.shard.raw("runs:w", id="r")
     runs.shard.raw("runs:w", id="nobody")
@@ -181,7 +181,7 @@ def test_raw_xadd_starts_a_run(runs: Runs) -> None:
     assert runs.do(one, "succeeded", "1") == "ok"
 
 
-def test_prefetched_wake_up_is_claimed_only_by_the_agent_that_read_it(runs: Runs) -> None:
+def test_prefetched_run_can_be_claimed_only_by_the_agent_that_prefetched_it(runs: Runs) -> None:
     runs.start()
     (entry,) = runs.wakes()
     runs.shard.read("ann.1", "runs:w")
@@ -287,7 +287,7 @@ def test_terminate_cancels_the_run_and_its_open_steps(runs: Runs, close: str) ->
     runs.wakes("r:k.0", "runs:k")
 
 
-def test_terminate_fences_a_running_execution(runs: Runs) -> None:
+def test_terminate_rejects_later_commits_and_renewals_from_the_executing_agent(runs: Runs) -> None:
     one = runs.running()
     assert runs.act("terminate") == "ok"
     before = runs.shard.dump()
@@ -317,7 +317,7 @@ def test_paused_run_is_not_woken_until_resumed(runs: Runs, state: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["it parks", "it is handed back", "its agent dies"])
-def test_running_run_is_paused_when_its_agent_releases_it(runs: Runs, how: str) -> None:
+def test_pausing_a_running_run_takes_effect_only_when_its_activation_ends(runs: Runs, how: str) -> None:
     one = runs.running()
     assert (runs.act("pause"), runs.act("pause")) == ("ok", "unchanged paused")
     (nudge,) = {entry["state"] for entry in runs.shard.replies(CLIENT)}
@@ -362,7 +362,7 @@ def test_terminate_pause_and_resume_report_a_missing_run(runs: Runs) -> None:
 # -- giving back, and keeping
 
 
-def test_a_released_run_is_queued_again(runs: Runs) -> None:
+def test_run_released_by_its_agent_is_queued_again(runs: Runs) -> None:
     one = runs.running()
     assert runs.release(one) == "ok"
     assert runs.release(one) == "ok", "the reply was lost"
@@ -375,7 +375,7 @@ def test_a_released_run_is_queued_again(runs: Runs) -> None:
     assert runs.state() == "parked"
 
 
-def test_renew_keeps_executing_runs_and_requeues_untracked_runs(runs: Runs) -> None:
+def test_renew_requeues_a_claimed_run_only_if_its_agent_does_not_report_executing_it(runs: Runs) -> None:
     one = runs.running()
     runs.shard.age("ann.1", "runs:w")
     assert runs.renew(one) == ([], 0)
@@ -387,7 +387,7 @@ def test_renew_keeps_executing_runs_and_requeues_untracked_runs(runs: Runs) -> N
     assert runs.renew(one)[0] == ["run r 1"]
 
 
-def test_fenced_item_does_not_affect_the_rest_of_a_commit_batch(runs: Runs) -> None:
+def test_rejected_commit_of_one_run_does_not_affect_other_runs_in_the_same_batch(runs: Runs) -> None:
     taken = [runs.running(f"r{n}") for n in range(4)]
     items = [
         Doing(taken[0], records=[{"what": "call", "path": "x.0", "after": 0}], effects=[task("r0:x.0")]),
@@ -418,7 +418,7 @@ def test_failed_activation_with_a_backoff_parks_the_run_until_it_is_due(runs: Ru
     assert runs.state() == "queued"
 
 
-def test_repeatedly_failed_activations_make_the_run_stuck_at_the_limit(runs: Runs) -> None:
+def test_run_becomes_stuck_after_the_maximum_number_of_failed_activations(runs: Runs) -> None:
     for number in range(1, 4):
         one = runs.running() if number == 1 else runs.take()
         said = runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3)
@@ -441,7 +441,7 @@ def test_commit_with_new_records_resets_the_count_of_failed_activations(runs: Ru
     assert not {"misfits", "tries"} & runs.head().keys()
 
 
-def test_only_the_owner_can_give_up_a_run(runs: Runs) -> None:
+def test_only_the_agent_that_executes_a_run_can_report_its_activation_as_failed(runs: Runs) -> None:
     one = runs.running()
     assert runs.shard.run("run_give_up", "bob.2", "r", one.attempt, "no", "failed", 3) == "fenced"
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt + 1, "no", "failed", 3) == "fenced"
@@ -475,7 +475,7 @@ def test_full_journal_rejects_signals_but_accepts_cancellation(runs: Runs) -> No
 # -- a run that wedges its agent
 
 
-def test_run_that_blocked_its_agent_becomes_stuck_instead_of_being_taken_over(runs: Runs) -> None:
+def test_run_that_blocked_the_event_loop_of_its_agent_becomes_stuck_instead_of_being_taken_over(runs: Runs) -> None:
     runs.running()
     assert runs.shard.run("run_note_blocking", "bob.2", "r", "w.py:3") == "fenced"
     assert runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3") == "ok"
@@ -487,7 +487,7 @@ def test_run_that_blocked_its_agent_becomes_stuck_instead_of_being_taken_over(ru
     assert "wedged" not in runs.head()
 
 
-def test_run_that_blocked_its_agent_can_be_taken_over_again_after_a_commit(runs: Runs) -> None:
+def test_run_that_once_blocked_the_event_loop_can_be_taken_over_if_it_has_committed_since(runs: Runs) -> None:
     one = runs.running()
     runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3")
     assert runs.do(one, records=[{"what": "patched", "path": "patched.0", "name": "p", "after": 0}]) == "ok"

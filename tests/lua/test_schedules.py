@@ -48,7 +48,7 @@ def due(shard: Shard) -> dict[str, float]:
     return dict(shard.redis.zrange(shard.key("due"), 0, -1, withscores=True))
 
 
-def test_agent_replaces_a_declared_schedule_only_if_its_owner_is_unchanged(shard: Shard) -> None:
+def test_declaring_a_schedule_changes_nothing_if_another_agent_has_declared_it_in_the_meantime(shard: Shard) -> None:
     assert put(shard, RUN) == "created"
     assert put(shard, {**RUN, "declared": "billing"}) == "changed"
     before = shard.dump()
@@ -94,7 +94,7 @@ def test_due_schedule_enqueues_one_task(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("definition", [RUN, TASK], ids=["run", "task"])
-def test_due_schedule_does_not_restart_an_occurrence_that_already_exists(
+def test_due_schedule_starts_nothing_if_the_run_or_task_for_that_time_already_exists(
     shard: Shard, definition: dict[str, str]
 ) -> None:
     put(shard, definition)
@@ -126,7 +126,9 @@ def test_schedule_ends_when_no_occurrence_remains(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("definition", [RUN, TASK], ids=["run", "task"])
-def test_overlap_policy_controls_whether_occurrences_are_skipped(shard: Shard, definition: dict[str, str]) -> None:
+def test_overlap_policy_skips_replaces_or_allows_scheduled_work_while_earlier_work_is_unfinished(
+    shard: Shard, definition: dict[str, str]
+) -> None:
     word = "run" if definition is RUN else "task"
     put(shard, definition)
     assert fire(shard, "s:1", "s:2") == "ok"
@@ -179,7 +181,7 @@ def test_remove_deletes_the_schedule_and_its_timer(shard: Shard) -> None:
     assert due(shard) == {}
 
 
-def test_firing_a_schedule_changes_nothing_if_its_stream_has_the_wrong_type(shard: Shard) -> None:
+def test_firing_a_schedule_changes_nothing_if_its_queue_key_has_the_wrong_redis_type(shard: Shard) -> None:
     put(shard, TASK)
     shard.redis.set(shard.key("tasks:x"), "?")
     before = record(shard)
@@ -189,7 +191,7 @@ def test_firing_a_schedule_changes_nothing_if_its_stream_has_the_wrong_type(shar
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_due_schedule_is_reported_and_rearmed_until_it_is_fired(shard: Shard) -> None:
+def test_timer_script_reports_a_due_schedule_and_resets_its_timer_in_case_no_agent_fires_it(shard: Shard) -> None:
     put(shard, RUN)
     now = shard.now()
     assert shard.run("due_fire", 10, 0)[2:] == ["schedule s"]

@@ -77,7 +77,7 @@ def test_duplicate_outcome_in_a_batch_is_applied_once(shard: Shard, verb: Callab
 
 
 @arrows
-def test_outcome_from_another_agent_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_from_another_agent_is_rejected_as_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
     one = shard.running("a", "ann.1")
     before = shard.dump()
     assert shard.settle("bob.2", verb(one)) == ["stale"]
@@ -85,7 +85,9 @@ def test_outcome_from_another_agent_is_stale(shard: Shard, verb: Callable[..., O
 
 
 @arrows
-def test_outcome_for_another_attempt_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_with_the_wrong_attempt_number_is_rejected_as_stale(
+    shard: Shard, verb: Callable[..., Outcome], state: str
+) -> None:
     one = shard.running("a")
     before = shard.dump()
     assert shard.settle("ann.1", verb(dataclasses.replace(one, attempt=2))) == ["stale"]
@@ -94,7 +96,9 @@ def test_outcome_for_another_attempt_is_stale(shard: Shard, verb: Callable[..., 
 
 
 @arrows
-def test_outcome_for_another_entry_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_with_the_wrong_stream_entry_id_is_rejected_as_stale(
+    shard: Shard, verb: Callable[..., Outcome], state: str
+) -> None:
     one = shard.running("a")
     before = shard.dump()
     assert shard.settle("ann.1", verb(dataclasses.replace(one, entry="1-1"))) == ["stale"]
@@ -102,7 +106,9 @@ def test_outcome_for_another_entry_is_stale(shard: Shard, verb: Callable[..., Ou
 
 
 @arrows
-def test_outcome_for_a_missing_record_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_is_rejected_as_stale_if_the_task_record_was_deleted(
+    shard: Shard, verb: Callable[..., Outcome], state: str
+) -> None:
     one = shard.running("a")
     shard.redis.delete(shard.key("task:a"))
     before = shard.dump()
@@ -111,7 +117,7 @@ def test_outcome_for_a_missing_record_is_stale(shard: Shard, verb: Callable[...,
 
 
 @arrows
-def test_record_of_the_wrong_type_is_reported_broken_and_left_unchanged(
+def test_settle_returns_broken_and_changes_nothing_if_the_task_key_has_the_wrong_redis_type(
     shard: Shard, verb: Callable[..., Outcome], state: str
 ) -> None:
     one = shard.running("a")
@@ -124,7 +130,9 @@ def test_record_of_the_wrong_type_is_reported_broken_and_left_unchanged(
 
 
 @arrows
-def test_outcome_after_a_takeover_is_stale(shard: Shard, verb: Callable[..., Outcome], state: str) -> None:
+def test_settle_from_the_previous_agent_is_rejected_as_stale_after_a_takeover(
+    shard: Shard, verb: Callable[..., Outcome], state: str
+) -> None:
     """Its lease ran out, and the task was taken over."""
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
@@ -149,7 +157,9 @@ def test_stale_outcome_does_not_affect_the_rest_of_the_batch(
 
 
 @pytest.mark.parametrize("other", [verb for verb, _ in ARROWS if verb is not complete], ids=lambda verb: verb.__name__)
-def test_different_outcome_after_the_first_is_stale(shard: Shard, other: Callable[..., Outcome]) -> None:
+def test_second_settle_with_a_different_outcome_is_rejected_as_stale(
+    shard: Shard, other: Callable[..., Outcome]
+) -> None:
     one = shard.running("a")
     shard.settle("ann.1", complete(one))
     before = shard.dump()
@@ -232,7 +242,7 @@ def test_dead_outcome_writes_a_dead_letter(shard: Shard) -> None:
     assert shard.replies("cli") == [{"id": "a", "state": "dead", "value": "boom"}]
 
 
-def test_release_requeues_the_task_immediately(shard: Shard) -> None:
+def test_task_released_by_its_agent_is_requeued_immediately(shard: Shard) -> None:
     shard.new("a", priority="high", extra={"header.tenant": "acme", "correlation": "c"})
     streams = ["inbox:ann.1", "tasks:x:high", "tasks:x"]
     one = shard.take(streams=streams)
@@ -246,7 +256,7 @@ def test_release_requeues_the_task_immediately(shard: Shard) -> None:
     assert two.fields["attempt"] == str(two.attempt), "the entry says what the record says"
 
 
-def test_requeued_directed_task_returns_to_its_inbox(shard: Shard) -> None:
+def test_released_task_that_was_addressed_to_one_agent_returns_to_the_inbox_of_that_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
     shard.settle("ann.1", release(one))
@@ -273,7 +283,7 @@ def test_task_that_completes_despite_a_cancel_request_succeeds(shard: Shard) -> 
     assert shard.state("a") == "succeeded"
 
 
-def test_release_into_a_stream_of_the_wrong_type_creates_a_dead_letter(shard: Shard) -> None:
+def test_released_task_is_dead_lettered_if_its_queue_key_has_the_wrong_redis_type(shard: Shard) -> None:
     one = shard.running("a")
     shard.redis.delete(shard.key("tasks:x"))
     shard.redis.set(shard.key("tasks:x"), "mine")
@@ -318,7 +328,7 @@ def test_failed_message_becomes_a_dead_letter(shard: Shard) -> None:
     assert "inbox" in shard.redis.smembers(shard.key("caps"))
 
 
-def test_stale_message_from_a_drained_inbox_does_not_affect_other_settlements(shard: Shard) -> None:
+def test_task_is_settled_even_if_the_same_batch_acknowledges_a_message_that_no_longer_exists(shard: Shard) -> None:
     """The agent was frozen, its inbox was drained; it comes back with one message and one task in its hands."""
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")

@@ -255,7 +255,7 @@ def test_documented_run_and_auction_states_match_the_package() -> None:
 
 
 @pytest.mark.parametrize("noun", NOUNS)
-def test_scripts_in_the_tables_exist(noun: str) -> None:
+def test_every_script_named_in_the_documented_transition_tables_exists(noun: str) -> None:
     assert {script for _, _, script in arrows(noun)} <= {path.stem for path in LUA.glob("*.lua")}
 
 
@@ -304,7 +304,7 @@ def test_transition_leaks_no_limit_slot_or_queue_position(shard: Shard, arrow: A
 
 
 @pytest.mark.parametrize("arrow", WALKS, ids="-".join)
-def test_terminal_transition_frees_the_unique_key(shard: Shard, arrow: Arrow) -> None:
+def test_deduplication_key_is_freed_when_its_task_reaches_a_final_state(shard: Shard, arrow: Arrow) -> None:
     begin, end, _ = arrow
     to_where_it_begins, along = WALKS[arrow]
     to_where_it_begins(shard)
@@ -361,7 +361,7 @@ def only_kept(script: str) -> set[str]:
     return {"running"} if script in ("task_cancel", "task_deduplicate", "bulk_step") else set()
 
 
-def test_transition_into_a_stream_of_the_wrong_type_makes_the_task_dead(shard: Shard) -> None:
+def test_delayed_task_is_dead_lettered_if_its_queue_key_has_the_wrong_redis_type(shard: Shard) -> None:
     shard.new("a", when="1")
     shard.redis.set(shard.key("tasks:x"), "mine")
     shard.fire(ahead=LEASE)

@@ -15,7 +15,7 @@ def tick(shard: Shard, ago: int) -> None:
     shard.redis.hset(shard.key("sweep"), "tick", str(shard.now() - ago))
 
 
-def test_sweep_reports_dead_consumers_with_pending_entries(shard: Shard) -> None:
+def test_sweep_reports_dead_agents_that_still_hold_tasks(shard: Shard) -> None:
     orphaned(shard)
     assert shard.sweep("bob.2") == ([("tasks:x", "ann.1")], [])
     assert shard.sweep("ann.1", "bob.2") == ([], [])
@@ -42,7 +42,7 @@ def test_sweep_reports_no_dead_agent_tasks_for_one_lease_after_an_outage(shard: 
     assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]
 
 
-def test_grace_period_does_not_protect_vanished_agents(shard: Shard) -> None:
+def test_tasks_of_a_disconnected_agent_are_taken_over_even_in_the_grace_period_after_an_outage(shard: Shard) -> None:
     orphaned(shard)
     shard.running("b", "cid.3")
     shard.crash("cid.3")
@@ -54,13 +54,13 @@ def test_grace_period_does_not_protect_vanished_agents(shard: Shard) -> None:
     assert [one.id for one in shard.claim("bob.2", orphans=orphans, vanished=["ann.1"])] == ["a"]
 
 
-def test_regular_sweeps_start_no_grace_period(shard: Shard) -> None:
+def test_sweep_reports_dead_agents_without_a_grace_period_if_the_previous_sweep_was_recent(shard: Shard) -> None:
     orphaned(shard)
     tick(shard, LEASE // 4)
     assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]
 
 
-def test_sweep_by_an_agent_with_a_short_lease_does_not_shorten_the_grace_period(shard: Shard) -> None:
+def test_sweep_by_an_agent_with_a_short_lease_does_not_shorten_the_grace_period_after_an_outage(shard: Shard) -> None:
     far = str(shard.now() + 10 * LEASE)
     shard.redis.hset(shard.key("sweep"), mapping={"grace": far, "span": str(10 * LEASE)})
     tick(shard, LEASE)
@@ -112,7 +112,7 @@ def test_sweep_reports_the_inbox_of_an_agent_that_has_been_gone_for_a_lease(shar
     assert shard.sweep("bob.2")[1] == ["ann.1"]
 
 
-def test_sweep_returns_the_next_due_time_and_newly_created_streams(shard: Shard) -> None:
+def test_sweep_returns_when_the_next_delayed_task_is_due_and_which_queues_are_new(shard: Shard) -> None:
     streams = ["tasks:x", "tasks:x:high", "tasks:x:low"]
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, FAR, streams=streams)[2:4] == ["", []]
     shard.new("late", when="+60000")
@@ -127,7 +127,7 @@ def test_sweep_returns_the_next_due_time_and_newly_created_streams(shard: Shard)
     )
 
 
-def test_sweep_with_an_outdated_agent_list_reports_no_orphans(shard: Shard) -> None:
+def test_sweep_reports_no_dead_agents_if_its_list_of_live_agents_is_outdated(shard: Shard) -> None:
     orphaned(shard)
     streams = ["tasks:x"]
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, shard.now() - LEASE - 1, "bob.2", streams=streams)[0] == []

@@ -29,7 +29,7 @@ def test_repeated_statistics_report_is_counted_once(shard: Shard) -> None:
     assert 0 < shard.ttl("reported:ann.1") <= 3_600_000
 
 
-def test_hourly_hash_keeps_five_minute_snapshots(shard: Shard) -> None:
+def test_statistics_snapshots_are_stored_in_hourly_hashes_that_expire(shard: Shard) -> None:
     shard.join("ann", "x")
     for number in (1, 2):
         report(shard, number, "x started 2 wait_ms 7")

@@ -97,7 +97,7 @@ def test_opening_a_vote_messages_every_voter_and_emits_an_event(shard: Shard) ->
     assert (event["vote"], event["correlation"], event["causation"]) == ("v", "c-1", "m-1")
 
 
-def test_reopening_a_vote_id_is_a_duplicate_or_a_conflict(shard: Shard) -> None:
+def test_opening_a_vote_again_changes_nothing_and_is_a_conflict_if_the_question_differs(shard: Shard) -> None:
     vote = Vote(shard)
     before = shard.dump()
     assert vote.open() == ("known", "open")
@@ -229,7 +229,7 @@ def test_vote_can_be_cancelled_directly_or_by_its_run(shard: Shard) -> None:
     assert other.result["reason"] == "cancelled by its run"
 
 
-def test_vote_does_not_wait_for_dead_voters_and_keeps_its_quorum(shard: Shard) -> None:
+def test_vote_ends_without_quorum_as_soon_as_all_remaining_voters_have_died(shard: Shard) -> None:
     vote = Vote(shard, {f"v.{n}": 1 for n in range(9)}, quorum=5, method="plurality")
     for n in range(4):
         vote.cast(f"v.{n}", "1")
@@ -269,7 +269,7 @@ def test_tie_triggers_one_runoff_between_the_leaders(shard: Shard) -> None:
     assert (vote.head["state"], vote.result["round"], vote.result["tally"]) == ("tie", 2, [1, 1, None])
 
 
-def test_answer_collection_stores_valid_answers_and_closes_on_each_end_condition(shard: Shard) -> None:
+def test_collect_stores_valid_answers_and_ends_when_it_has_enough_or_no_more_can_arrive(shard: Shard) -> None:
     def collect(id: str, **limits: Any) -> Vote:
         vote = Vote.__new__(Vote)
         vote.shard, vote.id, vote.voters = shard, id, VOTERS
@@ -316,7 +316,7 @@ def test_answer_collection_stores_valid_answers_and_closes_on_each_end_condition
 
 
 @pytest.mark.parametrize("seed", [*range(60), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(60, 200))])
-def test_script_counts_match_tally_after_every_ballot(shard: Shard, seed: int) -> None:
+def test_lua_vote_count_matches_the_python_tally_after_every_ballot(shard: Shard, seed: int) -> None:
     chance = random.Random(seed)
     voters, rules, planned = draw(chance)
     vote = Vote(shard, voters, **rules)

@@ -90,7 +90,9 @@ async def test_message_with_an_invalid_task_payload_is_dead_lettered(mesh: Mesh)
 
 
 @pytest.mark.leaves_work
-async def test_message_at_its_flow_limit_does_not_block_other_messages(mesh: Mesh) -> None:
+async def test_message_that_exceeds_the_hop_limit_is_dead_lettered_and_does_not_block_other_messages(
+    mesh: Mesh,
+) -> None:
     done: list[str] = []
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))
@@ -104,7 +106,7 @@ async def test_message_at_its_flow_limit_does_not_block_other_messages(mesh: Mes
         assert {letter.id async for letter in mesh.dead.letters("inbox")} != set()
 
 
-def test_topic_decorator_on_an_undeclared_function_raises_config_error() -> None:
+def test_topic_decorator_raises_config_error_if_the_function_is_not_a_capability_or_workflow() -> None:
     agent = Agent("a")
     with pytest.raises(ConfigError, match=r"@agent.topic was applied to a function that is not .* put it above"):
 

@@ -71,7 +71,7 @@ async def test_every_subscriber_gets_every_message_in_order(mesh: Mesh) -> None:
         assert {(message.type, message.source) for message in into} == {("news", mesh.messages.source)}
 
 
-async def test_subscriber_starts_at_the_head_or_resumes_from_a_cursor(mesh: Mesh) -> None:
+async def test_subscriber_starts_at_the_oldest_message_or_resumes_from_a_cursor(mesh: Mesh) -> None:
     sent = [await mesh.publish("news", n) for n in range(5)]
     async with mesh.subscribe("news", start="head") as messages:
         first = [await anext(messages) for _ in range(2)]
@@ -103,7 +103,7 @@ async def test_each_group_receives_every_message(mesh: Mesh) -> None:
         assert await pending(mesh, "news", group) == 0
 
 
-async def test_message_stays_pending_until_the_next_iteration(mesh: Mesh) -> None:
+async def test_message_is_acknowledged_only_when_the_subscriber_fetches_the_next_one_or_calls_done(mesh: Mesh) -> None:
     for n in range(2):
         await mesh.publish("news", n)
     async with mesh.subscribe("news", "desk", "head") as messages:
@@ -117,7 +117,7 @@ async def test_message_stays_pending_until_the_next_iteration(mesh: Mesh) -> Non
         assert await pending(mesh, "news", "desk") == 0
 
 
-async def test_exception_in_the_loop_body_releases_the_message_immediately(mesh: Mesh) -> None:
+async def test_message_is_redelivered_immediately_if_the_subscriber_loop_raises(mesh: Mesh) -> None:
     sent = await mesh.publish("news", 1)
     with pytest.raises(RuntimeError, match="mine"):  # noqa: PT012
         async with mesh.subscribe("news", "desk", "head", lease=60) as messages:
@@ -131,7 +131,7 @@ async def test_exception_in_the_loop_body_releases_the_message_immediately(mesh:
     assert await members(mesh, "news", "desk") == set()
 
 
-async def test_prefetched_messages_are_released_on_exit(mesh: Mesh) -> None:
+async def test_prefetched_messages_return_to_the_group_when_the_subscriber_exits(mesh: Mesh) -> None:
     sent = [await mesh.publish("news", n) for n in range(10)]
     async with mesh.subscribe("news", "desk", "head", prefetch=10, lease=60) as messages:
         assert (await anext(messages)).id == sent[0]
@@ -141,7 +141,7 @@ async def test_prefetched_messages_are_released_on_exit(mesh: Mesh) -> None:
     assert sorted(message.id for message in found) == sorted(sent[1:])
 
 
-async def test_message_is_redelivered_if_its_group_member_is_silent_for_a_lease(mesh: Mesh) -> None:
+async def test_message_is_redelivered_if_the_subscriber_that_holds_it_stops_renewing_its_lease(mesh: Mesh) -> None:
     sent = await mesh.publish("news", 1)
     silent = mesh.subscribe("news", "desk", "head", lease=0.3)
     await silent.__aenter__()
@@ -223,7 +223,9 @@ async def test_lagging_subscriber_learns_how_many_messages_it_missed(
             await anext(messages)
 
 
-async def test_trimmed_pending_message_raises_broadcast_gap(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_subscriber_gets_broadcast_gap_if_an_unacknowledged_message_was_trimmed_from_the_topic(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await mesh.publish("news", "old")
     with pytest.raises(RuntimeError):  # noqa: PT012
         async with mesh.subscribe("news", "desk", "head") as messages:
@@ -257,7 +259,7 @@ async def test_message_id_is_deduplicated_for_a_minute(mesh: Mesh) -> None:
     assert 0 < await mesh.store.command("PTTL", f"{mesh.keys.prefix()}sent:news/order-17") <= 60_000
 
 
-async def test_messages_sent_from_the_loop_body_inherit_the_flow(mesh: Mesh) -> None:
+async def test_message_published_in_a_subscriber_loop_inherits_the_correlation_id_and_hop_count(mesh: Mesh) -> None:
     first = await mesh.publish("news", 0)
     heard: list[Message] = []
     with pytest.raises(HopLimit):  # noqa: PT012

@@ -47,7 +47,7 @@ def test_dry_run_reports_counts_and_changes_nothing(cli: Cli) -> None:
     assert dump(cli.url) == before
 
 
-def test_migrate_without_a_terminal_requires_yes(cli: Cli) -> None:
+def test_migrate_without_a_terminal_requires_the_yes_flag(cli: Cli) -> None:
     before = dump(cli.url)
     refused = cli("migrate")
     assert (refused.code, "pass --yes" in refused.err) == (2, True)
@@ -76,7 +76,7 @@ def test_migrate_exits_6_while_an_agent_holds_a_lease(cli: Cli, ask: Any) -> Non
     assert dump(cli.url) == before
 
 
-def test_a_current_or_missing_mesh_is_left_alone(url: str) -> None:
+def test_migrate_changes_nothing_if_the_mesh_is_up_to_date_or_does_not_exist(url: str) -> None:
     cli = Cli(url, NAMESPACE)
     assert "does not exist" in cli.ok("migrate").out
     assert dump(url) == {}
@@ -86,13 +86,13 @@ def test_a_current_or_missing_mesh_is_left_alone(url: str) -> None:
     assert dump(url) == before
 
 
-def test_unknown_layout_exits_2(cli: Cli, ask: Any) -> None:
+def test_migrate_exits_2_if_the_mesh_has_an_unknown_key_layout_version(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop}:meta", "layout", 3)
     refused = cli("migrate", "--yes")
     assert (refused.code, "upgrade streammesh" in refused.err) == (2, True)
 
 
-def test_clients_are_told_to_migrate(cli: Cli) -> None:
+def test_command_on_an_unmigrated_mesh_tells_the_user_to_run_migrate(cli: Cli) -> None:
     assert "run `streammesh migrate --namespace shop`" in cli("run", "ls").err
 
 
@@ -200,14 +200,14 @@ def test_other_meshes_are_not_touched(cli: Cli, ask: Any) -> None:
     assert ask("EXISTS", *others) == len(others)
 
 
-def test_mesh_that_shares_keys_with_a_shard_is_not_migrated(cli: Cli, ask: Any) -> None:
+def test_migrate_changes_nothing_if_another_mesh_uses_a_shard_key_prefix(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop.2}:meta", "layout", 1, "shards", 1)
     before = dump(cli.url)
     assert "shares the keys {shop.2}:*" in cli("migrate", "--yes").err
     assert dump(cli.url) == before
 
 
-def test_a_key_is_never_overwritten(cli: Cli, ask: Any) -> None:
+def test_migrate_exits_1_instead_of_overwriting_an_existing_key(cli: Cli, ask: Any) -> None:
     ask("RPUSH", "{shop}:run:twice:journal", "old")
     ask("RPUSH", "{shop}:journal:twice", "new")
     outcome = cli("migrate", "--yes")
@@ -215,7 +215,7 @@ def test_a_key_is_never_overwritten(cli: Cli, ask: Any) -> None:
     assert [ask("LINDEX", key, 0) for key in ("{shop}:run:twice:journal", "{shop}:journal:twice")] == ["old", "new"]
 
 
-def test_an_embedded_folder_is_migrated(tmp_path: Path) -> None:
+def test_migrate_converts_the_data_folder_of_an_embedded_server(tmp_path: Path) -> None:
     server = Embedded(tmp_path / "data")
     server.start()
     try:
@@ -228,7 +228,7 @@ def test_an_embedded_folder_is_migrated(tmp_path: Path) -> None:
     assert "sleeper" in cli.ok("run", "ls", "-q").lines
 
 
-def test_no_second_server_starts_in_a_folder_that_the_old_release_has_open(tmp_path: Path) -> None:
+def test_migrate_fails_if_an_embedded_server_of_the_old_release_is_still_using_the_data_folder(tmp_path: Path) -> None:
     folder = tmp_path.resolve() / ("long" * 30)
     digest = sha256(str(folder).encode()).hexdigest()[:16]
     path = Path(tempfile.gettempdir()) / f"streammesh-{os.getuid()}-{digest}.sock"
@@ -253,7 +253,7 @@ def test_migration_works_on_a_redis_server(redis_server: Server) -> None:
 
 
 @pytest.mark.full
-async def test_in_cluster_mode_only_a_single_shard_can_be_migrated(cluster: Cluster, namespace: str) -> None:
+async def test_on_redis_cluster_only_a_mesh_with_one_shard_can_be_migrated(cluster: Cluster, namespace: str) -> None:
     cli = Cli(cluster.url, namespace)
     async with Mesh.connect(cluster.url, namespace=namespace, shards=1) as mesh:
         await mesh.store.command("RPUSH", f"{mesh.keys.run('order')}:journal", "record")

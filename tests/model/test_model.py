@@ -63,11 +63,11 @@ def test_two_tasks_are_settled_once_in_every_interleaving(faults: Faults) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "faults"), LONG, ids=luck)
-def test_invariants_hold_with_larger_fault_budgets(tasks: int, faults: Faults) -> None:
+def test_invariants_hold_with_more_injected_faults(tasks: int, faults: Faults) -> None:
     holds(tasks, faults)
 
 
-def test_poison_task_ends_as_a_dead_letter() -> None:
+def test_task_that_always_crashes_its_agent_ends_as_a_dead_letter() -> None:
     report = explore(Deadly(Protocol(deaths=3)), first_state(1, Faults(crashes=5, losses=1)), rounds=5)
     assert not report.flaws, str(report)
     assert report.complete
@@ -87,7 +87,7 @@ def test_every_kind_of_violation_is_triggered_by_an_injected_bug() -> None:
     assert shown | {"REMAINS"} >= UNTIDY.keys()  # what remains at rest is always the trace of a greater harm
 
 
-def test_trace_is_formatted_as_numbered_steps() -> None:
+def test_counterexample_trace_is_formatted_as_numbered_steps() -> None:
     drops = next(mutant for mutant in MUTANTS if mutant.mistake.__name__ == "DropsWhatOthersRun")
     report = explore(drops.moves(), first_state(1, drops.faults))
     story = "\n".join(report.flaws["LOST"])

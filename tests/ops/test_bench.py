@@ -82,7 +82,7 @@ def test_ratio_is_the_median_of_the_per_round_ratios() -> None:
     assert Figure.against("wait", "ms", [3.0], "bare", [1.0], most=1.6).met is False
 
 
-def test_target_is_checked_against_the_median() -> None:
+def test_benchmark_target_is_checked_against_the_median_measurement() -> None:
     assert Figure.at_most("cost", "s", [0.1, 0.2, 9.0], 0.2).met
     assert Figure.at_least("rate", "/s", [1, 2, 100], 40).met is False
     assert Figure.shown("told", "/s", [1]).met is None

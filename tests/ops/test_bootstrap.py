@@ -73,7 +73,7 @@ def test_newer_python_later_on_the_path_is_found(checkout: Path) -> None:
     assert "apt-get install python3-venv" in words
 
 
-def test_explicitly_chosen_interpreter_has_no_fallback(checkout: Path) -> None:
+def test_bootstrap_fails_instead_of_falling_back_if_the_python_variable_is_invalid(checkout: Path) -> None:
     program(checkout, "python3", "exit 0")
     code, words = bootstrap(checkout, PYTHON="/nowhere/python3")
     assert code == 1
@@ -85,7 +85,7 @@ def test_up_to_date_environment_prints_nothing_and_needs_no_python_on_the_path(c
     assert bootstrap(checkout) == (0, "")
 
 
-def test_full_install_satisfies_the_demo_extras(checkout: Path) -> None:
+def test_bootstrap_installs_nothing_for_the_demo_if_all_extras_are_already_installed(checkout: Path) -> None:
     ready(checkout)
     assert bootstrap(checkout, "cli,embedded") == (0, "")
 

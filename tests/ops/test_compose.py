@@ -91,7 +91,7 @@ def test_compose_rejects_the_file_when_a_key_is_misspelled(key: str, tmp_path: P
     assert f"{key}x" in done.stderr
 
 
-def test_there_is_one_service_for_each_agent_in_workers(agents: dict[str, dict[str, Any]]) -> None:
+def test_compose_has_one_service_for_each_agent_in_the_workers_package(agents: dict[str, dict[str, Any]]) -> None:
     """The librarian has no capability of its own: it is the others in one process, for a machine without Compose."""
     in_workers = {
         path.stem
@@ -196,7 +196,7 @@ def test_server_memory_limit_exceeds_maxmemory(resolved: dict[str, Any]) -> None
     assert int(valkey["mem_limit"]) >= 1.5 * 2**30
 
 
-def test_reader_document_root_is_mounted(resolved: dict[str, Any]) -> None:
+def test_documents_folder_is_mounted_in_the_reader_service(resolved: dict[str, Any]) -> None:
     reader = resolved["services"]["reader"]
     assert reader["environment"]["STREAMMESH_DOCUMENTS"] in {mount["target"] for mount in reader["volumes"]}
 
@@ -241,7 +241,7 @@ def test_environment_overrides_reach_the_services() -> None:
     assert "/srv/documents" in [mount["source"] for mount in services["reader"]["volumes"]]
 
 
-def test_dockerfile_copies_exactly_the_build_context(agents: dict[str, dict[str, Any]]) -> None:
+def test_dockerfile_copies_exactly_the_paths_that_dockerignore_allows(agents: dict[str, dict[str, Any]]) -> None:
     visible = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     lines = (ROOT / "ops" / "Dockerfile").read_text().splitlines()
     copied = {word for line in lines if re.match(r"COPY (?!--from)", line) for word in line.split()[1:-1]}
@@ -354,7 +354,9 @@ def test_redis_user_has_only_the_required_permissions(compose_server: Server) ->
 
 
 @pytest.mark.full
-def test_the_console_runs_as_a_plain_process(resolved: dict[str, Any], compose_server: Server, tmp_path: Path) -> None:
+def test_console_service_command_works_without_a_container(
+    resolved: dict[str, Any], compose_server: Server, tmp_path: Path
+) -> None:
     """With the token that the server's script makes, and the permissions of its user."""
     service, port, secret = resolved["services"]["console"], str(free_port()), tmp_path / "secret"
     assert [one["target"] for one in service["ports"]] == [int(option(service, "--port"))]
@@ -394,7 +396,9 @@ def test_the_gateway_can_be_scaled_and_listens_on_loopback_only(gateway: dict[st
 
 
 @pytest.mark.full
-def test_the_gateway_runs_as_a_plain_process(gateway: dict[str, Any], compose_server: Server, tmp_path: Path) -> None:
+def test_gateway_service_command_works_without_a_container(
+    gateway: dict[str, Any], compose_server: Server, tmp_path: Path
+) -> None:
     """With the token and secret that the server's script makes, and the permissions of its user."""
     port, secret = str(free_port()), tmp_path / "secret"
 

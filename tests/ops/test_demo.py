@@ -51,7 +51,7 @@ def library(folder: Path) -> Path:
 
 
 @pytest.mark.full
-def test_demo_survives_a_kill_in_each_phase_and_of_its_executor(tmp_path: Path) -> None:
+def test_demo_loses_and_duplicates_no_step_although_agents_are_killed_in_every_phase(tmp_path: Path) -> None:
     """Exit 0, a digest with every document, a table that says lost 0, doubled 0, and a story in which agents die."""
     digest = tmp_path / "digest.md"
     done = demo(library(tmp_path / "library"), "-o", digest)
@@ -130,7 +130,7 @@ def test_demo_audit_reports_lost_and_duplicated_steps() -> None:
 
 
 @pytest.mark.full
-def test_answer_command_that_the_demo_prints_selects_the_summary(tmp_path: Path) -> None:
+def test_running_the_printed_answer_command_picks_the_summary_that_appears_in_the_digest(tmp_path: Path) -> None:
     folder, digest = tmp_path / "library", tmp_path / "digest.md"
     folder.mkdir()
     (folder / "tides.md").write_text(" ".join(SENTENCES))

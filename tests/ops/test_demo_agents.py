@@ -26,7 +26,7 @@ def demo(*arguments: str | Path, typed: str = "", **environment: str) -> subproc
 
 
 @pytest.mark.full
-def test_demo_repeats_no_journaled_call_after_a_kill_and_accepts_a_typed_tie_break(tmp_path: Path) -> None:
+def test_demo_repeats_no_journaled_llm_call_after_a_kill_and_lets_the_user_break_a_tied_vote(tmp_path: Path) -> None:
     write(tmp_path, TIED)
     done = demo(tmp_path, typed="nonsense\nprecise\n")
     assert done.returncode == 0, done.stdout + done.stderr
@@ -40,7 +40,7 @@ def test_demo_repeats_no_journaled_call_after_a_kill_and_accepts_a_typed_tie_bre
 
 
 @pytest.mark.full
-def test_answer_command_that_the_demo_prints_breaks_the_tie(tmp_path: Path) -> None:
+def test_running_the_printed_answer_command_breaks_a_tied_vote(tmp_path: Path) -> None:
     write(tmp_path, TIED)
     command = [*COMMAND, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, cwd=ROOT) as running:

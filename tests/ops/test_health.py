@@ -55,7 +55,9 @@ def test_probe_exits_2_for_missing_or_invalid_arguments() -> None:
         ("\udcff", "unreadable ready file"),
     ],
 )
-def test_every_unready_state_has_a_reason(content: str, reason: str, tmp_path: Path) -> None:
+def test_probe_explains_why_a_ready_file_is_stale_draining_or_unreadable(
+    content: str, reason: str, tmp_path: Path
+) -> None:
     ready = tmp_path / "ready"
     ready.write_text(content, errors="surrogateescape")
     judged = health.judge(str(ready), now=1000.0)

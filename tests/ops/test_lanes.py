@@ -13,7 +13,7 @@ from ops import lanes, release
 from ops.lanes import ROOT, Lane
 
 
-def test_a_failed_lane_does_not_stop_the_others(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+def test_failed_ci_job_does_not_stop_the_other_jobs(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     selection = [
         Lane("broken", ["false", f"touch {tmp_path}/next-command"]),
         Lane("missing", [f"{tmp_path}/no-such-program"]),
@@ -27,7 +27,7 @@ def test_a_failed_lane_does_not_stop_the_others(capsys: pytest.CaptureFixture[st
     assert not (tmp_path / "next-command").exists()
 
 
-def test_a_second_run_repeats_only_the_lanes_that_failed(tmp_path: Path) -> None:
+def test_rerun_repeats_only_the_ci_jobs_that_failed(tmp_path: Path) -> None:
     once, repaired = tmp_path / "once", tmp_path / "repaired"
     selection = [Lane("slow/first", [f"mkdir {once}"]), Lane("slow/second", [f"test -e {repaired}"])]
     assert [lanes.main(selection, [], tmp_path / "progress") for _ in range(2)] == [1, 1]
@@ -37,14 +37,14 @@ def test_a_second_run_repeats_only_the_lanes_that_failed(tmp_path: Path) -> None
     assert lanes.main(selection, [], tmp_path / "other-code") == 1
 
 
-def test_lanes_are_selected_by_name_or_group() -> None:
+def test_ci_jobs_are_selected_by_name_or_group() -> None:
     selection = [Lane("slow/good", ["true"]), Lane("slow/broken", ["false"]), Lane("fast", ["true"])]
     assert [lanes.main(selection, [name]) for name in ("fast", "slow/good", "slow")] == [0, 0, 1]
     with pytest.raises(SystemExit, match="2"):
         lanes.main(selection, ["typo"])
 
 
-def test_release_progress_starts_over_when_the_code_changes(tmp_path: Path) -> None:
+def test_release_script_starts_a_new_progress_folder_when_the_code_changes(tmp_path: Path) -> None:
     def commit() -> None:
         subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
         options = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
@@ -89,7 +89,7 @@ def run_ci(folder: Path, hidden: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([folder / ".ci" / "run"], env=environment, capture_output=True, text=True, timeout=60)
 
 
-def test_ci_runs_its_lanes_if_every_program_is_installed(tmp_path: Path) -> None:
+def test_ci_runs_its_jobs_if_every_required_program_is_installed(tmp_path: Path) -> None:
     done = run_ci(tmp_path, hidden="")
     assert (done.returncode, "lanes ran" in done.stdout) == (0, True), done.stderr
 

@@ -46,7 +46,7 @@ def expressions() -> list[str]:
     return [one.replace("$__rate_interval", "5m").replace("$mesh", "m").replace("$capability", ".*") for one in found]
 
 
-def test_rules_file_matches_the_alerts_command() -> None:
+def test_prometheus_rules_file_matches_the_output_of_the_alerts_command() -> None:
     """`streammesh alerts > ops/prometheus/rules.yml` writes them anew."""
     assert RULES.read_text(encoding="utf-8") == rules_text(alert_rules("mesh", {}))
 

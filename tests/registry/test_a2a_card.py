@@ -8,7 +8,7 @@ from streammesh import Agent, Mesh, Message, Run
 from streammesh.testing import working
 
 
-async def test_agents_without_capabilities_have_skills(mesh: Mesh) -> None:
+async def test_card_lists_workflows_and_message_handlers_as_skills(mesh: Mesh) -> None:
     flows, listener = Agent("flows"), Agent("listener")
 
     @flows.workflow("refund")

@@ -31,7 +31,7 @@ def test_peer_with_a_late_heartbeat_is_suspected_until_its_next_heartbeat() -> N
     assert suspicion.judge(2.7).cleared == ("p.0",)
 
 
-def test_frequently_late_peer_gets_more_time() -> None:
+def test_peer_whose_heartbeats_are_often_late_gets_more_time_before_it_is_suspected() -> None:
     suspicion = FailureDetector(BEAT)
     rng, at = random.Random(3), 0.0
     for _ in range(100):
@@ -41,7 +41,7 @@ def test_frequently_late_peer_gets_more_time() -> None:
     assert suspicion.judge(at + 8 * BEAT).suspected == {"slow.1": "late"}
 
 
-def test_open_breaker_marks_a_peer_suspect_and_closing_clears_it() -> None:
+def test_peer_is_suspected_only_while_its_circuit_breaker_is_open() -> None:
     suspicion = punctual(3, 1.0)
     suspicion.broken("p.1", True)
     assert suspicion.judge(1.0).suspected == {"p.1": "breaker"}
@@ -50,7 +50,7 @@ def test_open_breaker_marks_a_peer_suspect_and_closing_clears_it() -> None:
     assert suspicion.judge(1.0).cleared == ("p.1",)
 
 
-def test_agent_adopts_a_suspicion_only_if_two_peers_report_it() -> None:
+def test_agent_suspects_a_peer_based_on_reports_only_if_two_other_peers_report_it() -> None:
     suspicion = punctual(4, 1.0)
     suspicion.reported("p.1", ["p.3"])
     suspicion.reported("p.3", ["p.3"])
@@ -62,7 +62,7 @@ def test_agent_adopts_a_suspicion_only_if_two_peers_report_it() -> None:
     assert suspicion.judge(1.0).cleared == ("p.3",), "who has left reports no more"
 
 
-def test_no_peer_is_suspected_as_late_if_most_look_late() -> None:
+def test_late_heartbeats_cause_no_suspicion_if_most_peers_are_late_at_the_same_time() -> None:
     suspicion = punctual(10, 2.0)
     suspicion.broken("p.9", True)
     said = suspicion.judge(30.0)
@@ -73,7 +73,7 @@ def test_no_peer_is_suspected_as_late_if_most_look_late() -> None:
     assert set(suspicion.judge(30.2).suspected) == {"p.6", "p.7", "p.8"}
 
 
-def test_agent_trusts_its_failure_detector_again_three_timely_ticks_after_a_stall() -> None:
+def test_stalled_agent_trusts_its_failure_detector_again_after_three_checks_run_on_time() -> None:
     health = SelfHealth(BEAT, BEAT)
     seen = []
     for at in (0.0, 0.2, 0.4, 10.0, 10.2, 10.4, 10.6):
@@ -84,7 +84,7 @@ def test_agent_trusts_its_failure_detector_again_three_timely_ticks_after_a_stal
     assert not health.sound
 
 
-def test_unhealthy_observer_waits_longer_before_suspecting_a_peer() -> None:
+def test_agent_that_recently_stalled_waits_longer_before_suspecting_a_peer() -> None:
     suspicion = punctual(3, 2.0)
     for peer in range(1, 3):
         suspicion.heard(f"p.{peer}", 2.9)

@@ -32,7 +32,7 @@ def _no_scan(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Query, "batches", lambda *_: pytest.fail("the list scanned the records"))
 
 
-async def test_runs_recorded_by_a_release_are_listed_before_and_after_indexing(url: str) -> None:
+async def test_runs_stored_by_an_earlier_release_are_listed_before_and_after_indexing(url: str) -> None:
     restore("53baeb4f-3", url)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
         await check_lists(mesh)

@@ -32,7 +32,7 @@ def released(kind: str) -> set[str]:
     return {entry for release in RELEASES.values() for entry in release.get(kind, ())}
 
 
-def test_every_release_in_the_changelog_is_recorded() -> None:
+def test_every_release_in_the_changelog_has_a_public_api_snapshot() -> None:
     changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
     assert set(re.findall(r"^Commit `(\w+)`", changelog, re.MULTILINE)) == set(RELEASES)
     assert all(RELEASES["a1d1212c"][kind] for kind in ("python", "metrics", *public_surface.LISTS))
@@ -54,7 +54,7 @@ def test_no_method_gains_an_option_that_could_shadow_a_payload_field(method: str
 
 
 @pytest.mark.parametrize("kind", public_surface.LISTS)
-def test_released_names_of_each_kind_still_exist(kind: str) -> None:
+def test_released_cli_options_routes_fixtures_and_extras_still_exist(kind: str) -> None:
     assert sorted(released(kind) - set(public_surface.LISTS[kind]())) == []
 
 

@@ -40,7 +40,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 
 @pytest.mark.full
 @pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c"])
-async def test_agent_of_an_earlier_release_leaves_a_retried_run_to_a_current_agent(
+async def test_retried_run_gets_stuck_on_an_old_agent_and_finishes_on_a_current_agent(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, release: str
 ) -> None:
     agent = Agent("new")
@@ -151,7 +151,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.parametrize("state", ["queued", "parked"])
-async def test_run_retried_by_release_0_3_continues_and_reuses_each_result_once(
+async def test_run_retried_under_release_0_3_finishes_without_repeating_completed_steps(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, state: str
 ) -> None:
     environment = unpack_release("a1d1212c", tmp_path / "release")

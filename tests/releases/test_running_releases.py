@@ -52,7 +52,7 @@ def kill_migration_when(url: str, ready: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-async def test_a_large_mesh_is_migrated_despite_three_kills(url: str, tmp_path: Path) -> None:
+async def test_large_mesh_is_migrated_although_migrate_is_killed_three_times(url: str, tmp_path: Path) -> None:
     tasks, runs = 100_000, 1_000
     write_with_release("02012eb2", tmp_path / "release", url, 4, tasks, runs)
     wait_until_leases_expire(url)
@@ -91,7 +91,9 @@ async def test_a_large_mesh_is_migrated_despite_three_kills(url: str, tmp_path: 
     await finish(url, time.time() * 1000, check_bulk)
 
 
-def test_layout_1_agent_blocks_the_migration_and_cannot_rejoin(url: str, tmp_path: Path) -> None:
+def test_agent_using_the_old_key_layout_blocks_the_migration_and_cannot_rejoin_afterwards(
+    url: str, tmp_path: Path
+) -> None:
     cli = Cli(url, NAMESPACE)
     with released_agent("02012eb2", tmp_path / "release", url) as agent, connect(url) as client:
         eventually_sync(lambda: client.execute_command("ZCARD", "{shop}:agents"))
@@ -104,7 +106,7 @@ def test_layout_1_agent_blocks_the_migration_and_cannot_rejoin(url: str, tmp_pat
         assert client.execute_command("ZCARD", "{shop}:agents") == 0
 
 
-async def test_doctor_reports_an_agent_of_a_release_without_version_reporting(url: str, tmp_path: Path) -> None:
+async def test_doctor_reports_an_agent_that_is_too_old_to_report_its_version(url: str, tmp_path: Path) -> None:
     cli = Cli(url, NAMESPACE)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
         with released_agent("a1d1212c", tmp_path / "release", url):

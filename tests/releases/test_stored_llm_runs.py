@@ -23,7 +23,7 @@ def _recorded_mesh(request: pytest.FixtureRequest, url: str) -> Iterator[None]:
     gc.collect()
 
 
-async def test_an_open_pydantic_ai_run_finishes(url: str) -> None:
+async def test_pydantic_ai_run_started_by_an_earlier_release_finishes_without_repeating_calls(url: str) -> None:
     from tests.integrations import pydantic_ai_apps
 
     async with Mesh.connect(url, namespace="pydantic-ai") as mesh, serving(mesh, pydantic_ai_apps.refunds()):
@@ -37,7 +37,7 @@ async def test_an_open_pydantic_ai_run_finishes(url: str) -> None:
     assert new_steps == ["tool.refund", "model.request"]
 
 
-async def test_an_open_openai_agents_run_finishes(url: str) -> None:
+async def test_openai_agents_run_started_by_an_earlier_release_finishes_without_repeating_calls(url: str) -> None:
     from tests.integrations import openai_support
 
     openai_support.ran.clear()

@@ -30,7 +30,7 @@ async def test_current_code_finishes_work_stored_by_each_release(name: str, url:
     await finish(url, recorded_at)
 
 
-def test_layout_1_journals_replay_at_every_prefix() -> None:
+def test_journals_from_release_0_1_replay_when_truncated_after_any_record() -> None:
     keys = json.loads((HERE / "meshes" / "02012eb2-1.json").read_text(encoding="utf-8"))["keys"]
     workflows = make_agent("new").workflows
     journals = {key.removesuffix(":journal"): one["value"] for key, one in keys.items() if key.endswith(":journal")}
@@ -45,7 +45,7 @@ def test_layout_1_journals_replay_at_every_prefix() -> None:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 12), reason="not applicable: the order was recorded with Python 3.11")
-def test_asyncio_wait_keeps_its_order_in_a_layout_1_journal() -> None:
+def test_asyncio_wait_keeps_the_old_result_order_for_a_journal_from_release_0_1() -> None:
     async def workflow(run: Run) -> list[list[int]]:
         orders = []
         for _ in range(3):
@@ -61,7 +61,7 @@ def test_asyncio_wait_keeps_its_order_in_a_layout_1_journal() -> None:
     assert world.run() == ("succeeded", [[2, 3, 4, 1], [4, 1, 2, 3], [1, 2, 3, 4]])
 
 
-def test_saga_back_raises_the_first_failure_in_a_layout_1_journal() -> None:
+def test_saga_back_still_raises_the_first_compensation_error_for_a_journal_from_release_0_1() -> None:
     async def refund() -> None:
         raise ValueError("card expired")
 

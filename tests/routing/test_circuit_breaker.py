@@ -14,7 +14,7 @@ def broken(at: float = 0.0) -> Breaker:
     return breaker
 
 
-def test_breaker_opens_when_half_of_enough_recent_requests_failed() -> None:
+def test_breaker_opens_when_half_of_recent_requests_failed_but_not_before_four_requests() -> None:
     breaker = Breaker()
     for _ in range(3):
         breaker.failed(0)
@@ -52,14 +52,14 @@ def test_each_failed_probe_doubles_the_cooldown() -> None:
         breaker.failed(now)
 
 
-def test_probe_without_an_outcome_can_be_repeated() -> None:
+def test_half_open_breaker_allows_another_probe_if_the_first_was_abandoned() -> None:
     breaker = broken()
     breaker.begin(5)
     breaker.forget()
     assert breaker.allows(5)
 
 
-def test_late_failures_do_not_extend_the_cooldown() -> None:
+def test_failure_reported_while_the_breaker_is_open_does_not_extend_the_cooldown() -> None:
     breaker = broken()
     breaker.failed(1)
     assert breaker.allows(5)

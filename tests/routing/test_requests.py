@@ -84,7 +84,7 @@ async def test_request_follows_the_routing_strategy(mesh: Mesh, serve: Serve) ->
             await mesh.request("ask", strategy=bad)
 
 
-async def test_a_directed_task_goes_to_one_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_tasks_are_routed_to_agents_by_affinity_key_or_round_robin(mesh: Mesh, serve: Serve) -> None:
     for name in ("a", "b"):
         await serve(oracle(name, []))
     await everybody_knows(mesh, 2)

@@ -19,7 +19,7 @@ class One:
     load: float = 0.0
 
 
-def test_two_choices_picks_the_less_loaded_agent() -> None:
+def test_two_choices_strategy_favors_less_loaded_agents() -> None:
     some = [One(f"a.{n}", n / 10) for n in range(10)]
     rng = random.Random(1)
     drawn = Counter(two_choices(some, rng).id for _ in range(2000))
@@ -99,7 +99,7 @@ def by_least_loaded(seen: Sequence[One], rng: random.Random) -> One:
     return rng.choice([one for one in seen if one.load == least])
 
 
-def test_pull_has_low_mean_latency_and_is_fair() -> None:
+def test_pull_strategy_has_low_mean_latency_and_spreads_work_evenly() -> None:
     mean, fairness = pull()
     assert mean <= 1.3
     assert fairness >= 0.95
@@ -115,5 +115,5 @@ def test_two_choices_balances_better_than_least_loaded_if_load_counters_are_stal
 
 
 @pytest.mark.full
-def test_least_loaded_beats_two_choices_on_live_counters() -> None:
+def test_least_loaded_balances_better_than_two_choices_if_load_counters_are_current() -> None:
     assert simulate(by_least_loaded, age=0.0)[0] < simulate(by_two_choices, age=0.0)[0]

@@ -95,7 +95,7 @@ def test_drain_moves_jobs_in_order_and_leaves_unreadable_jobs(cli: Cli, queue: Q
     assert cli.ok("task", "show", pickled, "--json").json["payload"] == {"title": "x"}
 
 
-def test_job_in_transit_during_a_crash_is_moved_once(cli: Cli, queue: Queue, client: Redis) -> None:
+def test_job_is_moved_exactly_once_if_rq_drain_crashes_while_moving_it(cli: Cli, queue: Queue, client: Redis) -> None:
     first, second = (queue.enqueue("tests.rq.reports.build", title=title).id for title in ("a", "b"))
 
     def dies(found: WaitingJob) -> None:

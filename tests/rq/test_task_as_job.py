@@ -84,7 +84,9 @@ async def test_rq_worker_runs_the_task(mesh: Mesh, namespace: str, workers: Work
 
 
 @pytest.mark.full
-async def test_result_is_polled_from_workers_without_streammesh(mesh: Mesh, namespace: str, workers: Workers) -> None:
+async def test_job_result_is_fetched_by_polling_if_callbacks_are_disabled(
+    mesh: Mesh, namespace: str, workers: Workers
+) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build", callbacks=False)):
         assert (await mesh.call("build", {"title": "Q4"}, timeout=20))["title"] == "Q4"
@@ -145,7 +147,7 @@ async def test_each_retry_creates_a_separate_job(mesh: Mesh, namespace: str, wor
 
 
 @pytest.mark.full
-async def test_killed_work_horse_is_detected_by_polling(
+async def test_task_becomes_dead_if_the_rq_process_that_runs_its_job_is_killed(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
     workers(namespace)
@@ -255,7 +257,7 @@ async def test_an_agent_that_takes_over_waits_for_the_same_job(
 
 
 @pytest.mark.full
-async def test_a_drain_leaves_the_job_to_the_next_agent(
+async def test_next_agent_collects_the_rq_job_results_of_a_drained_agent_without_rerunning_the_jobs(
     mesh: Mesh, namespace: str, workers: Workers, tmp_path: Path
 ) -> None:
     workers(namespace)
@@ -283,7 +285,7 @@ async def test_deleted_job_fails_the_task(mesh: Mesh, namespace: str) -> None:
 
 
 @pytest.mark.full
-async def test_handlers_run_in_separate_work_horse_processes(mesh: Mesh, tmp_path: Path) -> None:
+async def test_rq_isolation_runs_each_task_in_a_separate_process(mesh: Mesh, tmp_path: Path) -> None:
     async with serving_agent(mesh, heavy):
         done = [await mesh.call("square", {"n": n}, timeout=20) for n in (3, 4)]
         assert [one["squared"] for one in done] == [9, 16]

@@ -96,7 +96,9 @@ async def unavailable(*_: object, **__: object) -> None:
     raise StorageUnavailable("the server replied AccessDenied")
 
 
-async def test_only_the_run_that_kills_the_archiver_is_set_aside(mesh: Mesh, archive: Archive, url: str) -> None:
+async def test_archiver_skips_only_the_run_that_keeps_crashing_it_and_archives_the_others(
+    mesh: Mesh, archive: Archive, url: str
+) -> None:
     await finish(mesh, "innocent", "poison", "unlucky")
     codes = []
     for _ in range(5):
@@ -117,7 +119,9 @@ async def test_only_the_run_that_kills_the_archiver_is_set_aside(mesh: Mesh, arc
     assert (await faults(mesh), await state(mesh)) == ([], set())
 
 
-async def test_a_run_that_always_raises_is_set_aside_and_tried_again_after_a_day(mesh: Mesh, archive: Archive) -> None:
+async def test_run_that_always_fails_to_archive_is_skipped_and_tried_again_after_a_day(
+    mesh: Mesh, archive: Archive
+) -> None:
     await finish(mesh, "damaged")
     await mesh.store.command("SET", mesh.keys.journal("damaged"), "not a list")
     for _ in range(4):
@@ -137,7 +141,9 @@ async def test_a_run_that_always_raises_is_set_aside_and_tried_again_after_a_day
 
 
 @pytest.mark.parametrize("cause", ["outage", "drain"])
-async def test_outages_and_drains_do_not_count_against_a_run(mesh: Mesh, archive: Archive, cause: str) -> None:
+async def test_storage_outage_or_agent_drain_does_not_count_as_a_failed_attempt_to_archive_a_run(
+    mesh: Mesh, archive: Archive, cause: str
+) -> None:
     await finish(mesh, "kept")
     await mesh.store.command("ZINCRBY", mesh.keys.archive_queue(), -3_600_000, "kept")
     failing, writing = Archive(mesh, open_storage(archive.storage.url, mesh.namespace), lease=600), asyncio.Event()
@@ -162,7 +168,7 @@ async def test_outages_and_drains_do_not_count_against_a_run(mesh: Mesh, archive
     assert len(await archive.write()) == 1
 
 
-async def test_the_lease_is_renewed_during_a_write(mesh: Mesh, archive: Archive) -> None:
+async def test_archiver_renews_its_lease_on_a_run_during_a_slow_write(mesh: Mesh, archive: Archive) -> None:
     await finish(mesh, "slow")
     leases: set[str] = set()
 
@@ -175,7 +181,9 @@ async def test_the_lease_is_renewed_during_a_write(mesh: Mesh, archive: Archive)
     assert await waiting(mesh) == 0
 
 
-async def test_an_agent_with_the_wrong_storage_takes_nothing(mesh: Mesh, archive: Archive, tmp_path: Path) -> None:
+async def test_archiver_that_cannot_verify_its_storage_raises_and_claims_no_run(
+    mesh: Mesh, archive: Archive, tmp_path: Path
+) -> None:
     await finish(mesh, "kept")
     (tmp_path / "other").mkdir()
     wrong = Archive(mesh, open_storage((tmp_path / "other").as_uri(), mesh.namespace))
@@ -188,7 +196,9 @@ async def test_an_agent_with_the_wrong_storage_takes_nothing(mesh: Mesh, archive
     assert await mesh.store.commands(reads) == before
 
 
-async def test_the_archive_turns_on_while_the_storage_is_down(mesh: Mesh, directory_url: str) -> None:
+async def test_archiving_can_be_enabled_while_the_storage_is_down_and_keeps_runs_in_redis(
+    mesh: Mesh, directory_url: str
+) -> None:
     down = Archive(mesh, open_storage(directory_url, mesh.namespace))
     down.storage.verify = unavailable
     await down.archiver.turn_on()
@@ -200,7 +210,7 @@ async def test_the_archive_turns_on_while_the_storage_is_down(mesh: Mesh, direct
 
 
 @pytest.mark.parametrize("damage", ["unreachable", "missing", "corrupt"])
-async def test_only_a_lost_value_stays_a_reference(
+async def test_large_value_is_copied_into_the_archived_run_unless_it_is_missing_or_corrupt(
     mesh: Mesh, archive: Archive, url: str, tmp_path: Path, damage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Mesh.connect(url, namespace=mesh.namespace, storage=archive.storage.url) as client:
@@ -220,7 +230,7 @@ async def test_only_a_lost_value_stays_a_reference(
     assert (MARK in run.texts[0], "xxxx" in run.texts[0]) == (damage != "unreachable", damage == "unreachable")
 
 
-async def test_a_failed_cleanup_is_reported_and_holds_no_run(
+async def test_failure_to_delete_an_outdated_archive_copy_is_reported_and_does_not_block_archiving(
     mesh: Mesh, serve: Serve, archive: Archive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await serve(make_agent())
@@ -252,7 +262,7 @@ async def leave_redis(mesh: Mesh, id: str, *, erased: bool) -> None:
 
 @pytest.mark.parametrize("erased", [True, False])
 @pytest.mark.parametrize("reused", [True, False])
-async def test_a_late_write_is_deleted_only_if_its_run_was_erased(
+async def test_archive_copy_written_after_its_run_left_redis_is_deleted_only_if_the_run_was_erased(
     mesh: Mesh, archive: Archive, erased: bool, reused: bool
 ) -> None:
     await finish(mesh, "gone")
@@ -269,7 +279,9 @@ async def test_a_late_write_is_deleted_only_if_its_run_was_erased(
     assert len(await slow.write()) == (not erased) + reused
 
 
-async def test_a_write_stops_when_its_run_is_erased_and_the_mark_is_pruned(mesh: Mesh, archive: Archive) -> None:
+async def test_erasing_a_run_aborts_its_archive_write_and_the_erase_marker_is_removed_after_a_day(
+    mesh: Mesh, archive: Archive
+) -> None:
     await finish(mesh, "gone")
 
     async def erase_and_hang() -> None:

@@ -29,7 +29,7 @@ def first_line(id: str, **fields: str) -> bytes:
 
 
 @given(TRICKY, TRICKY, TRICKY, st.integers(1, 20))
-def test_a_skipped_string_ends_at_its_closing_quote_wherever_the_blocks_end(
+def test_line_reader_skips_the_result_string_correctly_for_any_read_block_size(
     before: str, result: str, after: str, size: int
 ) -> None:
     data = first_line("r", before=before, result=result, after=after) + b"next"
@@ -45,7 +45,7 @@ def test_a_skipped_string_ends_at_its_closing_quote_wherever_the_blocks_end(
     assert asyncio.run(lines()) == [first_line("r", before=before, result="", after=after).decode(), "next", ""]
 
 
-async def test_every_first_line_is_read_and_a_damaged_object_is_reported(storage_url: str) -> None:
+async def test_read_heads_returns_the_header_of_every_archived_run_and_reports_damaged_files(storage_url: str) -> None:
     storage, ids = open_storage(storage_url, "mesh"), [f"run-{n}" for n in range(20)]
     for id in ids:
         await storage.put(f"runs/{id}/a1-0000.jsonl", first_line(id, result="1", state="succeeded") + b"not read")
@@ -62,7 +62,7 @@ async def test_every_first_line_is_read_and_a_damaged_object_is_reported(storage
 
 
 @pytest.mark.parametrize("compressible", [True, False])
-async def test_a_value_is_written_whole_wherever_its_chunks_end(
+async def test_large_value_is_archived_intact_even_if_chunk_boundaries_split_characters(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, compressible: bool
 ) -> None:
     monkeypatch.setattr(value_chunks, "CHUNK_BYTES", 4099)

@@ -42,7 +42,7 @@ def make_agent(*, archived: bool = False) -> Agent:
 
 
 @pytest.mark.sharded
-async def test_the_opt_out_holds_however_a_run_ends(mesh: Mesh, archive: Archive) -> None:
+async def test_run_with_archive_false_is_not_archived_however_it_ends(mesh: Mesh, archive: Archive) -> None:
     async with serving(mesh, make_agent()):
         for id, how in (("succeeded", ""), ("continued", "again")):
             await (await mesh.start("private", id=id, how=how)).result(10)
@@ -61,7 +61,9 @@ async def test_the_opt_out_holds_however_a_run_ends(mesh: Mesh, archive: Archive
     assert [run.head.id for run in await archive.write()] == ["parent"]
 
 
-async def test_the_sweep_and_the_archiver_skip_runs_that_ended_earlier(mesh: Mesh, directory_url: str) -> None:
+async def test_runs_that_ended_before_their_workflow_set_archive_false_are_not_archived(
+    mesh: Mesh, directory_url: str
+) -> None:
     archive = Archive(mesh, open_storage(directory_url, mesh.namespace))
     await (await mesh.start("private", id="missed")).terminate()
     await archive.archiver.turn_on()
@@ -73,7 +75,9 @@ async def test_the_sweep_and_the_archiver_skip_runs_that_ended_earlier(mesh: Mes
     assert await ttl(mesh, "queued") > 0
 
 
-async def test_an_opt_out_prevails_until_no_agent_repeats_it(mesh: Mesh, archive: Archive) -> None:
+async def test_workflow_is_archived_again_only_after_no_agent_has_declared_archive_false_for_a_while(
+    mesh: Mesh, archive: Archive
+) -> None:
     for archived in (False, True):
         await make_agent(archived=archived).serve(mesh, burst=True)
     await (await mesh.start("private", id="during")).terminate()
@@ -83,7 +87,9 @@ async def test_an_opt_out_prevails_until_no_agent_repeats_it(mesh: Mesh, archive
     assert [run.head.id for run in await archive.write()] == ["after"]
 
 
-async def test_a_running_agent_repeats_its_opt_out(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_running_agent_periodically_registers_its_archive_false_workflows_again(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(archive_queue, "OPT_OUT_INTERVAL_S", 0)
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 0)
     async with serving(mesh, make_agent()):
@@ -91,6 +97,6 @@ async def test_a_running_agent_repeats_its_opt_out(mesh: Mesh, monkeypatch: pyte
             await eventually(lambda: mesh.store.command("HDEL", mesh.keys.archive_excluded(), "private"))
 
 
-def test_the_option_must_be_a_boolean() -> None:
+def test_non_boolean_archive_option_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="archive"):
         make_agent(archived="no")

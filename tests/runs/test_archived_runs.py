@@ -78,7 +78,9 @@ async def test_failed_and_cancelled_runs_raise_their_errors(mesh: Mesh, serve: S
     assert await asyncio.to_thread(read_blocking) == "end"
 
 
-async def test_redis_takes_precedence_and_a_storage_outage_is_not_run_not_found(mesh: Mesh, tmp_path: Path) -> None:
+async def test_run_lookup_tries_redis_first_and_raises_storage_unavailable_if_the_archive_is_down(
+    mesh: Mesh, tmp_path: Path
+) -> None:
     for id in ("old", "reused"):
         await (await mesh.start("report", {"text": "first"}, id=id)).terminate()
         await move_to_archive(mesh, id)
@@ -100,7 +102,7 @@ async def test_redis_takes_precedence_and_a_storage_outage_is_not_run_not_found(
             await read()
 
 
-async def test_only_the_first_line_is_read_for_a_result_a_signal_or_a_stream(
+async def test_result_signal_and_stream_read_only_the_header_line_of_the_archive_file(
     mesh: Mesh, serve: Serve, tmp_path: Path
 ) -> None:
     await serve(make_agent())
@@ -115,7 +117,9 @@ async def test_only_the_first_line_is_read_for_a_result_a_signal_or_a_stream(
         await anext(mesh.run("unknown").stream())
 
 
-async def test_a_silent_storage_does_not_outlast_the_timeout(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_result_and_update_raise_result_timeout_if_the_archive_storage_hangs(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def silent(folder: str) -> AsyncIterator[Any]:
         yield await asyncio.Event().wait()
 
@@ -127,7 +131,7 @@ async def test_a_silent_storage_does_not_outlast_the_timeout(mesh: Mesh, monkeyp
 
 
 @pytest.mark.parametrize("archived", [True, False])
-async def test_a_run_that_expires_during_a_read_has_no_missing_value(
+async def test_history_is_complete_or_empty_if_the_run_expires_from_redis_during_the_read(
     mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, archived: bool
 ) -> None:
     run = await mesh.start("report", {"text": "x" * LARGE}, id="old")
@@ -145,7 +149,7 @@ async def test_a_run_that_expires_during_a_read_has_no_missing_value(
     assert await run.history() == (history if archived else [])
 
 
-async def test_a_view_keeps_only_the_first_values_of_a_long_journal(
+async def test_archived_journal_values_beyond_the_size_limit_are_loaded_on_demand(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large_value_sizes, "KEPT_BYTES", 5000)

@@ -52,7 +52,9 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 
 
 @pytest.mark.sharded
-async def test_every_outcome_is_archived_before_the_run_expires(mesh: Mesh, serve: Serve, archive: Archive) -> None:
+async def test_succeeded_failed_and_cancelled_runs_are_archived_before_they_expire(
+    mesh: Mesh, serve: Serve, archive: Archive
+) -> None:
     await serve(make_agent())
     await (await mesh.start("echo", id="succeeded", value="é\n", retention=0)).result(10)
     await reaches(await mesh.start("pay", id="failed", retention=0), "failed")
@@ -71,7 +73,9 @@ async def test_every_outcome_is_archived_before_the_run_expires(mesh: Mesh, serv
 
 
 @pytest.mark.sharded
-async def test_children_and_the_last_generation_are_archived(mesh: Mesh, serve: Serve, archive: Archive) -> None:
+async def test_child_runs_and_the_journal_after_the_last_continue_as_new_are_archived(
+    mesh: Mesh, serve: Serve, archive: Archive
+) -> None:
     await serve(make_agent())
     assert await (await mesh.start("count", id="parent", n=0, retention=600)).result(10) == 2
     runs = {run.head.workflow: run for run in await archive.write()}
@@ -99,7 +103,7 @@ async def test_each_run_of_a_reused_id_is_archived(mesh: Mesh, serve: Serve, arc
 
 @pytest.mark.sharded
 @pytest.mark.parametrize("archived_first", [False, True])
-async def test_a_retried_run_replaces_its_failure(
+async def test_archive_keeps_only_the_successful_copy_of_a_run_that_failed_and_was_retried(
     mesh: Mesh, serve: Serve, archive: Archive, archived_first: bool
 ) -> None:
     await serve(make_agent())
@@ -112,7 +116,9 @@ async def test_a_retried_run_replaces_its_failure(
     assert [copy.head.state for copy in await archive.write()] == ["succeeded"]
 
 
-async def test_a_reopened_run_gets_no_expiry(mesh: Mesh, archive: Archive) -> None:
+async def test_failed_run_that_is_retried_is_not_archived_and_does_not_expire_while_unfinished(
+    mesh: Mesh, archive: Archive
+) -> None:
     async with serving(mesh, make_agent()):
         run = await mesh.start("pay", retention=0)
         await reaches(run, "failed")
@@ -176,7 +182,7 @@ async def test_turning_the_archive_off_restores_run_expiry(
 
 
 @pytest.mark.sharded
-async def test_runs_that_finished_earlier_are_archived(mesh: Mesh, directory_url: str) -> None:
+async def test_runs_that_finished_before_archiving_was_enabled_are_archived(mesh: Mesh, directory_url: str) -> None:
     await (await mesh.start("unserved", id="early", retention=600)).terminate()
     archive = Archive(mesh, open_storage(directory_url, mesh.namespace))
     await archive.archiver.turn_on()

@@ -76,7 +76,7 @@ def test_changed_payload_raises_non_determinism(how: str, one: Any, other: Any) 
             execute(giving(how, [other]), world.journal[:length])
 
 
-def test_key_order_does_not_affect_the_comparison() -> None:
+def test_dict_key_order_in_a_payload_does_not_cause_a_replay_mismatch() -> None:
     one = {f"key{n}": "value" * 10 for n in range(20)}
     world = World(Shape("gives", giving("call", [one])), ordered=True)
     world.run()
@@ -94,7 +94,7 @@ def test_old_journal_without_digests_accepts_changed_arguments() -> None:
         assert replayed(giving(how, ["bob"]), world.journal)[2] == ("succeeded", b'"ended"')
 
 
-def test_payload_containing_the_run_id_replays_if_the_id_is_not_given() -> None:
+def test_payload_containing_the_run_id_matches_if_replay_is_called_without_a_run_id() -> None:
     async def says_its_id(run: Run) -> Any:
         return await run.call("echo", v=run.id)
 
@@ -112,7 +112,7 @@ async def forked(run: Run) -> Any:
     return [first, await run.call("echo", v=2)]
 
 
-def test_fork_accepts_inherited_payloads_with_the_original_run_id() -> None:
+def test_forked_run_replays_although_its_copied_payloads_contain_the_original_run_id() -> None:
     """Also where the other run's id is in it."""
     shape = Shape("forked", forked)
     world = World(shape, ordered=True)
@@ -230,7 +230,7 @@ async def test_mutable_closure_values_are_not_compared() -> None:
     assert known["uses"] == "_price"
 
 
-def test_lambda_is_identified_by_the_names_that_it_uses() -> None:
+def test_lambda_steps_are_compared_by_the_names_that_they_reference() -> None:
     known = sketched(lambda: _price("a"), (), {})
     assert difference(known, sketched(lambda: _cached("a"), (), {}))
     # A release may add something, or leave something out.
@@ -238,7 +238,7 @@ def test_lambda_is_identified_by_the_names_that_it_uses() -> None:
     assert sketched(_price, (), {}) == {} == sketched(_cached_price, (), {}), "a cache differs from process to process"
 
 
-def test_different_enum_member_is_detected() -> None:
+def test_step_arguments_that_are_different_enum_members_do_not_match() -> None:
     one, other = uuid.SafeUUID.safe, uuid.SafeUUID.unsafe
     known = sketched(identity, (one,), {})
     assert (difference(known, sketched(identity, (one,), {})), "uses" in known) == ("", True)

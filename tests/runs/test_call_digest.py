@@ -165,12 +165,12 @@ def test_digest_includes_closure_values_bound_objects_and_lambda_bodies():
     assert compare(digest(capturing(Payee("a"))), digest(capturing(Payee("a")))) is Match.EQUAL
 
 
-def test_lambdas_that_differ_only_in_their_instructions_are_not_equal():
+def test_lambdas_that_differ_only_in_their_bytecode_compare_as_unknown():
     one, other = 1, 2
     assert compare(digest(lambda: pay(one, other)), digest(lambda: pay(other, one))) is Match.UNKNOWN
 
 
-def test_a_shared_object_is_identified_by_its_name_and_not_by_its_state():
+def test_digest_of_a_shared_client_object_depends_on_its_variable_name_and_not_on_its_state():
     client, other = Plain("idle"), Plain("idle")
     names = {id(client): "primary", id(other): "backup"}
     before = digest(client.pay, shared=names)
@@ -184,7 +184,7 @@ def test_a_shared_object_is_identified_by_its_name_and_not_by_its_state():
 @pytest.mark.parametrize(
     "value", [threading.Lock(), Plain(threading.Lock()), iter([1])], ids=["lock", "client", "iterator"]
 )
-def test_unreadable_argument_never_compares_as_equal(value):
+def test_opaque_argument_such_as_a_lock_or_iterator_never_compares_as_equal(value):
     assert compare(digest(pay, value, 1), digest(pay, value, 1)) is Match.UNKNOWN
     assert compare(digest(pay, value, 1), digest(pay, value, 2)) is Match.DIFFERENT
 
@@ -199,7 +199,7 @@ def test_changed_default_or_generated_field_compares_as_unknown():
     assert compare(old, new) is Match.UNKNOWN
 
 
-def test_library_step_without_a_retry_key_never_compares_as_equal():
+def test_step_of_a_library_integration_never_compares_as_equal_without_a_retry_key():
     blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 

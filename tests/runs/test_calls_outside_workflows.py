@@ -73,7 +73,9 @@ async def test_run_method_called_from_a_step_raises_and_is_not_journaled(
     assert (await run.head()).fields.get("status") in (None, "{}")
 
 
-async def test_callback_gets_its_own_uuids_and_random_numbers(mesh: Mesh, serve: Serve) -> None:
+async def test_asyncio_callback_in_a_workflow_gets_different_uuids_and_random_numbers_than_the_workflow(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = library()
 
     @agent.workflow("calls_back")

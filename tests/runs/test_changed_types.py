@@ -120,7 +120,9 @@ async def test_value_that_no_longer_validates_makes_the_run_stuck_until_fixed(ur
         assert {await run.result(1) for run in runs} == {"hello Ada"}
 
 
-async def test_value_that_never_validated_raises_in_every_replay(url: str, namespace: str) -> None:
+async def test_step_result_that_failed_type_validation_raises_the_same_error_in_every_replay(
+    url: str, namespace: str
+) -> None:
     agent = Agent("lying", lease=3.0)
 
     def lies() -> New:

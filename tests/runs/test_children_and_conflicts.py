@@ -243,7 +243,7 @@ async def test_unknown_run_id_raises_run_not_found(mesh: Mesh) -> None:
 # -- operators, and code that changes
 
 
-async def test_paused_run_keeps_its_events_and_continues_when_resumed(mesh: Mesh, serve: Serve) -> None:
+async def test_paused_run_keeps_incoming_signals_and_handles_them_when_resumed(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("approval")
@@ -260,7 +260,9 @@ async def test_paused_run_keeps_its_events_and_continues_when_resumed(mesh: Mesh
     assert await run.result(10) == "yes"
 
 
-async def test_patched_separates_old_runs_from_new_runs(mesh: Mesh, serve: Serve) -> None:
+async def test_patched_returns_false_for_runs_started_before_the_change_and_true_for_new_runs(
+    mesh: Mesh, serve: Serve
+) -> None:
     before, after = library(), library()
 
     @before.workflow("greet")
@@ -290,7 +292,9 @@ async def test_patched_separates_old_runs_from_new_runs(mesh: Mesh, serve: Serve
     assert await old.result(10) == "old"
 
 
-async def test_changed_code_makes_the_run_stuck_and_names_the_line(mesh: Mesh, serve: Serve) -> None:
+async def test_incompatible_code_change_makes_the_run_stuck_with_an_error_that_gives_the_source_line(
+    mesh: Mesh, serve: Serve
+) -> None:
     before, after, mended = library(), library(), library()
 
     @before.workflow("greet")
@@ -370,7 +374,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("parked", [True, False], ids=["parked", "in-the-middle"])
-async def test_another_agent_continues_the_run_when_its_executor_is_killed(
+async def test_another_agent_continues_the_run_when_the_executing_agent_is_killed(
     mesh: Mesh, tmp_path: Path, parked: bool
 ) -> None:
     app = tmp_path / "mortal.py"

@@ -108,7 +108,9 @@ async def test_replacement_parent_cannot_take_over_a_running_child_of_the_old_ru
     assert await child.result(10) == 1
 
 
-async def test_child_with_two_waiters_continues_when_one_waiter_stops(mesh: Mesh, serve: Serve) -> None:
+async def test_child_run_awaited_twice_is_cancelled_only_when_both_awaits_are_cancelled(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, cleaned = parents()
 
     @agent.workflow("parent")
@@ -219,7 +221,7 @@ async def test_at_most_once_step_is_journaled_before_it_runs(mesh: Mesh, serve: 
     assert await whats(run) == ["start", "begin", "step", "end"]
 
 
-async def test_signals_sent_with_the_start_have_its_timestamp(mesh: Mesh, serve: Serve) -> None:
+async def test_signals_passed_to_start_are_journaled_with_the_start_timestamp(mesh: Mesh, serve: Serve) -> None:
     run = await mesh.start("anything", signals=[("go", 1), ("go", {"a": [2]})])
     start, first, second = await run.history()
     assert first == {"what": "signal", "name": "go", "payload": 1, "at": start["at"]}
@@ -252,7 +254,7 @@ async def test_parking_inside_a_saga_runs_no_compensation(mesh: Mesh, serve: Ser
     assert done == ["book"]
 
 
-async def test_long_run_id_works_unless_its_shard_prefix_is_too_long(mesh: Mesh) -> None:
+async def test_long_run_id_works_with_nested_children_but_over_80_characters_raises_invalid_name(mesh: Mesh) -> None:
     """Ids that grow too long are shortened behind the part that decides the shard; a run that would leave no room is
     refused.
     """

@@ -88,7 +88,7 @@ def record(workflow: Function) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize(("recorded", "replayed_with"), [(1_001, 1_001), (1_000, 1_001), (1_001, 1_000), (5_000, 1)])
-def test_compensation_on_a_shared_object_runs_once_whatever_the_size_of_its_collection(
+def test_compensation_on_an_object_in_a_global_collection_runs_once_even_if_the_collection_resizes(
     recorded: int, replayed_with: int
 ) -> None:
     fill(recorded)
@@ -108,7 +108,7 @@ async def refunds_through_any_gateway(run: Run) -> bool:
     return await run.call("echo", v=True)
 
 
-def test_journaled_compensation_replays_although_its_object_is_no_longer_shared() -> None:
+def test_journaled_compensation_replays_after_its_object_is_removed_from_a_global_collection() -> None:
     fill(1)
     journal = record(refunds_through_any_gateway)
     fill(0)
@@ -116,13 +116,15 @@ def test_journaled_compensation_replays_although_its_object_is_no_longer_shared(
     assert REFUNDS == ["p1"]
 
 
-def test_compensation_is_journaled_if_the_owner_of_its_object_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compensation_runs_once_even_if_the_search_for_its_object_among_globals_hits_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(named_objects, "MAX_OBJECTS", 1)
     replayed(refunds_through_any_gateway, record(refunds_through_any_gateway))
     assert REFUNDS == ["p1"]
 
 
-def test_run_parked_by_release_0_2_continues_after_a_shared_collection_has_shrunk(
+def test_saga_parked_by_release_0_2_still_replays_after_a_global_dict_that_it_uses_has_shrunk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(released, "MANY_GATEWAYS", {7: released.Gateway()})

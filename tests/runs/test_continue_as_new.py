@@ -92,7 +92,9 @@ async def test_cancellation_is_not_lost_during_continue_as_new(mesh: Mesh, serve
             await run.result(10)
 
 
-async def test_detached_children_stay_attached_across_continue_as_new(mesh: Mesh, serve: Serve) -> None:
+async def test_unawaited_children_survive_continue_as_new_and_are_cancelled_when_the_parent_ends(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(renewing())
     run = await mesh.start("parent", id="r", rounds=3, wait=True)
     await reaches(run, "parked")
@@ -133,7 +135,9 @@ async def test_start_delivers_its_signals_to_an_existing_run(mesh: Mesh, serve: 
         await mesh.start("kid", id="k", signals=[("go", "too late")])
 
 
-async def test_signal_limit_is_enforced_at_the_sender(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sending_a_signal_raises_history_full_if_the_journal_has_reached_its_limit(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.runs.run_store.MAX_RECORDS_FOR_SIGNALS", 3)
     run = await mesh.start("kid", signals=[("go", 1)])
     assert await run.signal("go", 2) == "ok"
@@ -145,7 +149,7 @@ async def test_signal_limit_is_enforced_at_the_sender(mesh: Mesh, monkeypatch: p
     await run.terminate()
 
 
-async def test_signals_do_not_count_toward_the_command_limit(
+async def test_signals_do_not_count_toward_the_maximum_number_of_steps_in_a_journal(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run that works off what others sent is not full of it."""
@@ -167,7 +171,7 @@ async def test_signals_do_not_count_toward_the_command_limit(
 
 
 @pytest.mark.parametrize("kind", ["call", "step", "child"])
-async def test_too_many_commands_make_the_run_stuck_until_the_code_is_fixed(
+async def test_run_that_exceeds_the_maximum_number_of_steps_is_stuck_until_the_code_is_fixed(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
@@ -217,7 +221,7 @@ async def test_too_many_commands_make_the_run_stuck_until_the_code_is_fixed(
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
-async def test_no_signal_or_update_is_lost_while_continue_as_new_unwinds(
+async def test_no_signal_or_update_is_lost_while_a_finally_block_delays_continue_as_new(
     mesh: Mesh, serve: Serve, goes_on: bool
 ) -> None:
     agent = Agent("basket", lease=3.0)

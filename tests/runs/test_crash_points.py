@@ -27,7 +27,7 @@ def make_agent() -> Agent:
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.parametrize("script", ["run_commit", "task_claim"])
-async def test_redis_writes_apply_once_although_a_script_call_is_lost(
+async def test_redis_writes_of_a_workflow_apply_once_even_if_a_script_request_or_reply_is_lost(
     url: str, namespace: str, script: str, what: str
 ) -> None:
     """The n-th call of the script, for each n until the run makes fewer of them."""
@@ -43,7 +43,9 @@ async def test_redis_writes_apply_once_although_a_script_call_is_lost(
             return
 
 
-async def test_agent_that_lost_its_run_cannot_apply_redis_writes(url: str, namespace: str) -> None:
+async def test_redis_writes_of_a_workflow_are_rejected_if_the_agent_no_longer_owns_the_run(
+    url: str, namespace: str
+) -> None:
     """An operator takes the run away during a step. The commit is fenced together with its Redis writes."""
     clerk = Clerk("clerk", lease=5.0)
     async with Mesh.connect(url, namespace=namespace) as mesh, clerk.serving(mesh):

@@ -154,7 +154,9 @@ async def _dies(dying: asyncio.Task[int]) -> bool:
 
 @pytest.mark.full
 @pytest.mark.parametrize("when", ["before", "after"])
-async def test_run_succeeds_if_its_executor_is_killed_at_any_commit(url: str, namespace: str, when: str) -> None:
+async def test_run_succeeds_if_the_executing_agent_is_killed_at_any_journal_write(
+    url: str, namespace: str, when: str
+) -> None:
     deaths = 0
     for first in range(1, 25, 4):
         fates = await asyncio.gather(

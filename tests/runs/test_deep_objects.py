@@ -126,7 +126,7 @@ def steps_of(workflow: Callable[..., Any]) -> int:
         if number < 5 or kind is Plain or "argument" not in use
     ],
 )
-def test_nested_module_object_named_in_the_code_is_shared_with_the_step(way: str, use: str, kind: type) -> None:
+def test_object_nested_in_a_global_variable_is_passed_to_a_step_by_reference(way: str, use: str, kind: type) -> None:
     put_everywhere(way, audit := kind())
     made: dict[str, Any] = {}
     exec(compile(f"async def deep(run):\n audit = {WAYS[way]}\n {USES[use]}", __file__, "exec"), globals(), made)  # noqa: S102
@@ -134,7 +134,7 @@ def test_nested_module_object_named_in_the_code_is_shared_with_the_step(way: str
     assert getattr(audit, "lines", audit) == [1]
 
 
-def test_run_data_stored_in_a_shared_collection_is_still_copied() -> None:
+def test_step_gets_a_copy_of_a_list_or_record_that_the_workflow_stored_in_a_global_collection() -> None:
     async def keeps(run: Run) -> Any:
         tenants["ada"].kept = {"lines": (lines := list[int]()), "record": (record := Record())}
         await run.step(lines.append, 1)
@@ -150,7 +150,7 @@ def shipping(cart: Plain) -> int:
 
 
 @pytest.mark.parametrize("way", ["key of a cache", "record in a table", "item of a table"])
-def test_run_object_stored_in_a_shared_table_is_still_copied(way: str) -> None:
+def test_step_gets_a_copy_of_an_object_that_the_workflow_stored_in_a_global_dict_or_cache(way: str) -> None:
     async def keeps(run: Run) -> Any:
         cart = Plain()
         if "cache" in way:
@@ -195,7 +195,7 @@ class Proxy:
         return self.__getattr__("__dict__")
 
 
-def test_passing_a_proxy_to_a_step_does_not_read_its_dict() -> None:
+def test_passing_a_proxy_object_to_a_step_does_not_access_its_dunder_dict() -> None:
     space.state.db = proxy = Proxy()
 
     async def passes(run: Run) -> None:
@@ -218,7 +218,7 @@ def test_compensation_receives_bytes_unchanged() -> None:
     assert (steps_of(fails), audit.lines) == (1, [[b"a"]])
 
 
-def test_compensation_registered_by_a_finished_task_gets_the_shared_client() -> None:
+def test_compensation_added_by_a_finished_asyncio_task_gets_a_global_object_by_reference() -> None:
     async def prepare(saga: Any) -> None:
         saga.undo(space.state.audit.append, 1)
         saga.undo(add, space.state.audit, line := [2])
@@ -241,7 +241,9 @@ def forget(*given: Any) -> None: ...
     ("given", "steps"),
     [(lambda run: b"\xff", 1), (lambda run: {"a": b"\xff"}, 1), (lambda run: Plain(), 0), (lambda run: [run], 0)],
 )
-def test_compensation_is_a_step_unless_it_receives_run_state(given: Callable[[Run], Any], steps: int) -> None:
+def test_compensation_is_journaled_as_a_step_unless_it_gets_the_run_or_a_workflow_local_object(
+    given: Callable[[Run], Any], steps: int
+) -> None:
     async def undoes(run: Run) -> None:
         await undone(run, forget, given(run))
 

@@ -132,7 +132,9 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     ],
     ids=lambda one: getattr(one, "__name__", ""),
 )
-def test_replay_builds_the_same_default_values(kind: Any, given: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_default_factory_fields_get_the_same_values_on_replay(
+    kind: Any, given: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     journal: list[dict[str, Any]] = [START]
     live = read(kind, given, journal)
     assert read(kind, given, journal) == live
@@ -145,7 +147,7 @@ def test_replay_builds_the_same_default_values(kind: Any, given: Any, caplog: py
         assert live.seen["anything"] == 0
 
 
-def test_value_with_all_fields_given_needs_no_journal_record() -> None:
+def test_no_defaults_are_journaled_if_every_field_is_given_explicitly() -> None:
     journal: list[dict[str, Any]] = [START]
     read(Patch, {"id": str(uuid4()), "tags": []}, journal)
     assert journal == [START]
@@ -155,7 +157,7 @@ def test_value_with_all_fields_given_needs_no_journal_record() -> None:
     ("kind", "given", "name"),
     [(WithPrivate, {}, "WithPrivate._id"), (Parent, {"children": [{}]}, "Parent.id"), (set[Guest], [{}], "set")],
 )
-def test_default_that_cannot_be_journaled_is_logged(
+def test_warning_is_logged_if_a_default_factory_value_cannot_be_journaled(
     kind: Any, given: Any, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     read(kind, given, [START])
@@ -174,7 +176,9 @@ class Marked:
 
 @pytest.mark.parametrize("first", ["address", "input", "paid"])
 @pytest.mark.parametrize(("before", "after"), [(Plain, Marked), (Marked, Plain), (None, Marked)])
-def test_release_can_add_or_remove_a_default_factory_field(before: type, after: type, first: str) -> None:
+def test_replay_keeps_generated_values_after_a_deploy_adds_or_removes_a_default_factory_field(
+    before: type, after: type, first: str
+) -> None:
     signals: list[dict[str, Any]] = [{"what": "signal", "name": name, "payload": {}} for name in (first, "paid")]
     journal: list[dict[str, Any]] = [START, *signals]
     payments = []
@@ -191,7 +195,7 @@ def test_release_can_add_or_remove_a_default_factory_field(before: type, after: 
     assert payments[0] == payments[1]
 
 
-def test_skipped_signal_stays_skipped_when_its_type_is_widened() -> None:
+def test_signal_skipped_as_invalid_stays_skipped_in_a_replay_whose_type_would_accept_it() -> None:
     signals: list[dict[str, Any]] = [{"what": "signal", "name": "count", "payload": one} for one in ("many", 3)]
     journal, counts = [START, *signals], []
     for kind in (int, int | str):
@@ -217,7 +221,9 @@ class Patch(Order):
     email: str | None = None
 
 
-async def test_omitted_fields_stay_unset_and_a_fork_uses_its_new_input(mesh: Mesh, serve: Serve) -> None:
+async def test_omitted_input_fields_stay_unset_and_a_fork_with_new_input_keeps_generated_ids(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("shop")
 
     @agent.workflow("change")
@@ -249,7 +255,9 @@ class Bill:
         self.total, self.lines = self.total or 10 * self.count, self.lines or [10] * self.count
 
 
-async def test_a_fork_derives_fields_from_its_new_input(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_with_new_input_recomputes_derived_defaults_but_keeps_the_generated_id_and_date(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("shop")
 
     @agent.workflow("pay")

@@ -56,7 +56,7 @@ async def in_a_group(work: Work) -> None:
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("where", [itself, in_a_task, in_a_task_of_a_task, in_a_gather, in_a_group])
 @pytest.mark.parametrize("work", [writes, undoes])
-async def test_deferred_cancellation_still_cancels_the_run(
+async def test_cancellation_deferred_by_a_redis_write_or_compensation_still_cancels_the_run(
     mesh: Mesh,
     serve: Serve,
     work: Callable[[Run], Awaitable[None]],
@@ -89,7 +89,9 @@ async def test_deferred_cancellation_still_cancels_the_run(
 
 
 @pytest.mark.leaves_work
-async def test_cleanup_task_is_not_cancelled_by_the_task_that_it_stops(mesh: Mesh, serve: Serve) -> None:
+async def test_finally_block_of_a_cancelled_run_continues_after_it_cancels_and_awaits_an_asyncio_task(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, cleaned = Agent("till"), list[int]()
 
     @agent.workflow("tidy")
@@ -110,7 +112,9 @@ async def test_cleanup_task_is_not_cancelled_by_the_task_that_it_stops(mesh: Mes
     assert cleaned == [0]
 
 
-async def test_cancellation_is_not_lost_when_a_group_task_continues_as_new(mesh: Mesh, serve: Serve) -> None:
+async def test_run_is_cancelled_even_if_a_task_group_member_calls_continue_as_new_in_finally(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("till")
 
     @agent.workflow("rounds")

@@ -134,7 +134,7 @@ async def test_next_step_starts_on_another_agent_after_a_drain(mesh: Mesh, start
 
 
 @KINDS
-async def test_commands_issued_alongside_a_running_step_execute_once_after_a_drain(
+async def test_drain_during_concurrent_steps_executes_each_step_once_across_both_agents(
     mesh: Mesh, start: Start, kind: str
 ) -> None:
     first = await start("first", kind)
@@ -177,7 +177,7 @@ async def test_run_cancelled_during_a_drain_does_not_delay_the_agent_exit(mesh: 
         await run.result(1)
 
 
-async def test_agent_with_only_finished_runs_leaves_immediately(mesh: Mesh, start: Start) -> None:
+async def test_draining_agent_exits_promptly_if_all_its_runs_have_finished(mesh: Mesh, start: Start) -> None:
     first = await start("first", "async")
     first.let("abc")
     runs = [await mesh.start("one") for _ in range(20)]
@@ -188,7 +188,7 @@ async def test_agent_with_only_finished_runs_leaves_immediately(mesh: Mesh, star
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_drain_hands_over_queued_steps_unless_they_are_journaled_as_begun(
+async def test_drain_leaves_steps_waiting_for_a_thread_to_another_agent_unless_they_are_at_most_once(
     mesh: Mesh, once: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "streammesh.agent")

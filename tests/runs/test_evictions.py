@@ -139,7 +139,7 @@ async def test_finally_block_runs_once_after_a_drain_during_a_step(url: str, nam
 
 
 @pytest.mark.parametrize("verb", ["pause", "terminate"])
-async def test_finally_block_has_no_effect_when_an_operator_stops_the_run(
+async def test_pausing_or_terminating_a_run_does_not_execute_the_steps_in_its_finally_block(
     url: str, namespace: str, closed: list[str], verb: str
 ) -> None:
     """Commands from the evicted activation's `finally` block are dropped. A pause keeps the running step."""

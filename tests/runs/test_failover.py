@@ -124,7 +124,9 @@ async def test_run_finishes_on_a_promoted_lagging_replica(pair: Pair, line: Line
 
 
 @pytest.mark.full
-async def test_execution_ahead_of_the_promoted_replica_is_discarded(pair: Pair, line: Line, namespace: str) -> None:
+async def test_steps_that_the_promoted_replica_never_received_run_again_after_a_failover(
+    pair: Pair, line: Line, namespace: str
+) -> None:
     """The executor has committed a step that the replica never saw, and is running the next step."""
     agent = Agent("clerk", lease=2.0)
     ran: list[str] = []

@@ -43,7 +43,7 @@ class Clerk:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
-async def test_executor_that_lost_its_heartbeat_is_fenced(
+async def test_agent_whose_lease_expired_cannot_write_to_a_run_that_another_agent_took_over(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the heartbeats are lost, not the connections. Both executors have journals of the same length."""
@@ -88,7 +88,9 @@ async def test_executor_that_lost_its_heartbeat_is_fenced(
 
 @pytest.mark.parametrize("then", ["continue", "park", "succeeded", "failed", "stuck", "again"])
 @pytest.mark.parametrize("zombie", ["another agent, in this attempt", "this agent, in an attempt before", "both"])
-async def test_commit_by_another_agent_or_attempt_is_fenced(url: str, namespace: str, zombie: str, then: str) -> None:
+async def test_journal_write_from_the_wrong_agent_or_an_earlier_attempt_is_rejected(
+    url: str, namespace: str, zombie: str, then: str
+) -> None:
     """It knows the journal to its end, and has never said this before."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clerk = Clerk("clerk", lease=10.0)

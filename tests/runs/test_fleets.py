@@ -174,7 +174,9 @@ async def test_clock_jump_does_not_lengthen_later_timers(url: str, namespace: st
         await asyncio.gather(*working)
 
 
-async def test_large_commit_is_split_into_parts(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_journal_write_is_split_into_several_smaller_writes(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.COMMIT_PART_BYTES", 20_000)
     agent = Agent("clerk", lease=3.0)
     weights: list[int] = []

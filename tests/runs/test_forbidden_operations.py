@@ -93,13 +93,13 @@ def test_exit_in_a_workflow_fails_the_run_and_not_the_agent() -> None:
     assert World(Shape("exits", exits)).run()[0] == "failed"
 
 
-def test_invalid_input_fails_the_run_and_not_its_executor() -> None:
+def test_invalid_input_fails_the_run_and_not_the_agent() -> None:
     state, text = World(Shape("wants_more", wants_more)).run()
     assert state == "failed"
     assert "path" in text
 
 
-def test_closing_an_execution_leaves_no_task_on_the_outer_loop() -> None:
+def test_unloading_an_unfinished_run_leaves_no_asyncio_task_on_the_agent_loop() -> None:
     """A run that is parked in the middle of a saga or a group leaves no task behind."""
 
     async def outside() -> set[str]:
@@ -115,7 +115,7 @@ def test_closing_an_execution_leaves_no_task_on_the_outer_loop() -> None:
     assert asyncio.run(outside()) == set()
 
 
-def test_closing_an_execution_inside_a_saga_issues_no_compensation() -> None:
+def test_unloading_a_run_in_the_middle_of_a_saga_starts_no_compensation() -> None:
     """A run that is parked or lost has not ended."""
     world = World(SHAPES["saga"], 1)
     world.run()

@@ -55,7 +55,9 @@ async def test_fork_keeps_earlier_steps_and_reruns_the_rest(mesh: Mesh, serve: S
     assert (await run.head()).state == "failed"
 
 
-async def test_fork_of_a_running_run_reissues_its_open_commands(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_of_an_unfinished_run_starts_its_own_copies_of_the_pending_child_and_timer(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = library()
 
     @agent.workflow("kid")
@@ -199,7 +201,7 @@ async def _nobody(mesh: Mesh) -> bool:
     return not await mesh.agents()
 
 
-async def test_old_journal_replays_with_a_change_guarded_by_a_patch(mesh: Mesh) -> None:
+async def test_old_journal_replays_if_a_new_step_is_guarded_by_run_patched(mesh: Mesh) -> None:
     before, after = library(), library()
 
     @before.workflow("shelve")
@@ -267,7 +269,9 @@ async def test_run_start_can_be_delayed(mesh: Mesh, serve: Serve) -> None:
     await later.terminate()
 
 
-async def test_on_conflict_again_joins_an_open_run_and_restarts_a_finished_run(mesh: Mesh, serve: Serve) -> None:
+async def test_start_with_on_conflict_again_reuses_an_unfinished_run_and_restarts_a_finished_run(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("import", lease=2.0)
 
     @agent.workflow("import")

@@ -21,7 +21,9 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("commit", [1, 2])
 @pytest.mark.full
-async def test_open_commands_are_reissued_once_despite_a_kill(url: str, namespace: str, when: str, commit: int) -> None:
+async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
+    url: str, namespace: str, when: str, commit: int
+) -> None:
     words = [sys.executable, "-m", "tests.runs.crash_workflow", url, namespace]
     async with Mesh.connect(url, namespace=namespace) as mesh:
         agent = make_agent(url, namespace)

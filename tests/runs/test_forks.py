@@ -83,7 +83,7 @@ async def chain(run: Run) -> Any:
     return [one, side, kid, two, three, run.now().isoformat()]
 
 
-def test_fork_reissues_open_commands_under_the_new_id() -> None:
+def test_fork_enqueues_pending_tasks_again_under_its_own_run_id() -> None:
     world = World(Shape("chain", chain), ordered=True)
     world.run()
     journal = world.journal
@@ -107,7 +107,7 @@ def test_fork_reissues_open_commands_under_the_new_id() -> None:
     assert [id for id in fork.ids if "kid" in id or "side" in id] == []
 
 
-def test_signal_journaled_before_the_fork_step_is_carried_over_unread() -> None:
+def test_fork_receives_a_signal_that_was_still_unread_at_the_fork_point() -> None:
     """It was told while the step was on its way to the journal: the step was given before it was heard."""
 
     async def reads(run: Run) -> Any:
@@ -188,7 +188,7 @@ async def torn(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_fork_waits_for_calls_that_a_saga_cancelled_before_the_fork_point(seed: int) -> None:
+def test_fork_finishes_from_any_step_of_a_saga_that_cancelled_its_calls(seed: int) -> None:
     shape = Shape("torn", torn)
     world = World(shape, seed, crash=0.5)
     assert world.run() == ("succeeded", [-1, 4])
@@ -199,7 +199,9 @@ def test_fork_waits_for_calls_that_a_saga_cancelled_before_the_fork_point(seed: 
 
 
 @pytest.mark.parametrize(("close", "started"), [("abandon", 0), ("cancel", 1)])
-def test_fork_does_not_restart_an_abandoned_child(close: Any, started: int) -> None:
+def test_fork_restarts_an_unawaited_child_with_close_cancel_but_not_with_close_abandon(
+    close: Any, started: int
+) -> None:
     async def order(run: Run) -> Any:
         mail = await run.child("mail", wait=False, close=close)
         await run.step(int)

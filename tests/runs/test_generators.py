@@ -168,7 +168,7 @@ def test_run_closes_its_generators_before_it_ends(function: Callable[..., Any], 
         assert replayed(function, world.journal)[:2] == ([], [])
 
 
-def test_journal_from_an_earlier_release_ends_without_closing_generators() -> None:
+def test_old_journal_without_generator_cleanup_steps_replays_and_adds_no_steps() -> None:
     world = World(Shape("earlier", returns_inside), ordered=True)
     world.run()
     execution = execute(returns_inside, [*world.journal[:3], world.journal[-1]])
@@ -196,7 +196,7 @@ def test_run_ends_although_a_finally_block_awaits_a_cancelled_task() -> None:
 
 
 @pytest.mark.parametrize("by", ["new tasks", "a task from before"])
-def test_finally_block_after_continue_as_new_receives_signals_through_other_tasks(by: str) -> None:
+def test_asyncio_tasks_awaited_in_a_finally_block_still_receive_signals_after_continue_as_new(by: str) -> None:
     async def renews(run: Run, again: bool = False) -> bool:
         if again:
             return True

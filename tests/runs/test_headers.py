@@ -58,7 +58,7 @@ async def test_tasks_and_children_inherit_headers_unless_the_call_overrides_them
     assert_replays(agent, await run.history(), id=run.id)
 
 
-async def test_headers_that_an_earlier_release_stored_only_in_the_record_are_read(mesh: Mesh, serve: Serve) -> None:
+async def test_run_whose_headers_are_stored_in_the_old_format_still_gets_its_headers(mesh: Mesh, serve: Serve) -> None:
     run = await mesh.start("inner", id="old")
     await mesh.store.command("HSET", mesh.keys.run("old"), "header.tenant", "acme")
     await serve(_agent())

@@ -59,7 +59,7 @@ socket.socket().close()
 """
 
 
-def test_patches_are_installed_once_by_the_first_execution() -> None:
+def test_standard_library_is_patched_once_when_a_workflow_first_runs_and_not_on_import() -> None:
     # -I starts a fresh interpreter instead of a fork of this one.
     result = subprocess.run(
         [sys.executable, "-I", "-c", PROGRAM], capture_output=True, text=True, cwd=Path(__file__).parents[2]

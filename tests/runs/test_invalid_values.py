@@ -26,7 +26,9 @@ class Stop:
 
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize("value", ["signal", "update", "result"])
-async def test_invalid_value_does_not_restart_a_running_step(mesh: Mesh, serve: Serve, value: str, once: bool) -> None:
+async def test_invalid_signal_update_or_task_result_does_not_restart_a_running_step(
+    mesh: Mesh, serve: Serve, value: str, once: bool
+) -> None:
     agent, begun, go = Agent("a"), [], threading.Event()
 
     def charge() -> None:
@@ -64,7 +66,7 @@ async def test_invalid_value_does_not_restart_a_running_step(mesh: Mesh, serve: 
 
 
 @pytest.mark.parametrize("releases", [1, 2])
-async def test_invalid_signal_during_a_commit_is_skipped_and_the_run_continues(
+async def test_invalid_signal_during_a_journal_write_is_skipped_and_the_run_continues(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, releases: int
 ) -> None:
     commit, sent = Journal.commit, list[int]()
@@ -96,7 +98,7 @@ async def test_invalid_signal_during_a_commit_is_skipped_and_the_run_continues(
 
 
 @pytest.mark.parametrize("once", [False, True])
-async def test_invalid_value_during_a_drain_lets_the_run_finish_on_another_agent(
+async def test_run_that_gets_an_invalid_signal_during_a_drain_finishes_on_another_agent(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, once: bool
 ) -> None:
     old, new, begun, go = Agent("old"), Agent("new"), threading.Event(), threading.Event()

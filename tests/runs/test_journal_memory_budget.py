@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 MB = 1_000_000
 
 
-async def test_budget_admits_waiters_in_arrival_order() -> None:
+async def test_memory_reservations_are_granted_in_request_order() -> None:
     space, inside = JournalMemory(10), []
 
     async def come(weight: int) -> None:
@@ -41,7 +41,7 @@ async def test_budget_admits_waiters_in_arrival_order() -> None:
     assert space.reserved == 10
 
 
-async def test_journal_larger_than_the_budget_is_admitted_alone() -> None:
+async def test_journal_larger_than_the_budget_loads_once_no_other_journal_is_in_memory() -> None:
     space = JournalMemory(10)
     await space.reserve(1)
     large = asyncio.create_task(space.reserve(50))
@@ -57,7 +57,7 @@ async def test_journal_larger_than_the_budget_is_admitted_alone() -> None:
     assert space.reserved == 1
 
 
-async def test_cancelled_waiter_takes_no_budget() -> None:
+async def test_cancelled_memory_reservation_uses_none_of_the_budget() -> None:
     space = JournalMemory(10)
     await space.reserve(10)
     line = [asyncio.create_task(space.reserve(10)) for _ in range(3)]
@@ -92,7 +92,9 @@ async def test_slow_run_that_holds_the_memory_budget_delays_other_runs_only_once
     await asyncio.wait_for(space.reserve(10), 5)
 
 
-async def test_a_slow_download_is_not_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_run_is_not_loaded_over_budget_while_another_journal_is_still_downloading(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.01)
     space = JournalMemory(10)
     await space.reserve(10)

@@ -63,7 +63,7 @@ def press_of() -> Any:
     return printer().workflows["press"].function
 
 
-async def test_continue_as_new_keeps_no_stale_large_values(mesh: Mesh) -> None:
+async def test_continue_as_new_deletes_large_values_that_the_new_journal_does_not_use(mesh: Mesh) -> None:
     run = await mesh.start("press", manuscript=BOOK, rounds=1, id="anew")
     await run.signal("review", "good")
     await run.signal("review", BOOK)
@@ -159,7 +159,7 @@ async def test_last_of_many_status_updates_wins_and_an_oversized_status_raises(
 
 
 @pytest.mark.leaves_work
-async def test_run_that_emits_too_much_without_waiting_gets_stuck(
+async def test_run_gets_stuck_if_it_emits_too_many_bytes_between_two_awaits(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(run_committer, "MAX_COMMIT_BYTES", 3 * len(BOOK))

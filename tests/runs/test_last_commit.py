@@ -14,7 +14,7 @@ from tests.support.serving import serving
 
 
 @pytest.mark.parametrize("early", [0, 1])
-async def test_signals_that_race_with_the_last_commit_stay_unread(
+async def test_signals_that_arrive_as_a_run_finishes_are_recorded_as_unread_and_do_not_change_its_result(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, early: int
 ) -> None:
     agent, send, alive = Agent("shop"), Journal.commit, list[int]()

@@ -88,7 +88,7 @@ async def test_error_data_of_a_library_step_is_the_same_in_a_replay(
     assert seen == [("OSError", data)] * 2
 
 
-async def test_section_replays_with_extra_asyncio_tasks_but_not_with_changed_dependencies(
+async def test_run_section_block_replays_with_added_asyncio_tasks_but_not_with_a_changed_step_fingerprint(
     mesh: Mesh, serve: Serve
 ) -> None:
     def version(extra_tasks: int, model: str) -> Agent:
@@ -115,7 +115,7 @@ async def test_section_replays_with_extra_asyncio_tasks_but_not_with_changed_dep
 
 
 @pytest.mark.parametrize("name", ["", "0.1", "c2", "two words"])
-async def test_a_section_name_cannot_look_like_a_task_path(mesh: Mesh, serve: Serve, name: str) -> None:
+async def test_invalid_section_name_fails_the_run(mesh: Mesh, serve: Serve, name: str) -> None:
     async def job(run: Run) -> None:
         with run.section(name):
             pass
@@ -125,7 +125,9 @@ async def test_a_section_name_cannot_look_like_a_task_path(mesh: Mesh, serve: Se
         await (await mesh.start("job")).result(20)
 
 
-async def test_a_saga_waits_for_a_cancelled_call_in_a_section(mesh: Mesh, serve: Serve) -> None:
+async def test_compensation_starts_only_after_a_cancelled_call_in_a_run_section_block_has_ended(
+    mesh: Mesh, serve: Serve
+) -> None:
     events: list[str] = []
     started = asyncio.Event()
 
@@ -164,7 +166,7 @@ async def test_a_saga_waits_for_a_cancelled_call_in_a_section(mesh: Mesh, serve:
     assert "patched/undo-after-calls" in [record.get("path") for record in await handle.history()]
 
 
-async def test_section_runs_executor_calls_inline_only_with_inline_threads(mesh: Mesh, serve: Serve) -> None:
+async def test_to_thread_in_a_run_section_block_raises_unless_inline_threads_is_set(mesh: Mesh, serve: Serve) -> None:
     async def job(run: Run) -> bool:
         with run.section("graph"), pytest.raises(RuntimeError, match="cannot use threads or executors"):
             await asyncio.to_thread(int)
@@ -199,7 +201,9 @@ async def test_asyncio_wait_in_a_section_orders_eager_tasks_deterministically(me
     assert await handle.result(20) == list(range(12))
 
 
-async def test_chunks_arrive_while_the_step_runs_and_a_retry_restarts_them(mesh: Mesh, serve: Serve) -> None:
+async def test_step_output_streams_while_the_step_runs_and_a_failed_attempt_adds_a_restart_marker(
+    mesh: Mesh, serve: Serve
+) -> None:
     read, attempts = threading.Event(), iter([False, True])
 
     def first_attempt_fails() -> None:

@@ -31,7 +31,7 @@ def nothing_of_others() -> None:
     collect_what_others_left()
 
 
-async def test_driver_task_is_not_current_while_workflow_code_runs() -> None:
+async def test_agent_asyncio_task_is_not_the_current_task_while_workflow_code_runs() -> None:
     """A thread has one current task: from Python 3.14 on no other can be entered meanwhile, so a workflow would not
     move at all.
     """
@@ -59,7 +59,7 @@ async def test_every_sample_workflow_can_execute_inside_a_running_asyncio_task()
         assert asyncio.current_task() is mine
 
 
-async def test_driver_task_is_current_again_after_a_workflow_fails() -> None:
+async def test_agent_asyncio_task_is_the_current_task_again_after_a_workflow_fails() -> None:
     mine = asyncio.current_task()
 
     async def broken(run: Run) -> None:
@@ -71,7 +71,7 @@ async def test_driver_task_is_current_again_after_a_workflow_fails() -> None:
     assert asyncio.current_task() is mine
 
 
-async def test_task_runs_in_the_context_passed_to_it() -> None:
+async def test_asyncio_task_in_a_workflow_uses_the_contextvars_context_passed_to_it() -> None:
     name = ContextVar("name", default="")
 
     async def sets(run: Run) -> list[str]:
@@ -124,7 +124,7 @@ def test_deeply_nested_exception_group_fails_the_run_with_its_cause(undo: bool) 
     assert "ValueError: the cause" in why
 
 
-def test_continue_as_new_is_found_in_a_nested_exception_group() -> None:
+def test_continue_as_new_is_recognized_inside_deeply_nested_exception_groups() -> None:
     wish = ContinueAsNew({})
     error: BaseException = wish
     for _ in range(5_000):
@@ -158,7 +158,7 @@ async def fails_aside(run: Run) -> str:
     return "ended"
 
 
-def test_unretrieved_task_error_is_logged_once_and_not_in_a_replay() -> None:
+def test_unretrieved_asyncio_task_error_is_logged_once_and_not_again_in_a_replay() -> None:
     said: list[tuple[str, BaseException | None]] = []
     world = World(Shape("fails", fails_aside), ordered=True)
     world.report = lambda *what: said.append(what[:2])
@@ -175,7 +175,7 @@ def test_unretrieved_task_error_is_logged_once_and_not_in_a_replay() -> None:
 # -- what an ended run leaves behind
 
 
-def test_leftover_tasks_are_unwound_on_the_run_loop_at_the_end() -> None:
+def test_unfinished_asyncio_tasks_run_their_finally_blocks_on_the_workflow_loop_when_the_run_ends() -> None:
     seen: list[Any] = []
 
     async def leaves(run: Run) -> str:
@@ -240,7 +240,7 @@ async def leaves_generators(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_abandoned_generator_is_closed_as_in_asyncio(seed: int) -> None:
+def test_unfinished_async_generator_in_a_workflow_is_closed_and_the_run_replays(seed: int) -> None:
     world = World(Shape("leaves_generators", leaves_generators), seed)
     state, log = world.run()
     assert state == "succeeded"
@@ -288,7 +288,7 @@ def test_finalizers_during_an_activation_cannot_affect_the_run() -> None:
     assert len([one for one in seen if "only workflow code may use the Run" in str(one)]) == 3
 
 
-def test_unreferenced_task_is_not_garbage_collected() -> None:
+def test_unreferenced_asyncio_task_in_a_workflow_is_not_garbage_collected() -> None:
     async def forgets(run: Run) -> Any:
         log: list[Any] = []
 
@@ -321,7 +321,7 @@ def test_replay_yields_between_cpu_heavy_steps() -> None:
     assert {execution.cursor.consumed for _ in execution.replaying(world.journal, True)} >= {1, 2, 3, 4}
 
 
-def test_a_future_that_outlives_its_execution_still_reports_its_error() -> None:
+def test_unretrieved_future_error_is_reported_even_if_the_future_is_freed_after_the_run_is_unloaded() -> None:
     kept: list[asyncio.Future[None]] = []
 
     async def keeps(run: Run) -> None:

@@ -71,7 +71,7 @@ async def mended(mesh: Mesh) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("shards", [1, 3])
 @pytest.mark.full
-async def test_wait_for_lost_data_is_reported_and_repaired(
+async def test_run_waiting_for_a_deleted_task_timer_or_child_is_detected_and_resumed(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 1e9)
@@ -119,7 +119,7 @@ async def test_wait_for_lost_data_is_reported_and_repaired(
         await working
 
 
-async def test_lost_wakeup_is_restored(url: str, namespace: str) -> None:
+async def test_run_whose_queue_entry_was_deleted_is_queued_again(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         run = await mesh.start("waits", id="wake", what="wake")
         await mesh.store.command("DEL", mesh.keys.runs("waits"))
@@ -133,7 +133,7 @@ async def test_lost_wakeup_is_restored(url: str, namespace: str) -> None:
         await working
 
 
-async def test_agents_repair_lost_waits_automatically(
+async def test_agent_automatically_resumes_a_run_that_waits_for_a_deleted_task(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.liveness.maintenance.AUDIT_INTERVAL_S", 0.1)
@@ -197,7 +197,9 @@ async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespa
 
 
 @pytest.mark.parametrize("lost", ["entry", "time"])
-async def test_step_fails_if_the_stream_entry_of_its_task_was_lost(mesh: Mesh, lost: str) -> None:
+async def test_step_fails_if_the_queue_entry_of_its_task_was_lost_unless_the_task_is_delayed(
+    mesh: Mesh, lost: str
+) -> None:
     run, agent = await mesh.start("waits", id="task", what="task"), waiter()
     async with working(mesh, agent):
         (target,) = await eventually(lambda: open_ones(mesh))

@@ -153,7 +153,7 @@ async def test_any_exception_in_a_child_workflow_reaches_its_parent(mesh: Mesh, 
     assert "no error" not in said
 
 
-async def test_spurious_cancelled_error_fails_the_run(
+async def test_uncaught_cancelled_error_fails_a_run_that_was_never_cancelled(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("leaking")
@@ -243,7 +243,7 @@ async def _under_a_timeout() -> None:
 
 @pytest.mark.parametrize("retries", [0, 1])
 @pytest.mark.parametrize("worst", [_waits, _raises, _returns, _takes_back, _in_a_group, _under_a_timeout])
-async def test_step_that_cancels_its_own_task_gets_an_outcome(
+async def test_step_that_cancels_its_own_asyncio_task_returns_or_fails_instead_of_hanging(
     mesh: Mesh, serve: Serve, worst: Callable[[], Any], retries: int
 ) -> None:
     agent = Agent("selfish", lease=2.0)
@@ -263,7 +263,7 @@ async def test_step_that_cancels_its_own_task_gets_an_outcome(
         assert result.startswith(("CancelledError (note: the code cancelled itself", "ValueError: as well"))
 
 
-async def test_step_cancelled_externally_before_it_starts_fails(mesh: Mesh, serve: Serve) -> None:
+async def test_step_fails_if_other_code_cancels_its_asyncio_task_before_it_starts(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("hostile", lease=2.0)
 
     async def cancels_the_next() -> None:
@@ -393,7 +393,9 @@ async def test_one_failing_item_does_not_fail_its_batch(mesh: Mesh) -> None:
     assert len(sent) < 20
 
 
-async def test_step_waiting_for_another_run_does_not_starve_it_of_threads(mesh: Mesh, serve: Serve) -> None:
+async def test_steps_that_block_on_other_runs_leave_threads_for_the_steps_of_those_runs(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("narrow", lease=3.0, slots=1)
     loop = asyncio.get_running_loop()
 

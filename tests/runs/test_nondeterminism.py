@@ -23,7 +23,7 @@ async def first_version(run: Run) -> Any:
     return [one, two, three, await run.step(len, "four")]
 
 
-def test_input_rejected_by_changed_code_is_reported_as_the_cause() -> None:
+def test_non_determinism_error_includes_the_type_error_if_changed_code_rejects_the_run_input() -> None:
     async def before(run: Run, page: int = 1) -> None:
         await run.call("echo", v=page)
 
@@ -157,7 +157,7 @@ CHANGED = [
 
 
 @pytest.mark.parametrize("changed", CHANGED, ids=lambda function: function.__name__)
-def test_changed_code_raises_non_determinism_and_issues_no_commands(changed: Function) -> None:
+def test_replay_with_changed_steps_raises_non_determinism_with_the_source_location(changed: Function) -> None:
     world = World(Shape("first_version", first_version))
     world.run()
     with pytest.raises(NonDeterminism) as told:
@@ -181,7 +181,7 @@ def test_changed_code_raises_non_determinism_and_issues_no_commands(changed: Fun
     assert "told" in seen or changed in (added_at_the_end, removed_at_the_end)
 
 
-def test_non_determinism_names_the_line_that_issued_the_command() -> None:
+def test_non_determinism_error_names_the_source_line_of_the_mismatched_step() -> None:
     world = World(Shape("first_version", first_version))
     world.run()
     with pytest.raises(NonDeterminism) as told:
@@ -214,7 +214,7 @@ async def patched_first(run: Run) -> Any:
 
 @pytest.mark.parametrize("changed", [with_patch, patched_first], ids=lambda function: function.__name__)
 @pytest.mark.parametrize("crash", [0.0, 1.0])
-def test_patch_lets_both_old_and_new_runs_finish(changed: Function, crash: float) -> None:
+def test_run_patched_lets_both_old_and_new_runs_finish(changed: Function, crash: float) -> None:
     world = World(Shape("unpatched", unpatched))
     old = world.run()
     execute(changed, world.journal)

@@ -260,11 +260,11 @@ class Application:
         return len(self.cart.items)
 
 
-def test_instance_of_a_workflow_method_is_passed_by_reference() -> None:
+def test_self_of_a_workflow_defined_as_a_method_is_passed_to_steps_by_reference() -> None:
     assert World(Shape("buy", Application().buy)).run() == ("succeeded", 2)
 
 
-def test_shared_iterator_is_rejected_at_any_depth() -> None:
+def test_step_rejects_an_iterator_that_the_workflow_still_holds_in_a_nested_container() -> None:
     async def reads(run: Run) -> Any:
         held = {"rows": [iter([1, 2])]}
         with pytest.raises(ConfigError, match="give the step a list"):
@@ -274,7 +274,7 @@ def test_shared_iterator_is_rejected_at_any_depth() -> None:
     assert World(Shape("reads", reads)).run() == ("succeeded", [3, 3])
 
 
-async def test_inspecting_workflow_variables_does_not_keep_them_alive(mesh: Mesh) -> None:
+async def test_passing_arguments_to_a_step_does_not_keep_other_workflow_variables_alive(mesh: Mesh) -> None:
     """A generator that the workflow drops ends at once, live as in a replay."""
     agent = Agent("drops")
 

@@ -161,7 +161,7 @@ def test_finishing_runs_every_cleanup_block_once() -> None:
     assert deep.ran.count("async generator") == 1
 
 
-def test_sample_workflows_can_be_unloaded_after_any_record() -> None:
+def test_sample_workflows_unload_without_errors_at_any_point_in_their_journals() -> None:
     for shape in SHAPES.values():
         world = World(shape, 3)
         world.run()
@@ -171,7 +171,9 @@ def test_sample_workflows_can_be_unloaded_after_any_record() -> None:
     gc.collect()
 
 
-def test_coroutines_are_closed_normally_if_dropping_is_unsupported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parking_runs_finally_blocks_if_python_cannot_discard_coroutines_without_closing_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     assert coroutine_drop._works()
     monkeypatch.setattr(coroutine_drop, "_works", lambda: False)
     deep = Deep()

@@ -37,7 +37,9 @@ async def suspects(url: str, namespace: str, deaths: int, begun: list[str], go: 
             yield mesh
 
 
-async def test_suspect_runs_start_one_at_a_time(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_runs_whose_agents_crashed_repeatedly_restart_one_at_a_time(
+    url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
     begun: list[str] = []
     go = asyncio.Event()
@@ -57,7 +59,7 @@ async def test_suspect_runs_start_one_at_a_time(url: str, namespace: str, monkey
         assert not {"deaths", "tried"} & (await mesh.run("a").head()).fields.keys()
 
 
-async def test_suspect_run_does_not_block_other_suspects_for_long(
+async def test_slow_run_delays_other_runs_suspected_of_crashing_agents_only_for_a_limited_time(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 0.01)
@@ -67,7 +69,7 @@ async def test_suspect_run_does_not_block_other_suspects_for_long(
         await eventually(lambda: len(begun) == 3)
 
 
-async def test_single_agent_death_does_not_make_a_run_suspect(
+async def test_runs_whose_agent_crashed_only_once_restart_concurrently(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)
@@ -78,7 +80,7 @@ async def test_single_agent_death_does_not_make_a_run_suspect(
 
 
 @pytest.mark.parametrize(("seconds", "deaths"), [(600, "1"), (0, None)])
-async def test_timer_does_not_immediately_reset_the_crash_count_of_a_run_with_a_crashing_step(
+async def test_crash_count_of_a_run_is_not_reset_by_other_progress_while_a_recent_step_still_runs(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED_S", seconds)

@@ -29,7 +29,9 @@ def surroundings() -> list[Any]:
     return [type(sys.stdout).__name__, type(sys.stderr).__name__, warnings.filters[0][0], warnings.showwarning.__name__]
 
 
-async def test_parked_run_does_not_redirect_process_output_or_warnings(mesh: Mesh, serve: Serve) -> None:
+async def test_stdout_and_warning_redirection_in_a_parked_run_does_not_affect_other_handlers(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("library", lease=2.0)
 
     @agent.workflow("quiet")
@@ -113,7 +115,9 @@ async def test_workflow_can_log_through_a_handler_that_uses_forbidden_operations
         log.removeHandler(handler)
 
 
-async def test_module_level_lock_fails_runs_instead_of_hanging_them(mesh: Mesh, serve: Serve) -> None:
+async def test_runs_that_share_an_asyncio_semaphore_fail_or_get_stuck_instead_of_hanging(
+    mesh: Mesh, serve: Serve
+) -> None:
     """Each parked run would keep its place, and the last ones would wait for ever."""
     agent, limit = Agent("limits", lease=2.0), asyncio.Semaphore(3)
 

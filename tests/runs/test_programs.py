@@ -75,7 +75,7 @@ def test_invariant_and_crash_tests_pass_on_every_python_version(version: str, tm
     pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}" for name in WITH_SERVER), timeout=600)
 
 
-def test_generator_covers_every_construct() -> None:
+def test_random_program_generator_produces_every_kind_of_workflow_construct() -> None:
     seen: set[str] = set()
 
     def look(node: object) -> None:

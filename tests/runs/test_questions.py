@@ -124,7 +124,7 @@ async def test_questions_can_be_filtered_by_recipient(mesh: Mesh, serve: Serve) 
     assert await runs[0].result(10) == [["One?"], ["Two?"], ["Three?"]]
 
 
-async def test_answer_is_validated_and_built_from_the_annotation(mesh: Mesh, serve: Serve) -> None:
+async def test_answer_is_validated_against_the_question_schema_and_deserialized(mesh: Mesh, serve: Serve) -> None:
     agent, got = library(), list[Any]()
 
     @agent.workflow("typed")
@@ -191,7 +191,7 @@ async def test_an_operator_may_skip_a_question(mesh: Mesh, serve: Serve) -> None
         await mesh.inbox.answer("r7/ask.0", "refund")
 
 
-async def test_fork_keeps_an_earlier_answer_or_asks_again(mesh: Mesh, serve: Serve) -> None:
+async def test_fork_after_a_question_keeps_the_answer_and_fork_before_it_asks_again(mesh: Mesh, serve: Serve) -> None:
     await serve(till())
     run = await mesh.start("refund", id="r7")
     await asked(mesh, "r7")
@@ -227,7 +227,9 @@ async def test_fork_gets_its_own_copy_of_an_open_question(mesh: Mesh, serve: Ser
     assert [await run.result(10), await fork.result(10)] == [["one", 1, "one"], ["two", 1, "two"]]
 
 
-async def test_late_answer_does_not_reach_the_question_of_a_later_generation(mesh: Mesh, serve: Serve) -> None:
+async def test_late_answer_is_not_applied_to_a_question_asked_after_continue_as_new_or_a_restart(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = library()
 
     @agent.workflow("daily")

@@ -35,7 +35,7 @@ async def release(mesh: Mesh, workflow: Callable[..., Any]) -> AsyncIterator[Non
     await working
 
 
-async def test_adding_or_removing_emits_does_not_shift_later_chunks(mesh: Mesh) -> None:
+async def test_deploy_that_adds_or_removes_emit_calls_neither_loses_nor_repeats_streamed_values(mesh: Mesh) -> None:
     def giving(*first: str) -> Callable[..., Any]:
         async def order(run: Run) -> None:
             for word in first:
@@ -108,7 +108,9 @@ async def test_rejected_update_stays_rejected_in_a_replay(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("what", ["the timeout of a signal", "a call"])
 @pytest.mark.leaves_work
-async def test_awaiting_a_previously_cancelled_command_makes_the_run_stuck(mesh: Mesh, what: str) -> None:
+async def test_run_gets_stuck_if_new_code_awaits_a_step_that_the_journal_records_as_cancelled(
+    mesh: Mesh, what: str
+) -> None:
     """Nothing would ever come."""
 
     def ordering(new: bool) -> Callable[..., Any]:
@@ -144,7 +146,9 @@ class PaidByVoucher(Paid):
     voucher: str = ""
 
 
-async def test_value_rejected_by_old_code_is_left_to_a_new_agent(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_input_or_signal_that_an_old_agent_cannot_deserialize_is_handled_by_a_newer_agent(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Old and new agents work side by side: the first one that reads it may be an old one."""
 
     async def old(run: Run, n: int = 0) -> int:
@@ -224,7 +228,7 @@ async def waits_for_go(run: RunHandle[Any]) -> bool:
     return head.state == "parked" and "go" in head.fields.get("waits", "")
 
 
-async def test_workflow_catches_a_validation_failure_exactly_once(mesh: Mesh) -> None:
+async def test_step_result_that_fails_validation_raises_step_failed_in_the_workflow_exactly_once(mesh: Mesh) -> None:
     """Agents with other types are asked for before."""
     seen: list[str] = []
 
@@ -247,7 +251,7 @@ class Login(BaseModel):
     id: UUID = Field(default_factory=uuid4)
 
 
-async def test_value_that_cannot_be_reserialized_is_used_as_received(mesh: Mesh) -> None:
+async def test_secret_str_in_a_run_input_or_signal_reaches_the_workflow_unmasked(mesh: Mesh) -> None:
     async def order(run: Run, first: Login) -> list[str]:
         return [one.password.get_secret_value() for one in (first, await run.signal("also", as_type=Login))]
 
@@ -268,7 +272,9 @@ def counting(price: Callable[[Run, int], int]) -> Callable[..., Any]:
 
 
 @pytest.mark.parametrize("items", [[10], [10, 20]])
-async def test_patch_skips_code_that_an_old_run_passed_without_a_command(mesh: Mesh, items: list[int]) -> None:
+async def test_run_patched_is_false_for_an_old_run_that_passed_that_point_without_starting_a_step(
+    mesh: Mesh, items: list[int]
+) -> None:
     signals = [("item", item) for item in items]
     async with release(mesh, counting(lambda run, item: item)):
         old = await mesh.start("order", signals=signals)
@@ -352,7 +358,9 @@ async def listening(run: Run, slip: Slip) -> None:
 @pytest.mark.every_case
 @pytest.mark.parametrize("steps", [0, 1])
 @pytest.mark.parametrize("shape", [at_first, compensating, by_a_step, by_a_write, catching, listening])
-async def test_changed_code_cannot_skip_the_signal_that_a_run_waited_for(mesh: Mesh, shape: Any, steps: int) -> None:
+async def test_run_gets_stuck_if_new_code_raises_before_the_signal_wait_that_the_run_had_reached(
+    mesh: Mesh, shape: Any, steps: int
+) -> None:
     def ordering(parts: int) -> Callable[..., Any]:
         async def order(run: Run) -> None:
             for _ in range(steps):
@@ -375,7 +383,7 @@ async def test_changed_code_cannot_skip_the_signal_that_a_run_waited_for(mesh: M
         await run.result(20)
 
 
-async def test_release_can_rename_a_signal_and_patch_a_step_before_the_first_wait(mesh: Mesh) -> None:
+async def test_parked_run_finishes_after_a_deploy_renames_its_signal_and_adds_a_run_patched_step(mesh: Mesh) -> None:
     def ordering(name: str, new: bool) -> Callable[..., Any]:
         async def order(run: Run) -> str:
             more = await run.step(str, "checked, ") if new and run.patched("check") else ""
@@ -393,7 +401,7 @@ async def test_release_can_rename_a_signal_and_patch_a_step_before_the_first_wai
         assert await mesh.results(runs, timeout=20) == ["late", "early"]
 
 
-async def test_continue_as_new_with_unread_signals_still_takes_the_patched_branch(mesh: Mesh) -> None:
+async def test_run_patched_is_true_after_continue_as_new_with_unread_signals(mesh: Mesh) -> None:
     async def order(run: Run, first: bool = True) -> bool:
         await run.signal("go")
         if first:
@@ -431,7 +439,7 @@ async def test_reordered_steps_make_the_run_stuck(mesh: Mesh, step: Any, forked:
         await reaches(run, "stuck")
 
 
-async def test_different_release_directory_or_fork_input_still_replays(mesh: Mesh) -> None:
+async def test_step_argument_changed_by_a_new_install_path_or_fork_input_does_not_break_replay(mesh: Mesh) -> None:
     def ordering(folder: str) -> Callable[..., Any]:
         async def order(run: Run, year: int) -> str:
             await run.step(Path(folder, "template").exists)
@@ -453,7 +461,9 @@ async def test_different_release_directory_or_fork_input_still_replays(mesh: Mes
             assert await run.result(20) == "2026"
 
 
-async def test_run_from_before_compensation_checks_continues(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_that_registered_an_invalid_compensation_under_an_older_version_still_finishes(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def order(run: Run) -> str:
         async with run.saga() as saga:
             saga.undo("refund", priority="urgent")

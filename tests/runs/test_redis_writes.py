@@ -54,7 +54,7 @@ async def test_run_applies_its_redis_writes_once(mesh: Mesh, serve: Serve, redis
     await redis.delete(key, f"{key}-log", f"{key}-last")
 
 
-async def test_journal_that_uses_run_keys_replays_without_redis(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_that_calls_run_key_replays_without_redis(mesh: Mesh, serve: Serve) -> None:
     agent = shop()
 
     @agent.workflow("named")
@@ -142,7 +142,9 @@ async def test_a_loop_of_writes_can_be_cancelled(mesh: Mesh, serve: Serve) -> No
 
 
 @pytest.mark.full
-async def test_endless_write_loop_makes_the_run_stuck_but_not_the_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_endless_loop_in_a_workflow_makes_the_run_stuck_and_the_agent_keeps_working(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = shop()
 
     @agent.workflow("mill")
@@ -229,7 +231,7 @@ async def test_non_utf8_reply_fails_the_step(mesh: Mesh, serve: Serve, redis: Re
     assert [record["what"] for record in await run.history()][:2] == ["start", "step"]
 
 
-async def test_changed_write_raises_non_determinism(mesh: Mesh, serve: Serve, redis: Redis) -> None:
+async def test_replay_with_a_changed_redis_write_raises_non_determinism(mesh: Mesh, serve: Serve, redis: Redis) -> None:
     await serve(shop())
     run = await mesh.start("sale", name="milk")
     key, _, _ = await run.result(10)

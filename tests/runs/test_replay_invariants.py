@@ -81,7 +81,9 @@ def test_resuming_from_any_prefix_gives_the_same_outcome(name: str, seed: int) -
 
 @EACH
 @pytest.mark.parametrize("crash", [0.0, 0.3, 1.0])
-def test_any_event_order_gives_an_outcome_that_replays(name: str, crash: float, pytestconfig: pytest.Config) -> None:
+def test_workflow_replays_to_the_same_outcome_whatever_order_its_steps_finished_in(
+    name: str, crash: float, pytestconfig: pytest.Config
+) -> None:
     shape = SHAPES[name]
     for seed in range(25 if pytestconfig.getoption("--slow", False) else 8):
         world = World(shape, f"{seed}/{crash}", crash=min(crash, 0.9) if name in ("local", "once") else crash)
@@ -98,7 +100,7 @@ def test_any_event_order_gives_an_outcome_that_replays(name: str, crash: float, 
 
 
 @EACH
-def test_executor_crashes_do_not_change_the_outcome(name: str) -> None:
+def test_agent_crashes_do_not_change_the_outcome_of_a_run(name: str) -> None:
     """In one order of answers, an executor lost at every turn comes to the result of one that never was lost."""
     if name == "once":
         return
@@ -107,7 +109,7 @@ def test_executor_crashes_do_not_change_the_outcome(name: str) -> None:
     assert World(shape, 1, ordered=True).run() == World(shape, 1, ordered=True, crash=crash).run()
 
 
-def test_command_paths_are_unique_within_a_run() -> None:
+def test_each_step_has_a_unique_path_in_the_journal_of_its_run() -> None:
     for shape in SHAPES.values():
         for seed in SEEDS:
             world = World(shape, seed)

@@ -101,7 +101,7 @@ async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(m
     await mesh.store.command("DEL", mesh.keys.user("count", mesh.keys.shard_of("r")))
 
 
-async def test_retry_keeps_earlier_handled_failures_and_discards_the_steps_of_the_final_error_handler(
+async def test_retry_reruns_the_step_that_failed_the_run_but_not_earlier_failures_that_were_handled(
     mesh: Mesh, serve: Serve
 ) -> None:
     async def flow(run: Run) -> Any:
@@ -200,7 +200,9 @@ async def test_retry_can_ask_a_new_question_in_place_of_an_answered_question(mes
     assert await run.result(WAIT) == "ship"
 
 
-async def test_timer_from_an_error_handler_does_not_end_a_sleep_after_the_retry(mesh: Mesh, serve: Serve) -> None:
+async def test_sleep_after_a_retry_does_not_reuse_the_fired_timer_of_the_earlier_except_block(
+    mesh: Mesh, serve: Serve
+) -> None:
     async def flow(run: Run) -> None:
         try:
             await run.call("work", n=1)
@@ -220,7 +222,7 @@ async def test_timer_from_an_error_handler_does_not_end_a_sleep_after_the_retry(
     await run.terminate()
 
 
-async def test_result_wait_ignores_the_failure_from_before_the_retry(mesh: Mesh, serve: Serve) -> None:
+async def test_waiting_for_the_result_of_a_retried_run_ignores_its_earlier_failure(mesh: Mesh, serve: Serve) -> None:
     async def flow(run: Run) -> Any:
         await run.call("work", n=1)
         return await run.signal("go")
@@ -256,7 +258,7 @@ async def test_a_bug_in_the_workflow_is_retried_with_the_fixed_code(mesh: Mesh, 
     assert await shop.retried(run) == 5
 
 
-async def test_a_failed_fork_is_retried(mesh: Mesh, serve: Serve) -> None:
+async def test_failed_fork_can_be_retried(mesh: Mesh, serve: Serve) -> None:
     async def flow(run: Run) -> Any:
         return await run.map("work", [{"n": n} for n in range(2)])
 

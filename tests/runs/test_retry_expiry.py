@@ -53,7 +53,7 @@ async def test_failed_descendants_are_kept_as_long_as_the_failed_run(mesh, serve
 
 
 @pytest.mark.parametrize("continues_as_new", [False, True], ids=["succeeds", "continues as new"])
-async def test_failed_child_returns_to_its_own_retention_once_its_parent_cannot_be_retried(
+async def test_failed_child_is_kept_past_its_own_retention_only_while_its_parent_can_be_retried(
     mesh, serve, continues_as_new
 ):
     bank = Bank("a")

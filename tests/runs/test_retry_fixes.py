@@ -55,7 +55,7 @@ async def test_retry_applies_corrected_arguments_to_tasks_that_the_failure_cance
 
 
 @pytest.mark.parametrize("added", ["task", "local step", "sleep"])
-async def test_retry_allows_a_new_step_before_the_failed_call_although_another_branch_continued(
+async def test_retry_succeeds_if_the_fix_adds_a_step_before_the_failed_call_in_one_of_two_branches(
     mesh, serve, release, added
 ):
     bank = Bank("a")
@@ -187,7 +187,7 @@ async def test_retry_gets_stuck_if_a_call_inserted_into_a_loop_would_shift_the_r
     await run.terminate()
 
 
-async def test_retry_after_a_workflow_bug_does_not_repeat_the_error_handler(mesh, serve, release, caplog):
+async def test_retry_after_a_workflow_bug_does_not_repeat_the_steps_of_the_except_block(mesh, serve, release, caplog):
     bank = Bank()
 
     async def flow(run: Run):
@@ -207,7 +207,7 @@ async def test_retry_after_a_workflow_bug_does_not_repeat_the_error_handler(mesh
     assert bank.effects == ["a", "alert", "rate 1"]
 
 
-async def test_retry_reruns_a_successful_step_that_the_workflow_blamed_for_the_failure(mesh, serve):
+async def test_retry_reruns_a_successful_step_that_run_blame_marked_as_the_cause_of_the_failure(mesh, serve):
     bank, answers = Bank(), iter(["nonsense", "42"])
 
     async def ask_model():

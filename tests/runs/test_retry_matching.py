@@ -65,7 +65,7 @@ async def test_retry_keeps_the_id_of_a_task_whose_position_in_a_loop_has_changed
     assert [step.id for step in steps if step.name == "charge"] == [a, b, c]
 
 
-async def test_retry_does_not_reuse_an_error_handler_call_for_the_normal_path(mesh, serve):
+async def test_retry_does_not_reuse_a_step_result_from_the_except_block_for_the_success_path(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -112,7 +112,9 @@ async def test_retry_does_not_mix_up_equal_payloads_with_different_headers(mesh,
 
 
 @pytest.mark.parametrize("step", ["client from a table", "library step without a key"])
-async def test_retry_is_rejected_if_a_step_after_the_failure_has_incomparable_arguments(mesh, serve, step):
+async def test_retry_is_rejected_if_a_step_that_succeeded_after_the_failure_has_incomparable_arguments(
+    mesh, serve, step
+):
     bank = Bank("a")
     clients = {name: SimpleNamespace(lock=threading.Lock()) for name in "ab"}
 
@@ -150,7 +152,7 @@ async def test_retry_does_not_repeat_a_step_whose_arguments_depend_on_time_or_ra
 
 
 @pytest.mark.parametrize("concurrent", [False, True], ids=["loop", "gather"])
-async def test_retry_keeps_the_keys_that_each_item_generated_at_its_start(mesh, serve, concurrent):
+async def test_retry_keeps_the_uuid_that_each_loop_item_generated_before_its_first_step(mesh, serve, concurrent):
     bank = Bank("a", "b")
 
     async def flow(run: Run):
@@ -168,7 +170,7 @@ async def test_retry_keeps_the_keys_that_each_item_generated_at_its_start(mesh, 
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
-async def test_retry_does_not_give_one_item_the_number_generated_for_another_item(mesh, serve, names):
+async def test_retry_stops_instead_of_giving_one_loop_item_the_task_result_of_another_item(mesh, serve, names):
     bank, numbers = Bank("a"), itertools.count()
 
     @bank.agent.capability("next_number")
@@ -216,7 +218,7 @@ async def test_retry_does_not_apply_an_approval_to_a_different_item(mesh, serve,
     assert bank.effects == ["b", "c"]
 
 
-async def test_retry_does_not_repeat_an_at_most_once_step_whose_counter_changed(mesh, serve):
+async def test_retry_stops_instead_of_repeating_an_at_most_once_step_whose_argument_changed(mesh, serve):
     bank = Bank("a")
 
     async def transfer(name, position):
@@ -243,7 +245,9 @@ class Order:
 
 @pytest.mark.parametrize("broken", ["b", "bc"])
 @pytest.mark.parametrize("kind", ["local step", "task"])
-async def test_retry_does_not_repeat_a_later_item_because_an_accumulated_argument_changed(mesh, serve, kind, broken):
+async def test_retry_stops_instead_of_repeating_a_successful_call_whose_argument_holds_earlier_results(
+    mesh, serve, kind, broken
+):
     bank = Bank(*broken)
 
     async def verify(order: Order, name: str) -> None:
@@ -292,7 +296,7 @@ async def test_retry_does_not_mix_up_items_that_happen_to_share_an_argument(mesh
 
 
 @pytest.mark.parametrize("names", ["ab", "abcd"])
-async def test_retry_keeps_the_generated_numbers_of_concurrent_items_distinct(mesh, serve, names):
+async def test_retry_gives_each_concurrent_item_its_own_result_of_an_identical_call(mesh, serve, names):
     bank, numbers = Bank("a"), itertools.count()
 
     @bank.agent.capability("next_number")
@@ -378,7 +382,7 @@ class Invoice:
     id: UUID = field(default_factory=uuid4)
 
 
-async def test_retry_keeps_the_generated_fields_of_a_reused_result(mesh, serve):
+async def test_retry_keeps_the_default_factory_values_in_a_reused_step_result(mesh, serve):
     bank = Bank("a")
 
     async def draft(name: str) -> Invoice:
@@ -413,7 +417,7 @@ async def test_retry_reruns_timed_out_calls_whose_errors_the_workflow_collected(
     assert (await run.result(), bank.effects) == (RECEIPTS, ["c", "a", "b"])
 
 
-async def test_retry_is_rejected_if_a_timeout_was_handled_after_the_failure(mesh, serve):
+async def test_retry_is_rejected_if_the_workflow_caught_a_timeout_after_the_failed_step(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):

@@ -44,18 +44,22 @@ def replay_released(workflow: str) -> Replay:
 
 
 @pytest.mark.parametrize("workflow", CATCHING_WORKFLOWS)
-def test_an_open_run_that_passed_released_texts_to_steps_replays(workflow: str) -> None:
+def test_unfinished_run_that_passed_old_error_messages_to_steps_still_replays(workflow: str) -> None:
     result = replay_released(workflow)
     assert (result.ended, result.asks) == ("", ())
 
 
-def test_a_recorded_run_would_not_replay_with_the_current_error_texts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_journal_fails_to_replay_if_workflows_see_the_reworded_error_messages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(rewording, "_in_workflow", lambda: False)
     with pytest.raises(NonDeterminism, match="report"):
         replay_released("caught")
 
 
-async def test_a_new_run_records_the_same_commands_as_the_release(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_run_that_catches_reworded_errors_journals_the_same_steps_as_the_previous_release(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Old agents can therefore continue the run. The run also has to use the whole table of released texts."""
     used = set()
 
@@ -73,26 +77,28 @@ async def test_a_new_run_records_the_same_commands_as_the_release(monkeypatch: p
     assert RELEASED_TEXTS.keys() - used == NOT_PROVOKED
 
 
-def test_a_run_that_failed_with_a_released_text_replays_with_the_same_outcome() -> None:
+def test_run_that_failed_with_an_old_error_message_replays_with_the_same_outcome() -> None:
     result = replay_released("uncaught")
     assert (result.ended, result.remark) == ("failed", "")
 
 
-def test_a_workflow_gets_the_released_text_for_a_damaged_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workflow_code_sees_the_old_error_message_for_a_step_result_with_invalid_utf8(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     record = journal_records.read_record('{"what":"step","path":"load.0","result":"\udcff"}')
     assert "not valid UTF-8" in record["error"]
     monkeypatch.setattr(rewording, "_in_workflow", lambda: True)
     assert str(journal_records.error_of_step(record)) == RELEASED_TEXTS["result-encoding"]
 
 
-async def test_a_failed_run_reports_the_current_text(mesh: Mesh) -> None:
+async def test_failed_run_reports_the_new_error_wording_to_the_client(mesh: Mesh) -> None:
     async with working(mesh, workflows.agent):
         run = await mesh.start("uncaught")
         with pytest.raises(RunFailed, match="unsupported return annotation: socket cannot be deserialized from JSON"):
             await run.result(timeout=30)
 
 
-async def test_a_rejected_update_reports_the_current_text(mesh: Mesh) -> None:
+async def test_rejected_update_reports_the_new_error_wording_to_the_client(mesh: Mesh) -> None:
     agent = Agent("carts")
 
     @agent.workflow("cart")
@@ -108,13 +114,13 @@ async def test_a_rejected_update_reports_the_current_text(mesh: Mesh) -> None:
             await run.update("add", timeout=30)
 
 
-async def test_a_client_gets_the_current_text_with_one_hint(mesh: Mesh) -> None:
+async def test_invalid_key_error_in_a_client_has_the_new_wording_and_shows_its_hint_once(mesh: Mesh) -> None:
     with pytest.raises(InvalidName, match=r"^invalid key='Acme Corp': expected") as raised:
         await mesh.enqueue("bill", key="Acme Corp")
     assert str(raised.value).count("in a dict") == 1
 
 
-def test_every_error_message_call_fills_both_the_current_and_the_released_text() -> None:
+def test_every_error_message_call_supplies_the_placeholders_of_both_the_old_and_the_new_wording() -> None:
     calls = [
         node
         for path in Path(streammesh.__file__).parent.rglob("*.py")

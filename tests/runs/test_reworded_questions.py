@@ -44,14 +44,14 @@ def test_answer_is_accepted_after_its_question_was_reworded(question: tuple[str,
     assert replayed(asking(question), journal(ANSWER)) == ([], [], ("succeeded", b'["refund"]'))
 
 
-def test_removed_option_is_a_mismatch_once_the_run_has_acted_on_it() -> None:
+def test_removing_the_chosen_option_raises_non_determinism_if_the_run_already_used_the_answer() -> None:
     acted = {"what": "call", "path": "pay.0", "name": "pay", "after": 1}
     later = [{**ANSWER, "of": "pay.0"}, {**acted, "path": "pay.1", "after": 2}]
     with pytest.raises(NonDeterminism, match="no longer one of the options"):
         replayed(asking((ORIGINAL[0], ["replace", "refuse"])), journal(ANSWER, acted, *later))
 
 
-def test_question_inserted_before_an_answered_one_is_a_mismatch() -> None:
+def test_inserting_a_question_before_an_answered_question_raises_non_determinism() -> None:
     with pytest.raises(NonDeterminism, match="after a different question"):
         replayed(asking(("Refund all orders?", ORIGINAL[1]), ORIGINAL), journal(ANSWER))
 

@@ -70,7 +70,7 @@ async def test_compensation_can_be_a_capability_name(mesh: Mesh, serve: Serve) -
     assert undone == [4, 3, 1]
 
 
-async def test_declared_function_as_a_compensation_runs_as_a_task(mesh: Mesh, serve: Serve) -> None:
+async def test_capability_handler_used_as_a_compensation_runs_as_a_task(mesh: Mesh, serve: Serve) -> None:
     """As by its name: its code does not run in the workflow. Arguments that do not fit are refused at once."""
     agent, where = Agent("bank", lease=2.0), []
 
@@ -130,7 +130,7 @@ async def test_cancellation_during_compensation_is_delivered_afterwards(mesh: Me
     assert undone == [1]
 
 
-async def test_write_interrupted_by_a_cancellation_is_compensated(mesh: Mesh, serve: Serve) -> None:
+async def test_redis_write_interrupted_by_a_cancellation_is_compensated(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("stock")
 
     @agent.workflow("reserve")
@@ -187,7 +187,9 @@ async def test_invalid_compensation_is_rejected_when_registered(mesh: Mesh, serv
     assert "saga.undo" in said or "not a name!" in said
 
 
-async def test_failing_compensation_can_make_the_run_stuck_until_skipped(mesh: Mesh, serve: Serve) -> None:
+async def test_failed_compensation_with_stuck_true_makes_the_run_stuck_until_an_operator_skips_it(
+    mesh: Mesh, serve: Serve
+) -> None:
     """An operator puts it right by hand, and says so; then the other undos go on."""
     undone: Steps = []
     agent = shop(undone)
@@ -297,7 +299,7 @@ async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, s
     assert await started.result(10) == "home"
 
 
-async def test_continue_as_new_compensates_open_sagas_of_other_tasks(mesh: Mesh, serve: Serve) -> None:
+async def test_continue_as_new_compensates_unfinished_sagas_in_other_asyncio_tasks(mesh: Mesh, serve: Serve) -> None:
     undone: Steps = []
     agent = shop(undone)
 
@@ -427,7 +429,9 @@ async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, s
 
 
 @pytest.mark.parametrize("way", ["cancels and raises", "map"])
-async def test_compensations_wait_for_calls_cancelled_as_the_block_exits(mesh: Mesh, serve: Serve, way: str) -> None:
+async def test_compensations_wait_for_calls_that_are_cancelled_just_as_the_saga_block_fails(
+    mesh: Mesh, serve: Serve, way: str
+) -> None:
     """The cancelled task learns of it only when the block has failed."""
     agent, done = Agent("shop", lease=2.0), list[str]()
     charging = asyncio.Event()

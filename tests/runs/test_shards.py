@@ -65,7 +65,7 @@ async def homes(mesh: Mesh) -> dict[str, set[str]]:
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.full
-async def test_run_children_and_tasks_share_a_shard_whichever_commit_is_lost(
+async def test_lost_journal_write_or_reply_loses_and_repeats_no_work_on_any_shard(
     url: str, namespace: str, what: str, pytestconfig: pytest.Config
 ) -> None:
     """Loses the n-th commit for each n (every fourth without --slow). No work is lost or repeated in any shard."""

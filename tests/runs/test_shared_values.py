@@ -97,7 +97,7 @@ def test_steps_share_the_copy_of_a_large_array_until_it_changes() -> None:
 
 
 @pytest.mark.parametrize("parks", [True, False])
-async def test_error_of_a_referenced_but_unawaited_task_is_logged(
+async def test_error_of_a_referenced_but_unawaited_asyncio_task_is_logged(
     mesh: Mesh, parks: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("office")
@@ -135,7 +135,7 @@ class Report:
         return [self.text.getvalue(), self.packed.getvalue()[:2].decode()]
 
 
-async def test_buffer_of_an_uncopyable_writer_is_not_copied(mesh: Mesh) -> None:
+async def test_step_gets_the_original_buffer_if_an_uncopyable_writer_writes_to_that_buffer(mesh: Mesh) -> None:
     agent = Agent("office")
 
     def write(text: io.StringIO, rows: Any) -> str:
@@ -192,7 +192,7 @@ def cancel(order: str) -> Payments:
 
 
 @pytest.mark.parametrize("way", ["cached client", "result without JSON", "object of the run"])
-async def test_compensation_runs_as_a_step_or_logs_a_warning(
+async def test_function_compensation_is_journaled_as_a_step_or_warns_that_it_is_not_journaled(
     mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("shop")
@@ -213,7 +213,7 @@ async def test_compensation_runs_as_a_step_or_logs_a_warning(
     assert (is_step, warned) == ((False, True) if way == "object of the run" else (True, False))
 
 
-async def test_task_that_ignores_its_final_cancellation_is_dropped_and_logged(
+async def test_asyncio_task_that_keeps_suppressing_cancellation_at_run_end_is_abandoned_and_logged(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, turns = Agent("shop"), itertools.count()

@@ -74,7 +74,7 @@ async def test_solve_runs_brainstorm_critique_vote_and_implement_phases(mesh: Me
     assert dict(await run.status()) == {"phase": "implement"}
 
 
-async def test_solve_records_the_same_input_hashes_for_the_same_problem(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_returns_identical_results_for_two_runs_of_the_same_problem(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", "bridge"))
     runs = [await mesh.start("solve", problem={"goal": "cross the river"}, critique=None) for _ in range(2)]
     first, second = await asyncio.gather(*(run.result(20) for run in runs))
@@ -84,7 +84,9 @@ async def test_solve_records_the_same_input_hashes_for_the_same_problem(mesh: Me
 
 
 @pytest.mark.full
-async def test_silent_agent_is_recorded_and_does_not_block_a_phase(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_continues_without_an_agent_that_never_answers_and_reports_that_agent(
+    mesh: Mesh, serve: Serve
+) -> None:
     never = asyncio.Event()
     ann = await serve(thinker("ann", "bridge"))
     bob = await serve(thinker("bob", never, builds=False))
@@ -99,7 +101,9 @@ async def test_silent_agent_is_recorded_and_does_not_block_a_phase(mesh: Mesh, s
     never.set()
 
 
-async def test_idea_of_an_incapable_author_is_assigned_to_a_capable_agent(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_assigns_the_winning_idea_to_another_agent_if_its_author_cannot_implement_it(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(thinker("ann", "bridge", builds=False))
     builder = Agent("builder", lease=1.0)
 
@@ -136,7 +140,7 @@ async def test_solve_can_be_called_from_a_user_workflow(mesh: Mesh, serve: Serve
     assert await (await mesh.start("travel")).result(20) == "ann has built a bridge; 0 had something to say"
 
 
-async def test_ballot_for_an_option_barred_to_its_voter_is_invalid(mesh: Mesh, serve: Serve) -> None:
+async def test_ballot_is_invalid_if_its_voter_is_barred_from_choosing_that_option(mesh: Mesh, serve: Serve) -> None:
     def voter(name: str, choice: int | str) -> Agent:
         agent = Agent(name, lease=1.0)
 

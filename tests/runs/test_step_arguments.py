@@ -107,7 +107,7 @@ def test_steps_share_one_copy_of_a_large_list_until_it_changes(make: Any) -> Non
     assert given(tables, rows)[0] == rows != second
 
 
-def test_row_keeps_its_identity_within_the_copied_table() -> None:
+def test_step_given_a_list_and_one_of_its_items_gets_the_same_copy_of_that_item_in_both() -> None:
     tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS)]
     for _ in range(2):
         row, table = given(tables, rows[3], rows)
@@ -154,7 +154,7 @@ def test_copy_of_a_growing_list_keeps_aliases_and_cycles_and_is_deep() -> None:
     assert clone[6]["content"][0] is not history[6]["content"][0]
 
 
-def test_shared_objects_in_a_growing_list_argument_are_not_copied() -> None:
+def test_object_passed_by_reference_is_not_copied_when_nested_in_a_growing_list_argument() -> None:
     tables, audit = Tables(), ["started"]
     history = grown(tables)
     history[0]["content"].append(audit)
@@ -310,7 +310,7 @@ async def test_retry_does_not_see_mutations_of_an_earlier_attempt(mesh: Mesh, se
     assert outside == [1] * 4
 
 
-async def test_step_that_rejects_is_not_retried(mesh: Mesh, serve: Serve) -> None:
+async def test_step_that_raises_reject_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     agent, asked = Agent("clerk", lease=2.0), list[str]()
 
     def charge(card: str) -> None:
@@ -327,7 +327,7 @@ async def test_step_that_rejects_is_not_retried(mesh: Mesh, serve: Serve) -> Non
     assert asked == ["4711"]
 
 
-async def test_passing_a_call_result_to_step_raises_config_error_with_a_hint(mesh: Mesh, serve: Serve) -> None:
+async def test_passing_a_non_callable_to_run_step_raises_config_error_with_a_hint(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("clerk", lease=2.0)
 
     async def charge(amount: int) -> int:
@@ -349,7 +349,9 @@ async def test_passing_a_call_result_to_step_raises_config_error_with_a_hint(mes
     assert all("as in run.step(charge, 5); it got a " in one for one in others)
 
 
-async def test_option_that_collides_with_a_step_parameter_raises_config_error(mesh: Mesh, serve: Serve) -> None:
+async def test_run_step_option_with_the_same_name_as_a_function_parameter_raises_config_error(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("clerk", lease=2.0)
 
     def download(url: str, retries: int = 1) -> str:

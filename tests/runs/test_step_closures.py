@@ -123,7 +123,7 @@ def test_step_can_change_objects_outside_the_workflow() -> None:
     assert (cache, OUTSIDE) == ([1], [1])
 
 
-def test_step_that_signals_a_workflow_task_raises_config_error() -> None:
+def test_step_that_changes_a_workflow_asyncio_event_or_queue_raises_config_error() -> None:
     async def tells(run: Run) -> int:
         event, queue = asyncio.Event(), asyncio.Queue[int]()
         for step in (event.set, lambda: event.set(), partial(lambda n: queue.put_nowait(n), 1)):
@@ -276,7 +276,7 @@ def test_function_passed_as_an_argument_cannot_change_workflow_state() -> None:
     assert World(Shape("asks", asks)).run() == ("succeeded", [])
 
 
-def test_workflow_owned_event_as_an_argument_raises_config_error() -> None:
+def test_passing_an_asyncio_event_created_by_the_workflow_to_a_step_raises_config_error() -> None:
     async def gives(run: Run) -> bool:
         event = asyncio.Event()
         with pytest.raises(ConfigError, match="let the step return a value"):

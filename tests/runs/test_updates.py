@@ -135,7 +135,9 @@ async def test_update_with_the_same_id_is_applied_once(mesh: Mesh, serve: Serve)
     assert await cart.update("add", item="lamp", id="a", timeout=30) == 4, "also when the run has ended"
 
 
-async def test_update_ids_are_not_shared_with_a_replaced_run(mesh: Mesh, serve: Serve) -> None:
+async def test_update_id_can_be_reused_after_the_run_is_restarted_under_the_same_run_id(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(shop())
     for policy, item, cost in (("again", "lamp", 4), ("again", "cup", 3), ("replace", "vases", 5)):
         cart = await mesh.start("cart", items=[policy], id="c", on_conflict=policy)  # type: ignore[call-overload]
@@ -298,7 +300,7 @@ async def test_update_replies_survive_a_killed_agent(
         await cart.terminate()
 
 
-async def test_code_that_rejects_an_accepted_update_makes_the_run_stuck(mesh: Mesh, serve: Serve) -> None:
+async def test_run_gets_stuck_if_a_replay_rejects_an_update_that_was_accepted_earlier(mesh: Mesh, serve: Serve) -> None:
     agent, most = Agent("shop", lease=2.0), [2]
 
     @agent.workflow("basket")

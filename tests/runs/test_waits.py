@@ -29,7 +29,7 @@ async def gathers(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_task_sets_are_iterated_in_a_deterministic_order(seed: int) -> None:
+def test_sets_of_asyncio_tasks_are_iterated_in_a_deterministic_order(seed: int) -> None:
     world = World(Shape("gathers", gathers), seed)
     state, pairs = world.run()
     assert state == "succeeded"

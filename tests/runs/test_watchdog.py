@@ -157,7 +157,7 @@ def test_endless_workflow_code_raises_workflow_runaway_with_its_line(
 
 
 @pytest.mark.full
-def test_interrupting_a_workflow_during_garbage_collection_leaves_no_loop_state(
+def test_interrupting_a_workflow_during_garbage_collection_leaves_asyncio_usable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The collector takes most of its time, and calls ours: an exception that arrives there reaches nobody."""
@@ -197,7 +197,9 @@ def test_process_suspension_does_not_count_as_blocking(monkeypatch: pytest.Monke
     assert ended[0].startswith("the workflow blocked the event loop for 30 s")
 
 
-async def test_async_step_that_blocks_the_loop_is_recorded_on_its_run(mesh: Mesh, url: str) -> None:
+async def test_source_line_of_an_async_step_that_blocks_the_event_loop_is_stored_in_the_run_record(
+    mesh: Mesh, url: str
+) -> None:
     """Where its agent is lost then, no other one tries it."""
     agent = Agent("blocked", lease=0.2)
 

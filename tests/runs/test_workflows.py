@@ -213,7 +213,7 @@ async def test_a_signal_may_come_before_or_after_it_is_waited_for(mesh: Mesh, se
     assert await run.result(10) == {"by": "ada"}
 
 
-async def test_start_can_include_signals_and_signal_ids_deduplicate(mesh: Mesh, serve: Serve) -> None:
+async def test_run_receives_signals_passed_to_start_and_ignores_a_duplicate_signal_id(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.workflow("collect")

@@ -42,7 +42,7 @@ async def test_process_forked_from_a_handler_thread_keeps_its_exit_code() -> Non
         assert await (await mesh.start("step")).result(60) == [0, 4]
 
 
-def test_forked_process_does_not_inherit_the_task_lineage() -> None:
+def test_forked_process_does_not_inherit_the_trace_context_and_deadline_of_the_task() -> None:
     """The workers of a process pool outlive the task that made them, and its deadline."""
     code = (
         "import os; from streammesh.wire.lineage import Lineage, lineage; lineage.set(Lineage('first', 'first'))\n"

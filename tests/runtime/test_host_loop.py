@@ -105,7 +105,7 @@ def test_leftover_asyncio_task_cleans_up_when_the_loop_closes(script: Script, ur
     assert (code, out, err) == (7, "flushed\n", "")
 
 
-def test_application_signal_handler_can_exit_from_within_a_handler_task(
+def test_sys_exit_in_an_os_signal_handler_exits_the_process_while_a_task_handler_is_running(
     script: Script, url: str, namespace: str
 ) -> None:
     leave = "import signal; signal.signal(15, lambda *_: sys.exit(3)); signal.raise_signal(15)"

@@ -45,7 +45,7 @@ print(agent.run(URL, namespace=SPACE, burst=True))
     assert (code, out) == (0, "0\n"), err
 
 
-def test_handler_that_cancels_and_awaits_all_tasks_completes(
+def test_handler_that_cancels_and_awaits_all_other_asyncio_tasks_completes(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(

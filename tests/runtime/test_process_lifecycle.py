@@ -156,7 +156,7 @@ def test_script_exits_although_its_client_was_left_open(
     ("work", "says"),
     [("print(mesh.enqueue('x', n=2).created)", "True\nTrue\n"), ("raise TimeoutError", "late\nTrue\n")],
 )
-def test_signal_during_the_first_call_leaves_the_client_usable(
+def test_os_signal_during_the_first_call_leaves_the_sync_client_usable(
     script: Callable[..., subprocess.Popen[str]], work: str, says: str
 ) -> None:
     """Its handler may use the mesh, or raise."""
@@ -244,7 +244,7 @@ def _working(mesh: sync.Mesh, url: str) -> Callable[[], bool]:
 
 
 @pytest.mark.parametrize("handler", LEAVES.values(), ids=LEAVES)
-def test_agent_exits_after_the_grace_period_despite_handler_leftovers(
+def test_agent_exits_after_the_grace_period_even_if_a_handler_left_work_running(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, handler: str
 ) -> None:
     program = script(AGENT.format(handler=handler, options=""))
@@ -277,7 +277,7 @@ def test_second_signal_exits_the_agent_immediately(
     assert program.returncode in (143, -signal.SIGTERM, 130)
 
 
-def test_script_continues_after_a_burst_and_exits_despite_abandoned_work(
+def test_script_continues_after_burst_mode_returns_and_exits_despite_an_abandoned_thread(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
@@ -324,12 +324,16 @@ def _idle() -> Agent:
 
 
 @pytest.mark.anyio
-async def test_run_inside_an_event_loop_suggests_serve(url: str, namespace: str) -> None:
+async def test_agent_run_inside_an_event_loop_raises_config_error_that_suggests_agent_serve(
+    url: str, namespace: str
+) -> None:
     with pytest.raises(errors.ConfigError, match=r"await agent\.serve"):
         _idle().run(url, namespace=namespace)
 
 
-def test_run_outside_the_main_thread_suggests_serve(url: str, namespace: str) -> None:
+def test_agent_run_outside_the_main_thread_raises_config_error_that_suggests_agent_serve(
+    url: str, namespace: str
+) -> None:
     said: list[str] = []
 
     def work() -> None:
@@ -359,7 +363,9 @@ async def test_closing_the_mesh_drains_its_agent_first(url: str, namespace: str)
 
 
 @pytest.mark.anyio
-async def test_stop_applies_to_a_starting_agent_but_not_to_a_later_serve(url: str, namespace: str) -> None:
+async def test_stop_ends_an_agent_that_is_starting_but_does_not_affect_a_later_serve_call(
+    url: str, namespace: str
+) -> None:
     agent = _idle()
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
@@ -559,7 +565,7 @@ def test_unwritable_ready_file_raises_config_error_at_startup(tmp_path: Path, ki
 
 
 @pytest.mark.full
-def test_fork_that_changes_directory_keeps_the_embedded_server(
+def test_forked_process_uses_the_same_embedded_server_after_changing_directory(
     script: Callable[..., subprocess.Popen[str]], tmp_path: Path
 ) -> None:
     program = script(

@@ -53,7 +53,9 @@ if __name__ == "__main__":
     assert "took over SIGTERM" in err
 
 
-def test_agent_exits_although_a_batch_ignores_cancellation(script: Callable[..., subprocess.Popen[str]]) -> None:
+def test_agent_exits_although_a_batch_handler_ignores_cancellation(
+    script: Callable[..., subprocess.Popen[str]],
+) -> None:
     program = script(
         """
 import asyncio, os, signal, sys, threading

@@ -56,7 +56,7 @@ async def test_calls_that_arrive_together_all_get_a_thread(pool: Pool) -> None:
         assert sorted(await asyncio.gather(*await queued(queue, *[everyone.wait] * 8))) == [*range(8)]
 
 
-async def test_callbacks_that_a_call_scheduled_run_before_it_returns(pool: Pool) -> None:
+async def test_loop_callbacks_scheduled_by_a_threaded_call_run_before_its_caller_resumes(pool: Pool) -> None:
     queue, loop, chunks = ThreadQueue(pool), asyncio.get_running_loop(), set[int]()
     pool.opened.set()
 

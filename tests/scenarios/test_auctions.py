@@ -170,7 +170,7 @@ async def test_auction_closes_as_soon_as_all_bidders_have_refused(mesh: Mesh) ->
 
 
 @pytest.mark.full
-async def test_fifty_auctions_never_double_book_one_of_twenty_slots(mesh: Mesh) -> None:
+async def test_concurrent_auctions_never_give_a_single_slot_agent_two_tasks_at_the_same_time(mesh: Mesh) -> None:
     running, most, done = Counter[str](), Counter[str](), Counter[int]()
 
     def single(name: str) -> Agent:
@@ -247,7 +247,7 @@ async def test_auction_completes_after_its_initiator_is_killed(mesh: Mesh) -> No
 
 
 @pytest.mark.full
-async def test_run_holds_one_auction_although_its_executor_and_winner_are_killed(mesh: Mesh) -> None:
+async def test_run_starts_only_one_auction_although_its_agent_and_the_winner_are_killed(mesh: Mesh) -> None:
     bidders = [("best", 1.0, "", "die"), ("second", 2.0, "", ""), ("third", 3.0, "", "")]
     async with elsewhere(mesh, *bidders) as processes:
         run = await mesh.start("gallery", id="g-1")

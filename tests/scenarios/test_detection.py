@@ -51,7 +51,7 @@ def beats(agent: int, until: float, rng: random.Random) -> Iterator[float]:
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.full
-def test_starved_agents_are_never_declared_dead_and_rarely_suspected(seed: int) -> None:
+def test_agents_with_late_heartbeats_are_never_declared_dead_and_rarely_suspected(seed: int) -> None:
     rng, minutes = random.Random(seed), 10
     times = {f"w.{agent}": list(beats(agent, 60.0 * minutes, rng)) for agent in range(50)}
     at = Counter[str]()
@@ -73,7 +73,7 @@ def test_starved_agents_are_never_declared_dead_and_rarely_suspected(seed: int) 
     assert max(flaps.values(), default=0) <= 2, "the first minute teaches"
 
 
-def test_observer_suspects_no_agent_for_three_ticks_after_being_frozen() -> None:
+def test_failure_detector_suspects_no_peer_in_its_first_three_checks_after_its_own_freeze() -> None:
     suspicion = FailureDetector(BEAT)
 
     def step(now: float, seen: float) -> tuple[bool, int]:
@@ -122,7 +122,7 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
 
 
 @pytest.mark.full
-async def test_resumed_agent_does_not_declare_its_peers_dead(url: str, namespace: str) -> None:
+async def test_agent_that_resumes_after_a_freeze_does_not_declare_its_peers_dead(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         frozen, *_ = processes
         processes[frozen].send_signal(signal.SIGSTOP)
@@ -136,7 +136,7 @@ async def test_resumed_agent_does_not_declare_its_peers_dead(url: str, namespace
         assert await _count(mesh, 4)
 
 
-async def test_brief_freeze_of_most_agents_causes_no_deaths(url: str, namespace: str) -> None:
+async def test_no_agent_is_declared_dead_when_most_agents_freeze_briefly(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         for id in list(processes)[1:]:
             processes[id].send_signal(signal.SIGSTOP)
@@ -158,7 +158,7 @@ async def _count(mesh: Mesh, wanted: int) -> bool:
 
 
 @pytest.mark.slow
-async def test_suspicion_and_death_are_detected_within_their_time_bounds(
+async def test_killed_agent_is_suspected_and_then_declared_dead_within_the_time_limits(
     url: str, namespace: str, record_property: Callable[[str, object], None]
 ) -> None:
     observer = Agent("observer", lease=LEASE)

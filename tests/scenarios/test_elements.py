@@ -100,7 +100,7 @@ async def test_agent_that_missed_trimmed_broadcasts_is_notified_of_the_gap(mesh:
     assert gaps, "and that is said"
 
 
-async def test_agent_names_do_not_collide_with_protocol_words(mesh: Mesh, serve: Serve) -> None:
+async def test_agents_named_broadcast_agent_or_all_receive_only_their_own_messages(mesh: Mesh, serve: Serve) -> None:
     heard: dict[str, list[Any]] = {"broadcast": [], "agent": [], "all": []}
     for name, what in heard.items():
         await serve(listener(name, what))
@@ -306,7 +306,7 @@ async def test_agent_list_is_paginated(mesh: Mesh, serve: Serve) -> None:
     assert (sorted(seen), pages) == (sorted(ids), 3)
 
 
-async def test_membership_feed_alone_keeps_the_roster_correct(mesh: Mesh) -> None:
+async def test_cached_agent_list_is_updated_from_join_leave_and_death_events_alone(mesh: Mesh) -> None:
     def told(place: int, type: str, agent: str) -> str:
         name = agent.partition(".")[0]
         mesh.roster.take(

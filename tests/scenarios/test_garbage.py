@@ -202,7 +202,7 @@ USED_UP = ("tasks:other", "runs:other", "mail:gone.7", "events", "control", "mem
 
 
 @pytest.mark.parametrize("stream", USED_UP)
-async def test_stream_with_exhausted_ids_blocks_no_other_work(url: str, namespace: str, stream: str) -> None:
+async def test_redis_stream_at_its_maximum_entry_id_blocks_no_other_work(url: str, namespace: str, stream: str) -> None:
     heard: list[str] = []
     async with Mesh.connect(url, namespace=namespace) as mesh, Redis.from_url(url) as redis:
         key = mesh.keys.prefix() + stream

@@ -80,7 +80,7 @@ async def test_value_set_by_one_agent_reaches_all_agents(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-async def test_suspicion_of_a_peer_spreads_to_other_agents(mesh: Mesh) -> None:
+async def test_report_that_an_agent_is_unresponsive_reaches_other_agents_by_gossip(mesh: Mesh) -> None:
     agents = [worker(f"w{n}") for n in range(3)]
 
     @agents[1].on("never")
@@ -108,7 +108,7 @@ async def test_suspicion_of_a_peer_spreads_to_other_agents(mesh: Mesh) -> None:
         await eventually(lambda: third.serving and third.serving.parts.detection.suspicion.why(bad) == "peers")
 
 
-async def test_suspected_agent_sends_a_heartbeat_immediately(mesh: Mesh) -> None:
+async def test_agent_sends_a_heartbeat_immediately_when_a_peer_suspects_that_it_is_down(mesh: Mesh) -> None:
     one, two = worker("one"), worker("two")
     async with working(mesh, one, two) as told:
         hurried = asyncio.Event()
@@ -128,7 +128,9 @@ async def test_gossip_is_off_below_ten_agents_unless_enabled(mesh: Mesh) -> None
         assert [each.active for each in told] == [True, False]
 
 
-async def test_lost_registry_is_rebuilt_before_the_next_regular_heartbeat(url: str, namespace: str) -> None:
+async def test_deleted_agent_registrations_are_restored_before_the_next_regular_heartbeat(
+    url: str, namespace: str
+) -> None:
     agents = [worker(f"w{n}", gossip=None) for n in range(4)]
     for agent in agents:
         agent.lease = 20.0
@@ -146,7 +148,7 @@ async def test_lost_registry_is_rebuilt_before_the_next_regular_heartbeat(url: s
         await eventually(whole, 2, "beats come every five seconds, yet all are back at once")
 
 
-async def test_agents_answer_operator_gossip_requests(mesh: Mesh) -> None:
+async def test_operator_can_get_set_and_delete_gossip_values_by_sending_a_request_to_an_agent(mesh: Mesh) -> None:
     async with working(mesh, worker("one"), worker("two")) as told:
         me = told[0].state.me
 

@@ -134,7 +134,9 @@ async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, s
 # -- chains that run away: each ends at its limit, with one event
 
 
-async def test_two_agents_forwarding_to_each_other_raise_cycle(mesh: Mesh, serve: Serve) -> None:
+async def test_request_forwarded_back_and_forth_between_two_agents_raises_a_cycle_error(
+    mesh: Mesh, serve: Serve
+) -> None:
     heard: Counter[str] = Counter()
     for name, other in (("ann", "bob"), ("bob", "ann")):
         agent = Agent(name)
@@ -178,7 +180,7 @@ async def test_ring_of_twenty_agents_stops_at_the_hop_limit(mesh: Mesh, serve: S
 
 
 @pytest.mark.full
-async def test_broadcast_storm_stops_at_the_message_budget(mesh: Mesh, serve: Serve) -> None:
+async def test_handlers_that_rebroadcast_every_broadcast_stop_at_the_message_limit(mesh: Mesh, serve: Serve) -> None:
     heard: list[str] = []
     agents = [Agent(f"echo-{n}") for n in range(4)]
     for agent in agents:
@@ -287,7 +289,7 @@ async def test_task_enqueued_by_a_handler_cannot_exceed_its_deadline(mesh: Mesh,
     assert found[2] < limit
 
 
-async def test_run_started_by_a_task_chain_counts_toward_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
+async def test_tasks_and_runs_that_start_each_other_stop_at_the_hop_limit(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("mixed")
     runs: list[str] = []
 

@@ -19,7 +19,9 @@ __all__ = ["mesh"]
 
 
 @pytest.mark.full
-async def test_flow_using_every_feature_is_one_tree_with_one_trace_id(mesh: Mesh, serve: Serve) -> None:
+async def test_tasks_messages_runs_votes_and_auctions_started_by_one_task_form_one_trace(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("all")
     seen: dict[str, str] = {}
 

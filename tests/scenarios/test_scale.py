@@ -23,7 +23,9 @@ async def calls(mesh: Mesh) -> dict[str, int]:
 
 
 @pytest.mark.slow
-async def test_two_hundred_agents_meet_discovery_idle_and_broadcast_bounds(url: str, namespace: str) -> None:
+async def test_two_hundred_agents_stay_within_limits_for_discovery_time_idle_load_and_broadcast_latency(
+    url: str, namespace: str
+) -> None:
     """All of them know all within 3 s of the last join; idle they send at most 5 commands a second each and never KEYS
     or SCAN; a broadcast is heard by all within 2 s; a look at the peers from memory takes at most 1 ms (p99)."""
     async with Mesh.connect(url, namespace=namespace) as mesh:

@@ -188,7 +188,7 @@ async def test_vote_closes_although_its_opener_is_killed(mesh: Mesh, start: Star
     assert (decision.outcome, decision.winner) == (("decided", "a") if then == "they vote" else ("no_quorum", None))
 
 
-async def test_run_votes_once_although_its_executor_is_killed(mesh: Mesh, start: Start) -> None:
+async def test_run_opens_only_one_vote_although_its_agent_is_killed(mesh: Mesh, start: Start) -> None:
     processes = await voters(mesh, start, "aaa", "hhh")
     handle = await mesh.start("choose", id="r")
 

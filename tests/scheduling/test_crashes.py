@@ -71,7 +71,9 @@ async def test_each_occurrence_starts_once_while_agents_are_killed(
                 assert await mesh.task(id).result(15) == "A"
 
 
-async def test_occurrence_taken_by_a_dead_agent_is_fired_two_seconds_later(url: str, namespace: str) -> None:
+async def test_scheduled_task_starts_after_a_short_delay_if_the_agent_that_claimed_its_timer_died(
+    url: str, namespace: str
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clock = await MeshClock.take(mesh)
         schedule = await mesh.schedule("hourly", task="set-type", input={"word": "a"}, every=3600)
@@ -88,7 +90,9 @@ async def test_occurrence_taken_by_a_dead_agent_is_fired_two_seconds_later(url: 
         assert (await schedule.record()).fired == 1
 
 
-async def test_fire_repeated_after_a_lost_reply_starts_one_occurrence(url: str, namespace: str) -> None:
+async def test_schedule_starts_one_run_if_its_trigger_is_resent_after_a_lost_redis_reply(
+    url: str, namespace: str
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         clock = await MeshClock.take(mesh)
         schedule = await mesh.schedule("hourly", workflow="page", input={"words": []}, every=3600)

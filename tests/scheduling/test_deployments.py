@@ -117,7 +117,7 @@ async def test_limits_are_restored_after_a_canary_is_killed(
         await becomes(mesh, "1", 2, ("charge",))
 
 
-async def test_only_the_newest_agent_rechecks_declarations_after_a_membership_change(
+async def test_older_agent_does_not_reread_the_agent_list_to_check_schedules_when_a_newer_agent_joins(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise each membership change would cost a read of every card by every agent."""
@@ -145,7 +145,7 @@ async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[
 
 
 @pytest.mark.parametrize(("other_agent", "skipped"), [(False, 0), (True, 1)])
-async def test_run_of_a_rolled_back_version_blocks_its_schedule_only_while_an_agent_serves_it(
+async def test_unfinished_run_of_a_rolled_back_version_blocks_its_schedule_only_if_an_agent_can_run_it(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, other_agent: bool, skipped: int
 ) -> None:
     agent = Agent("other")
@@ -192,7 +192,7 @@ async def test_redeploying_an_interval_schedule_resets_its_timer_only_if_the_per
     assert (await schedule.next())[0] > due + timedelta(minutes=59)
 
 
-async def test_a_schedule_that_no_agent_declares_is_reported_once(
+async def test_schedule_removed_from_the_agent_code_logs_one_warning(
     mesh: Mesh, checks: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     await mesh.schedule("by-hand", workflow="invoices", cron="@yearly")

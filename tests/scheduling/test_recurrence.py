@@ -60,7 +60,7 @@ def test_time_repeated_by_dst_occurs_only_the_first_time(tz: str, autumn: str, c
     assert comes(Recurrence(cron, tz=tz), autumn, 2) == expected
 
 
-def test_occurrence_is_not_repeated_when_queried_during_the_repeated_hour() -> None:
+def test_daily_cron_does_not_occur_again_during_the_hour_that_dst_repeats() -> None:
     second = "2026-10-25T01:10Z"  # 02:10 in Berlin, the second time
     assert comes(Recurrence("30 2 * * *", tz=BERLIN), second, 1) == ["10-26T02:30 +01:00"]
 
@@ -79,7 +79,7 @@ def test_hourly_cron_keeps_real_hours_across_both_dst_changes() -> None:
         assert {b - a for a, b in pairwise(found)} == {3_600_000}
 
 
-def test_two_hourly_cron_occurs_once_per_local_time_across_dst() -> None:
+def test_cron_for_every_second_hour_occurs_once_in_the_hour_that_dst_repeats() -> None:
     assert comes(Recurrence("30 */2 * * *", tz=BERLIN), "2026-10-24T21:00Z", 3) == [
         "10-25T00:30 +02:00",
         "10-25T02:30 +02:00",

@@ -48,7 +48,7 @@ async def test_a_workflow_is_started_at_set_times(mesh: Mesh, serve: Serve) -> N
     assert await schedule.remove()
 
 
-async def test_scheduled_task_receives_its_occurrence(mesh: Mesh, serve: Serve) -> None:
+async def test_scheduled_task_gets_the_schedule_name_and_due_time_in_its_headers(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
     @agent.capability("report")
@@ -147,7 +147,7 @@ async def test_invalid_schedule_raises_and_is_not_stored(mesh: Mesh) -> None:
     assert await mesh.schedules.all() == []
 
 
-async def test_concurrent_fires_start_one_occurrence(mesh: Mesh) -> None:
+async def test_concurrent_attempts_to_trigger_a_due_schedule_start_one_run(mesh: Mesh) -> None:
     soon = datetime.now(UTC) + timedelta(seconds=1)
     schedule = await mesh.schedule("once", workflow="digest", every=60, start=soon, end=soon)
 
@@ -284,7 +284,7 @@ def service(name: str) -> Agent:
     return agent
 
 
-async def test_conflicting_schedule_is_granted_to_only_one_of_two_agents_that_start_together(
+async def test_one_of_two_agents_that_start_together_with_conflicting_schedules_raises_config_error(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both, put = asyncio.Barrier(2), Schedules.put

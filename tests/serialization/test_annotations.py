@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     ("kind", "kept", "built"),
     [(Path, "https://example.org/", "a/b"), (UUID, "0" * 32, str(UUID(int=1))), (Decimal, "007", "7.50")],
 )
-def test_string_in_a_union_with_str_is_not_converted(kind: Any, kept: str, built: str) -> None:
+def test_string_in_a_union_with_str_is_converted_only_if_it_would_serialize_back_unchanged(
+    kind: Any, kept: str, built: str
+) -> None:
     shape = shape_of(kind | str)
     assert shape is not None
     assert (shape.build(kept), shape.build(built)) == (kept, kind(built))
@@ -35,7 +37,7 @@ class Partly(Dated):
     price: NotRequired[Fraction]
 
 
-def test_unresolvable_key_type_does_not_affect_other_keys() -> None:
+def test_unresolvable_annotation_of_one_typed_dict_key_does_not_affect_the_other_keys() -> None:
     shape = shape_of(Partly)
     assert shape is not None
     assert shape.build({}) == {}
@@ -78,7 +80,9 @@ def test_nested_class_shadows_a_module_level_class() -> None:
     assert resolved(Optional["Status"], lambda: None) == Status | None
 
 
-def test_inherited_keys_resolve_types_in_the_module_of_the_base_class(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inherited_typed_dict_keys_resolve_types_in_the_module_of_the_base_class(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sources = {
         "bills": "from decimal import Decimal as Price\nclass Bill(typing.TypedDict): net: 'Price'",
         "orders": "import bills\nPrice = str\nclass Order(bills.Bill): shown: 'Price'",

@@ -75,7 +75,7 @@ def test_union_of_distinguishable_classes_is_accepted(
     declare(place, first | other)
 
 
-def test_union_is_accepted_if_a_class_has_custom_validation() -> None:
+def test_union_of_classes_with_identical_fields_is_accepted_if_one_has_custom_validation() -> None:
     picky = make_dataclass("Approved", [("by", str)], namespace={"__post_init__": lambda self: None})
     validators: Any = {"known": pydantic.field_validator("by")(lambda value: value)}
     model = pydantic.create_model("Approved", by=(str, ...), __validators__=validators)
@@ -109,7 +109,7 @@ class Priced(TypedDict):
 
 
 @pytest.mark.parametrize("union", [Item | Priced, Priced | Item, Item | int | Priced | None])
-def test_typed_dict_union_picks_the_member_that_knows_the_keys(union: Any) -> None:
+def test_typed_dict_union_deserializes_as_the_member_that_declares_all_given_keys(union: Any) -> None:
     shape = shape_of(union)
     assert shape is not None
     assert shape.build({"name": "pen", "price": "1.10"}) == {"name": "pen", "price": Decimal("1.10")}

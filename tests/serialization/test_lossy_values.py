@@ -173,7 +173,9 @@ class Parcel:
 Parcel.__annotations__["due"] = "unknown.Day"
 
 
-async def test_result_that_stays_plain_json_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_warning_is_logged_if_an_unusable_annotation_leaves_a_result_or_signal_as_plain_json(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
     # Each is said once in a process.
     signature._warn_once.cache_clear()
@@ -214,7 +216,9 @@ class Thought:
 Rights = Flag("Rights", "READ WRITE")
 
 
-async def test_chunk_that_would_arrive_as_another_class_is_logged(mesh: Mesh, caplog: pytest.LogCaptureFixture) -> None:
+async def test_warning_is_logged_if_a_streamed_value_would_be_deserialized_as_another_class(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture
+) -> None:
     agent = Agent("shop")
     signature._warn_once.cache_clear()
 
@@ -228,7 +232,7 @@ async def test_chunk_that_would_arrive_as_another_class_is_logged(mesh: Mesh, ca
     assert "this Thought would be deserialized as Said" in caplog.text
 
 
-async def test_class_used_as_a_step_and_flag_enum_used_as_an_answer_keep_their_types(mesh: Mesh) -> None:
+async def test_step_that_is_a_class_returns_an_instance_and_a_flag_answer_arrives_as_the_enum(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("grants")
@@ -264,7 +268,7 @@ async def test_lifespan_dict_is_not_injected_into_a_payload_parameter(mesh: Mesh
 
 
 @pytest.mark.parametrize("option", [{"unique": "a"}, {"debounce": 0.01}], ids=str)
-async def test_map_in_a_run_rejects_options_that_would_merge_its_items(mesh: Mesh, option: dict[str, Any]) -> None:
+async def test_run_map_with_unique_or_debounce_raises_config_error(mesh: Mesh, option: dict[str, Any]) -> None:
     agent, take = shop(int, 1, [])
 
     @agent.workflow("maps")

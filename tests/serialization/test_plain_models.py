@@ -75,7 +75,7 @@ ODD_VALUES = [
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize("kind", [Line, Order])
-def test_fast_path_and_round_trip_check_agree_for_assigned_field_values(
+def test_invalid_field_values_give_the_same_outcome_with_and_without_the_fast_path(
     kind: type[BaseModel], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     models = [kind().model_copy(update={name: value}) for name in [*kind.model_fields, "other"] for value in ODD_VALUES]

@@ -226,7 +226,7 @@ class Table(pydantic.BaseModel):
         return cls(due=pydantic.TypeAdapter(date).validate_python(obj.get("due")))
 
 
-def test_sqlmodel_table_is_built_and_validated_or_rejected() -> None:
+def test_sqlmodel_table_is_deserialized_with_validation_but_rejected_as_a_field_of_another_model() -> None:
     shape, tables = shape_of(list[Table]), [Table(due=date(2027, 1, 1))]
     assert shape is not None
     assert shape.build(codec.decode(codec.encode(tables))) == tables
@@ -281,7 +281,7 @@ class Unvalidated(pydantic.BaseModel):
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-def test_default_of_a_different_type_is_serialized() -> None:
+def test_model_whose_default_does_not_match_the_field_type_is_serialized() -> None:
     assert codec.encode(Unvalidated()) == b'{"colour":"red","url":"https://example.org/","tags":[]}'
 
 
@@ -290,7 +290,7 @@ class Quote(pydantic.BaseModel):
     more: Any = None
 
 
-def test_result_that_would_change_is_stored_with_a_warning_unless_data_would_be_lost(
+def test_result_that_fails_the_round_trip_check_is_stored_with_a_warning_unless_data_would_be_lost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def quote() -> Any: ...
@@ -332,7 +332,7 @@ def test_array_that_round_trips_unchanged_is_accepted() -> None:
         codec.encode(Vector(values=np.append(row, np.nan)))
 
 
-def test_array_that_its_validator_would_change_again_is_rejected() -> None:
+def test_array_is_rejected_if_its_validator_would_transform_it_again_on_deserialization() -> None:
     class Image(pydantic.BaseModel, arbitrary_types_allowed=True):
         pixels: Annotated[
             np.ndarray[Any, Any],
@@ -378,14 +378,14 @@ def test_string_in_a_union_with_any_str_alias_stays_a_string(annotation: Any, te
     assert shape.build(text) == text
 
 
-def test_string_that_fails_str_constraints_is_built_as_the_other_union_member() -> None:
+def test_string_that_fails_str_constraints_is_deserialized_as_the_other_union_member() -> None:
     slug: Any = Annotated[str, pydantic.StringConstraints(pattern="^[a-z]+$")]
     shape, text = shape_of(UUID | slug), "D41D8CD98F00B204E9800998ECF8427E"
     assert shape is not None
     assert (shape.build(text), shape.build("abc")) == (UUID(text), "abc")
 
 
-def test_model_can_serialize_a_time_zone_itself() -> None:
+def test_time_with_a_time_zone_is_accepted_if_the_model_has_a_custom_serializer() -> None:
     def read(text: Any) -> Any:
         return time.fromisoformat(text[:8]).replace(tzinfo=ZoneInfo(text[9:])) if isinstance(text, str) else text
 
@@ -394,7 +394,7 @@ def test_model_can_serialize_a_time_zone_itself() -> None:
     assert codec.encode(model(at="09:00:00 Europe/Berlin")) == b'{"at":"09:00:00 Europe/Berlin"}'
 
 
-def test_omitted_computed_fields_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+def test_computed_field_that_raises_is_omitted_and_logged(caplog: pytest.LogCaptureFixture) -> None:
     class Line(pydantic.BaseModel):
         count: int
 

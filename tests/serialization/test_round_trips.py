@@ -178,7 +178,9 @@ def doors(annotation: Any, value: Any) -> Agent:
 
 
 @pytest.mark.parametrize("kind", VALUES)
-async def test_value_round_trips_through_every_entry_point(url: str, namespace: str, kind: str) -> None:
+async def test_value_round_trips_through_tasks_workflows_steps_signals_and_schedules(
+    url: str, namespace: str, kind: str
+) -> None:
     annotation, value = VALUES[kind]
     agent = doors(annotation, value)
     got: dict[str, str] = {}
@@ -321,7 +323,7 @@ class Opaque:
 @pytest.mark.parametrize(
     "annotation", ["Opaque", "list[Opaque]", "bytes | None", "dict[tuple[int, int], str]", "complex"]
 )
-def test_unbuildable_annotation_raises_config_error_at_declaration(annotation: str) -> None:
+def test_annotation_that_cannot_be_deserialized_raises_config_error_at_declaration(annotation: str) -> None:
     agent = Agent("strict")
 
     async def take(it: Any) -> None: ...
@@ -333,7 +335,7 @@ def test_unbuildable_annotation_raises_config_error_at_declaration(annotation: s
             declare(typed(function, annotation, "it"))
 
 
-async def test_step_with_an_unbuildable_or_violated_return_type_fails_the_run(mesh: Mesh) -> None:
+async def test_step_fails_if_its_return_annotation_is_unsupported_or_does_not_match_its_result(mesh: Mesh) -> None:
     agent = Agent("steps")
     done: list[str] = []
 
@@ -426,7 +428,7 @@ async def test_invalid_signal_payload_is_skipped_without_failing_the_run(
     assert "skipped a signal 'it' with an invalid payload: expected" in said[0]
 
 
-async def test_step_result_is_unaffected_by_later_mutation(mesh: Mesh) -> None:
+async def test_mutating_a_returned_object_later_does_not_change_the_recorded_step_result(mesh: Mesh) -> None:
     agent = Agent("shares")
     kept: list[int] = [1]
 
@@ -483,7 +485,7 @@ async def test_value_at_the_size_limit_is_delivered(mesh: Mesh, door: str, size:
     assert await asyncio.wait_for(run.result(), 20) == (value if door == "result" else True)
 
 
-def test_dataclass_that_would_arrive_changed_is_rejected() -> None:
+def test_dataclass_whose_post_init_would_change_a_field_again_raises_invalid_payload() -> None:
     @dataclass
     class Price:
         net: float
@@ -516,7 +518,7 @@ def test_dataclass_that_would_arrive_changed_is_rejected() -> None:
         codec.encode(Route(["shop"]))
 
 
-async def test_decimal_result_is_a_number_if_a_number_is_declared(mesh: Mesh, serve: Serve) -> None:
+async def test_decimal_result_arrives_as_a_float_if_the_return_annotation_is_float(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("sums", lease=2.0)
 
     def total() -> float:
@@ -550,7 +552,9 @@ PRICE, COUNT = Decimal("1.5"), Decimal(2)
     ],
     ids=str,
 )
-def test_declared_number_types_apply_at_any_depth(annotation: Any, result: object, number: object) -> None:
+def test_nested_decimals_are_serialized_as_numbers_if_annotated_as_int_or_float(
+    annotation: Any, result: object, number: object
+) -> None:
     def total() -> None: ...
 
     total.__annotations__["return"] = annotation
@@ -570,7 +574,7 @@ class Extras(TypedDict):
         ({"n": 1, "a": "x"}, r"the payload is invalid: a: expected an array of x, y"),
     ],
 )
-async def test_fields_without_a_named_parameter_are_deserialized(
+async def test_payload_fields_passed_to_kwargs_are_deserialized_to_the_annotated_type(
     mesh: Mesh, payload: dict[str, Any], found: Any
 ) -> None:
     agent = Agent("taker")
@@ -588,7 +592,7 @@ async def test_fields_without_a_named_parameter_are_deserialized(
             await task.result()
 
 
-async def test_unpacked_keyword_fields_are_deserialized_and_validated(mesh: Mesh) -> None:
+async def test_kwargs_annotated_with_unpack_are_deserialized_and_validated(mesh: Mesh) -> None:
     agent = Agent("taker")
 
     @agent.capability("take")

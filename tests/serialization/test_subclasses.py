@@ -28,12 +28,12 @@ def test_subclass_whose_methods_raise_is_serialized_from_its_stored_data(value: 
 
 @pytest.mark.parametrize("form", [MultiDict, MultiValueDict])
 @pytest.mark.parametrize("key", ["form", 1])
-def test_form_with_several_values_for_a_key_is_rejected(form: Any, key: Any) -> None:
+def test_multidict_with_several_values_for_a_key_raises_invalid_payload(form: Any, key: Any) -> None:
     assert codec.decode(codec.encode({key: form({"name": ["Ada"]})})) == {str(key): {"name": "Ada"}}
     with pytest.raises(InvalidPayload, match="several values for one key"):
         codec.encode({key: form({"name": ["Ada", "Bob"]})})
 
 
-def test_form_error_list_is_serialized() -> None:
+def test_django_error_list_is_serialized_as_a_list_of_messages() -> None:
     errors = ErrorList(["no address"], renderer=object())
     assert codec.encode({"email": errors}) == b'{"email":["no address"]}'

@@ -377,18 +377,18 @@ class Initialised:
     "nested",
     [lambda kind: kind, lambda kind: kind | None, lambda kind: of(list, kind), lambda kind: of(dict, str, kind)],
 )
-def test_type_without_a_json_form_raises_unbuildable(kind: Any, nested: Any) -> None:
+def test_building_a_deserializer_for_a_type_that_json_cannot_represent_raises(kind: Any, nested: Any) -> None:
     with pytest.raises(Unbuildable):
         shape_of(nested(kind))
 
 
-def test_init_only_field_is_deserialized() -> None:
+def test_dataclass_initvar_field_is_deserialized() -> None:
     shape = shape_of(Initialised)
     assert shape is not None
     assert shape.build({"start": "2026-11-28"}) == Initialised(date(2026, 1, 1))
 
 
-def test_constructor_exception_becomes_a_value_mismatch() -> None:
+def test_exception_in_a_dataclass_constructor_is_raised_as_value_mismatch() -> None:
     @dataclass
     class Leaves:
         n: int
@@ -411,7 +411,7 @@ def test_union_members_are_tried_in_order() -> None:
     assert second.build(text) == text
 
 
-def test_return_annotation_keeps_its_own_module_and_union_order() -> None:
+def test_functions_with_identical_code_each_deserialize_results_by_their_own_annotation() -> None:
     """Equal lines have equal code, and unions are equal in any order."""
     for kind, meant in ((UUID | str, UUID), (str | UUID, str), ("Thing", UUID), ("Thing", Path)):
         load = FunctionType((lambda: None).__code__, {"Thing": meant}, "load")
@@ -490,7 +490,7 @@ def test_encoding_error_names_the_path_of_the_value() -> None:
         codec.encode({"lines": [1, 2, 3, Price({"price": b""}).value]}, what="result")
 
 
-def test_dict_keys_are_serialized_like_values() -> None:
+def test_dict_keys_become_strings_and_unsupported_or_colliding_keys_are_rejected() -> None:
     keys = {1: 1, Lane.HIGH: 2, UUID(int=1): 3, date(2026, 1, 2): 4, "a": {Level.TWO: 5}, Sku("b"): 6}
     plain = codec.decode(codec.encode(keys, sort=True))
     assert plain == {
@@ -508,7 +508,7 @@ def test_dict_keys_are_serialized_like_values() -> None:
         codec.encode({1: 1, "1": 2})
 
 
-def test_only_dataclass_fields_are_serialized() -> None:
+def test_dataclass_attributes_that_are_not_fields_are_not_serialized() -> None:
     line = Line(Sku("a"), Decimal("1.50"), 2, date(2026, 1, 2))
     object.__setattr__(line, "cached", 5)
     assert codec.encode(line) == b'{"sku":"a","price":"1.50","count":2,"_hidden":"2026-01-02"}'
@@ -554,7 +554,7 @@ def test_integer_beyond_64_bits_raises_invalid_payload(digits: str) -> None:
             codec.decode(text)
 
 
-def test_record_limits_leave_room_for_the_wrapped_value() -> None:
+def test_value_at_the_size_or_depth_limit_can_still_be_encoded_inside_a_record() -> None:
     deep: Any = 0
     for _ in range(codec.MAX_DEPTH):
         deep = [deep]

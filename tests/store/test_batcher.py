@@ -29,7 +29,7 @@ class Line:
         return [item.upper() for item in items]
 
 
-async def test_concurrent_callers_share_one_call_in_order() -> None:
+async def test_concurrent_items_are_sent_in_order_in_one_batch() -> None:
     line = Line()
     batch = Batch(line.send)
     line.go.set()
@@ -37,7 +37,7 @@ async def test_concurrent_callers_share_one_call_in_order() -> None:
     assert line.calls == [[*"abcd"]]
 
 
-async def test_callers_that_arrive_during_a_call_share_the_next_call() -> None:
+async def test_items_added_while_a_batch_is_being_sent_go_together_in_the_next_batch() -> None:
     line = Line()
     batch = Batch(line.send)
     first = asyncio.create_task(batch.put("a"))
@@ -61,7 +61,7 @@ async def test_cancelled_caller_sends_nothing_and_blocks_no_other_caller() -> No
     assert line.calls == [["b"], ["c"]]
 
 
-async def test_rejected_item_fails_alone() -> None:
+async def test_rejected_item_does_not_fail_the_rest_of_its_batch() -> None:
     line = Line(broken="c")
     batch = Batch(line.send)
     line.go.set()

@@ -100,7 +100,7 @@ async def test_an_agent_continues_when_its_token_expires(server, url, namespace,
         assert await mesh.store.command("ACL", "WHOAMI") == f"{namespace}-2"
 
 
-async def test_task_outcome_is_settled_once_a_delayed_auth_token_arrives(
+async def test_task_result_is_saved_without_a_rerun_once_a_revoked_token_is_replaced(
     server, url, namespace, tokens, caplog
 ) -> None:
     agent = Agent("mailer")
@@ -121,7 +121,9 @@ async def test_task_outcome_is_settled_once_a_delayed_auth_token_arrives(
         await serving
 
 
-async def test_failing_or_hanging_provider_keeps_the_old_token(url, namespace, tokens, monkeypatch, caplog) -> None:
+async def test_client_keeps_the_old_token_if_the_credential_provider_fails_or_hangs(
+    url, namespace, tokens, monkeypatch, caplog
+) -> None:
     monkeypatch.setattr(credentials, "RECHECK", 0.0)
     async with Mesh.connect(url, namespace=namespace, credential_provider=tokens) as mesh:
         tokens.error = RuntimeError("secret=hunter2")
@@ -134,7 +136,9 @@ async def test_failing_or_hanging_provider_keeps_the_old_token(url, namespace, t
     assert "hunter2" not in caplog.text
 
 
-async def test_initial_provider_failure_is_reported_without_its_message(url, namespace, tokens) -> None:
+async def test_provider_error_on_connect_is_reported_by_type_without_leaking_its_message(
+    url, namespace, tokens
+) -> None:
     tokens.error = RuntimeError("secret=hunter2")
     with pytest.raises(StoreUnavailable, match="the credential provider raised RuntimeError") as caught:
         await Mesh.connect(url, namespace=namespace, patience=0, credential_provider=tokens).open()
@@ -150,7 +154,7 @@ def test_sync_and_rq_clients_use_the_credential_provider(url, namespace, tokens)
         check_for_rq(credentials.with_provider(url, tokens), workers=True)
 
 
-def test_supervised_agents_read_the_url_file_themselves(tmp_path: Path) -> None:
+def test_supervised_agent_rereads_the_url_file_and_sees_a_rotated_password(tmp_path: Path) -> None:
     file = tmp_path / "url"
     file.write_text("redis://:old@127.0.0.1:1")
     named = {"STREAMMESH_REDIS_URL_FILE": str(file)}

@@ -50,7 +50,9 @@ async def test_a_write_is_on_all_replicas_before_its_call_returns(sentinels: Sen
         assert await run.result(5) == 1
 
 
-async def test_unconfirmed_write_raises_but_exists_on_the_primary(sentinels: Sentinels, mesh: Mesh) -> None:
+async def test_write_that_a_replica_does_not_confirm_raises_but_exists_on_the_primary(
+    sentinels: Sentinels, mesh: Mesh
+) -> None:
     replica = sentinels.nodes[1]
     os.kill(replica.pid, signal.SIGSTOP)
     try:

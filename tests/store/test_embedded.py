@@ -53,7 +53,7 @@ def test_killed_client_does_not_keep_the_server_running(tmp_path: Path) -> None:
     assert one.release() is True
 
 
-def test_direct_socket_connection_keeps_the_server_running(tmp_path: Path) -> None:
+def test_server_keeps_running_while_another_program_is_connected_to_its_socket(tmp_path: Path) -> None:
     one = Embedded(tmp_path)
     one.start()
     with socket.socket(socket.AF_UNIX) as visitor:
@@ -145,7 +145,9 @@ def test_symlinks_in_the_directory_are_not_followed(tmp_path: Path, name: str) -
     assert victim.read_text() == "precious"
 
 
-def test_socket_for_a_long_path_goes_in_a_private_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_goes_in_a_private_temp_directory_if_the_data_path_is_too_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with tempfile.TemporaryDirectory() as short:
         monkeypatch.setattr(tempfile, "tempdir", short)
         one = Embedded(tmp_path / ("long" * 25))

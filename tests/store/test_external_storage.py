@@ -45,7 +45,7 @@ async def test_objects_are_written_read_listed_and_deleted(storage_url: str) -> 
     assert await storage.get("runs/a") is None
 
 
-async def test_any_id_has_its_own_key(storage_url: str) -> None:
+async def test_unusual_ids_map_to_distinct_valid_storage_keys(storage_url: str) -> None:
     storage = open_storage(storage_url, "shop")
     ids = ["a", "A", ".", "..", "a/b", "a_b", "a%2Fb", "é", "", "x" * 900, "x" * 901, safe_name("A")]
     assert len({safe_name(id).lower() for id in ids}) == len(ids)
@@ -65,7 +65,9 @@ async def stream_of(*pieces):
 
 
 @pytest.mark.parametrize("size", [0, 10, PART_BYTES, 3 * PART_BYTES + 1])
-async def test_a_stream_is_written_whole_and_read_from_any_offset(storage_url: str, size: int) -> None:
+async def test_streamed_upload_is_stored_completely_and_can_be_read_from_any_offset(
+    storage_url: str, size: int
+) -> None:
     storage, data = open_storage(storage_url, "shop"), random.Random(size).randbytes(size)
     await storage.put("a", stream_of(b"", *(data[at : at + 300_001] for at in range(0, size, 300_001))))
     for start in {0, size // 2, size}:
@@ -127,7 +129,7 @@ async def assert_unavailable(url: str, cause: str) -> None:
         assert KEY not in text
 
 
-async def test_a_missing_directory_is_unavailable_and_is_not_created(tmp_path: Path) -> None:
+async def test_missing_directory_raises_storage_unavailable_and_is_not_created(tmp_path: Path) -> None:
     url = (tmp_path / "not mounted").as_uri()
     await assert_unavailable(url, "create or mount it")
     with pytest.raises(StorageUnavailable):
@@ -136,7 +138,7 @@ async def test_a_missing_directory_is_unavailable_and_is_not_created(tmp_path: P
 
 
 @pytest.mark.full
-async def test_an_unusable_bucket_is_unavailable(seaweedfs: str) -> None:
+async def test_unreachable_s3_wrong_secret_or_missing_bucket_raises_storage_unavailable(seaweedfs: str) -> None:
     await assert_unavailable(s3_url_at(CLOSED), "Connection refused")
     await assert_unavailable(s3_url_at(seaweedfs, secret=SECRET + "-wrong"), "SignatureDoesNotMatch")
     with pytest.raises(StorageUnavailable, match="NoSuchBucket"):
@@ -155,13 +157,15 @@ async def test_an_unusable_bucket_is_unavailable(seaweedfs: str) -> None:
     ],
     ids=range(6),
 )
-def test_a_malformed_url_is_rejected_without_its_secret(url: str) -> None:
+def test_malformed_storage_url_raises_config_error_without_leaking_its_secret(url: str) -> None:
     with pytest.raises(ConfigError, match="the storage URL must") as caught:
         Mesh.connect(f"redis://{CLOSED}", storage=url)
     assert SECRET not in str(caught.value)
 
 
-def test_the_argument_overrides_the_variable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_storage_argument_overrides_the_storage_url_environment_variable(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     url, first, second = f"redis://{CLOSED}", (tmp_path / "a").as_uri(), (tmp_path / "b").as_uri()
     assert Mesh.connect(url).store.external is None
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", first)

@@ -32,7 +32,7 @@ def own(tmp_path: Path) -> Iterator[Cluster]:
         yield found
 
 
-async def test_failover_tests_detect_renewals_that_stop_at_an_unavailable_server(
+async def test_failover_tests_fail_if_one_unavailable_server_stops_all_lease_renewals(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_all = ThreadLink.run_all
@@ -62,7 +62,7 @@ async def test_failover_tests_detect_a_stream_cursor_that_is_not_rewound(
         await test_stream_tail.test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair)
 
 
-async def test_failover_tests_detect_comparing_the_clocks_of_two_servers(
+async def test_failover_tests_fail_if_agents_ignore_clock_skew_between_servers(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class OneForAll(dict[int, float]):
@@ -77,7 +77,9 @@ async def test_failover_tests_detect_comparing_the_clocks_of_two_servers(
 
     monkeypatch.setattr(Sweep, "__init__", begun)
     with pytest.raises(ResultTimeout, match="it is running"):
-        await test_failovers.test_takeover_works_despite_clock_skew_between_servers(tmp_path, namespace)
+        await test_failovers.test_tasks_of_a_killed_agent_are_taken_over_despite_clock_skew_between_servers(
+            tmp_path, namespace
+        )
 
 
 async def test_failover_tests_detect_following_an_ask_redirect(
@@ -105,10 +107,12 @@ async def test_failover_tests_detect_a_connection_kept_to_a_demoted_primary(
 ) -> None:
     monkeypatch.setattr(link, "is_wrong_server", lambda _: False)
     with pytest.raises(StoreUnavailable, match="READONLY"):
-        await test_topology.test_client_leaves_a_demoted_primary_that_still_answers(tmp_path, namespace)
+        await test_topology.test_client_switches_to_the_new_primary_even_if_the_demoted_primary_still_answers(
+            tmp_path, namespace
+        )
 
 
-async def test_failover_tests_detect_confirming_a_write_on_another_connection(
+async def test_failover_tests_fail_if_wait_is_sent_on_a_different_connection_than_the_write(
     tmp_path: Path, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Sentinels("valkey", tmp_path / "set") as sentinels:
@@ -120,4 +124,6 @@ async def test_failover_tests_detect_confirming_a_write_on_another_connection(
         monkeypatch.setattr(Confirmations, "confirm", confirm)
         async with Mesh.connect(sentinels.url, namespace=namespace, durability="replicas:2") as mesh:
             with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*Unconfirmed"):
-                await test_durability.test_unconfirmed_write_raises_but_exists_on_the_primary(sentinels, mesh)
+                await test_durability.test_write_that_a_replica_does_not_confirm_raises_but_exists_on_the_primary(
+                    sentinels, mesh
+                )

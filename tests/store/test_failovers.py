@@ -68,7 +68,7 @@ async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[f
 
 @pytest.mark.parametrize(("name", "seed"), CASES)
 @pytest.mark.full
-async def test_cluster_fault_loses_no_task_and_stops_no_other_shard(
+async def test_cluster_node_failure_loses_no_task_and_does_not_pause_other_shards(
     cluster: Cluster, namespace: str, name: str, seed: int
 ) -> None:
     cluster.settled()
@@ -144,7 +144,9 @@ async def test_leases_in_other_shards_are_renewed_while_one_server_is_down(clust
 
 
 @pytest.mark.full
-async def test_takeover_works_despite_clock_skew_between_servers(tmp_path: Path, namespace: str) -> None:
+async def test_tasks_of_a_killed_agent_are_taken_over_despite_clock_skew_between_servers(
+    tmp_path: Path, namespace: str
+) -> None:
     """One is half a minute ahead of that of the first shard: the work of a killed agent moves there as well."""
     clock = Clock(tmp_path)
     # It is that of the server with the upper half of the slots.

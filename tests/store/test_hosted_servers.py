@@ -59,7 +59,9 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 @pytest.mark.parametrize("missing", ["CLIENT", "CLIENT SETNAME", "CLIENT ID", "CLIENT UNBLOCK", "CLIENT LIST"])
-async def test_tasks_and_runs_need_neither_client_nor_config(server: Server, namespace, caplog, missing: str) -> None:
+async def test_tasks_and_runs_work_without_the_redis_client_and_config_commands(
+    server: Server, namespace, caplog, missing: str
+) -> None:
     with HostedProxy(server.port, missing=[missing, "CONFIG"]) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace) as mesh, serving(shop(), mesh):
             assert await mesh.call("double", {"n": 4}, timeout=20) == 8
@@ -78,7 +80,7 @@ async def test_an_agent_works_if_the_acl_forbids_the_client_command(
     assert warnings(caplog) == []
 
 
-async def test_agent_with_unnamed_connections_is_not_declared_dead(server: Server, namespace, caplog) -> None:
+async def test_agent_is_not_declared_dead_if_redis_lacks_client_setname(server: Server, namespace, caplog) -> None:
     caplog.set_level(logging.INFO)
     with HostedProxy(server.port, missing=["CLIENT SETNAME"]) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace) as mesh, serving(shop(), mesh):
@@ -94,7 +96,9 @@ async def test_a_missing_required_command_is_named_at_startup(server: Server, na
                 await shop().serve(mesh, burst=True)
 
 
-async def test_an_agent_whose_claim_loop_only_fails_is_not_ready(mesh: Mesh, tmp_path: Path, monkeypatch) -> None:
+async def test_agent_is_not_ready_while_every_attempt_to_claim_work_fails(
+    mesh: Mesh, tmp_path: Path, monkeypatch
+) -> None:
     async def broken(*_: object) -> bool:
         raise TypeError("unexpected reply")
 
@@ -127,7 +131,7 @@ async def test_replica_durability_raises_config_error_without_the_wait_command(s
             assert not await mesh.store.command("EXISTS", mesh.keys.task("unsent"))
 
 
-async def test_wait_command_rejected_after_startup_repeats_no_work(server: Server, namespace: str) -> None:
+async def test_task_runs_only_once_if_redis_starts_rejecting_the_wait_command(server: Server, namespace: str) -> None:
     with HostedProxy(server.port) as proxy:
         async with Mesh.connect(proxy.url, namespace=namespace, durability="replica") as mesh:
             proxy.missing.append("WAIT")
@@ -143,7 +147,9 @@ async def test_wait_command_rejected_after_startup_repeats_no_work(server: Serve
 
 @pytest.mark.everywhere
 @pytest.mark.parametrize("odd", ["", b"\xff", "\udcff\udcff", b"\xffpacked", "ü\0\n", 1.5, -7], ids=repr)
-def test_script_receives_the_same_arguments_whether_or_not_they_are_packed(each_server: Server, odd) -> None:
+def test_lua_script_receives_the_same_arguments_if_they_are_packed_to_fit_the_argument_limit(
+    each_server: Server, odd
+) -> None:
     script = UNPACK + "return {#ARGV, redis.sha1hex(table.concat(ARGV, '|'))}"
     args = [odd, *range(MAX_ARGUMENTS), odd]
     assert len(within_limit([], args)) == 3
@@ -230,7 +236,7 @@ async def test_sentinels_work_with_a_150_ms_round_trip(tmp_path: Path, namespace
             assert await mesh.call("double", {"n": 4}, timeout=60) == 8
 
 
-def test_node_with_an_unknown_hostname_is_not_mistaken_for_the_seed_node() -> None:
+def test_cluster_node_with_an_unknown_hostname_is_not_given_the_host_from_the_url() -> None:
     url = topology_url("redis+cluster://seed")
     assert url is not None
     ranges = [[0, 99, ["", 6379]], [100, 199, [None, 6380], ["?", 6381]], [200, 16383, ["?", 6379]]]
@@ -240,7 +246,9 @@ def test_node_with_an_unknown_hostname_is_not_mistaken_for_the_seed_node() -> No
 
 
 @pytest.mark.full
-async def test_cluster_without_hostnames_raises_with_the_setting_to_change(cluster: Cluster, namespace: str) -> None:
+async def test_cluster_that_announces_no_hostnames_raises_an_error_naming_the_setting_to_change(
+    cluster: Cluster, namespace: str
+) -> None:
     try:
         for node in cluster.nodes:
             ask(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "hostname")

@@ -58,7 +58,7 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize(("topology", "store", "mib"), MATRIX, indirect=["store"])
-async def test_large_value_survives_every_path_a_kill_and_a_fork(
+async def test_large_value_stays_intact_across_tasks_signals_an_agent_crash_and_a_run_fork(
     request: pytest.FixtureRequest, namespace: str, tmp_path: Path, topology: str, store: None, mib: float
 ) -> None:
     text = text_of(mib)
@@ -85,7 +85,7 @@ async def test_large_value_survives_every_path_a_kill_and_a_fork(
         assert await remaining(mesh) == []
 
 
-async def test_a_dead_letter_keeps_its_payload(mesh: Mesh, serve: Serve) -> None:
+async def test_dead_letter_keeps_its_large_payload_after_the_task_record_expires(mesh: Mesh, serve: Serve) -> None:
     agent, broken = Agent("press"), True
 
     @agent.capability("measure", retries=0)
@@ -114,7 +114,7 @@ async def test_a_dead_letter_keeps_its_payload(mesh: Mesh, serve: Serve) -> None
     await eventually(swept_by_the_agent)
 
 
-async def test_a_retried_run_keeps_its_values(mesh: Mesh, serve: Serve) -> None:
+async def test_retried_run_can_still_read_its_large_step_result(mesh: Mesh, serve: Serve) -> None:
     agent, errors = Agent("press"), [ValueError("once")]
 
     def flaky() -> None:
@@ -135,7 +135,9 @@ async def test_a_retried_run_keeps_its_values(mesh: Mesh, serve: Serve) -> None:
     assert await run.result(timeout=30) == TEXT
 
 
-async def test_ids_stay_idempotent_and_unused_values_are_swept(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_large_payloads_are_deduplicated_by_task_id_and_unreferenced_uploads_are_deleted(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await mesh.enqueue("measure", {"text": TEXT, "n": 1}, id="a")
     kept = sorted(await remaining(mesh))
     assert not (await mesh.enqueue("measure", {"n": 1, "text": TEXT}, id="a")).created
@@ -170,7 +172,7 @@ async def test_payload_too_large_error_states_the_limit(mesh: Mesh) -> None:
     assert await remaining(mesh) == []
 
 
-async def test_user_json_is_never_mistaken_for_a_reference(mesh: Mesh, serve: Serve) -> None:
+async def test_user_json_that_looks_like_a_large_value_reference_is_passed_unchanged(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("press")
 
     @agent.workflow("echo")
@@ -188,7 +190,7 @@ async def test_user_json_is_never_mistaken_for_a_reference(mesh: Mesh, serve: Se
     [(None, "is missing"), (b"junk", "does not match"), (gzip.compress(bytes(2**24)), "does not match")],
     ids=["missing", "corrupt", "larger"],
 )
-async def test_missing_or_corrupt_value_reports_the_cause(
+async def test_missing_or_corrupt_large_value_makes_the_task_dead_and_the_run_stuck(
     mesh: Mesh, serve: Serve, piece: bytes | None, cause: str
 ) -> None:
     agent = Agent("press")
@@ -219,7 +221,7 @@ async def stored_mesh(url: str, namespace: str, tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.full
-async def test_an_unreachable_store_is_retried(
+async def test_task_waits_out_external_storage_outages_and_runs_only_once(
     stored_mesh: Mesh, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(large_values, "AGENT_READ_PATIENCE_S", 0.0)
@@ -246,7 +248,7 @@ async def test_an_unreachable_store_is_retried(
 
 
 @pytest.mark.parametrize("kind", ["task", "step"])
-async def test_embedded_agent_retries_storing_a_result_longer_than_its_client_would(
+async def test_agent_keeps_retrying_a_result_upload_even_if_its_client_has_retries_disabled(
     stored_mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     agent, store, away, calls = Agent("press"), tmp_path / "store", tmp_path / "away", []
@@ -272,7 +274,7 @@ async def test_embedded_agent_retries_storing_a_result_longer_than_its_client_wo
 
 
 @pytest.mark.full
-async def test_an_agent_without_the_storage_leaves_the_work_to_others(
+async def test_agent_without_external_storage_leaves_large_payloads_to_other_agents(
     stored_mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def press() -> Agent:
@@ -300,7 +302,9 @@ async def test_an_agent_without_the_storage_leaves_the_work_to_others(
         assert [await task.result(timeout=30), await run.result(timeout=30)] == [len(TEXT)] * 2
 
 
-async def test_a_large_payload_and_result_cross_shards_for_a_limit(url: str, namespace: str) -> None:
+async def test_large_payload_and_result_survive_forwarding_to_the_shard_of_a_concurrency_limit(
+    url: str, namespace: str
+) -> None:
     agent = Agent("press")
     agent.limit("presses", concurrency=1)
 

@@ -251,21 +251,21 @@ async def survives(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, *c
 
 
 @pytest.mark.parametrize(("writer", "place", "kind"), CASES, indirect=["place"])
-async def test_writer_survives_a_loss_before_each_call(
+async def test_large_value_arrives_intact_if_its_upload_is_lost_at_any_stage(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, writer: str, place: None, kind: str
 ) -> None:
     await survives(url, namespace, monkeypatch, (writer, kind, False))
 
 
 @pytest.mark.parametrize(("place", "kind"), [("redis", "latest"), ("storage", "swept")], indirect=["place"])
-async def test_every_writer_survives_a_loss_before_its_last_reference(
+async def test_every_operation_uploads_again_if_its_large_value_is_lost_just_before_it_is_referenced(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, place: None, kind: str
 ) -> None:
     await survives(url, namespace, monkeypatch, *((writer, kind, True) for writer in WRITERS))
 
 
 @pytest.mark.parametrize("place", ["redis"], indirect=True)
-async def test_client_gives_up_if_redis_keeps_losing_the_value(
+async def test_enqueue_raises_store_unavailable_if_redis_keeps_losing_the_uploaded_payload(
     place: None, mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Losses(mesh, monkeypatch).repeat = True
@@ -275,7 +275,9 @@ async def test_client_gives_up_if_redis_keeps_losing_the_value(
 
 
 @pytest.mark.parametrize("place", ["storage"], indirect=True)
-async def test_unregistered_value_of_an_earlier_release_is_copied_and_kept(place: None, mesh: Mesh) -> None:
+async def test_large_run_input_stored_by_an_earlier_release_is_copied_for_the_result_and_kept(
+    place: None, mesh: Mesh
+) -> None:
     run = await mesh.start("book", how="known", text=TEXT)
     (old,) = await mesh.store.command("ZRANGE", mesh.keys.values(0), 0, -1)
     await mesh.store.command("DEL", mesh.keys.values(0), mesh.keys.value(old))
@@ -288,7 +290,9 @@ async def test_unregistered_value_of_an_earlier_release_is_copied_and_kept(place
 
 
 @pytest.mark.parametrize("place", ["redis"], indirect=True)
-async def test_fork_is_rejected_if_an_inherited_value_is_missing(place: None, mesh: Mesh) -> None:
+async def test_run_fork_raises_invalid_payload_if_a_large_value_of_the_original_run_is_missing(
+    place: None, mesh: Mesh
+) -> None:
     async with working(mesh, press(Counter())):
         run = await mesh.start("book", how="fork", text=TEXT)
         await run.result(timeout=WAIT)
@@ -314,7 +318,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["redis", "storage"], indirect=True)
-async def test_values_pass_to_and_from_release_0_3_without_another_upload(
+async def test_large_values_are_exchanged_with_release_0_3_without_being_uploaded_again(
     place: None, mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     command, env = release_python("-c", OLD, mesh.url, mesh.namespace), unpack_release("a1d1212c", tmp_path / "old")
@@ -330,7 +334,7 @@ async def test_values_pass_to_and_from_release_0_3_without_another_upload(
     assert "uploading it again" not in caplog.text
 
 
-async def test_enqueue_is_whole_after_redis_restarts_from_a_snapshot_during_the_upload(
+async def test_large_payload_is_intact_if_redis_restarts_from_a_snapshot_during_the_upload(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server, text, run, pieces = Server("redis", tmp_path, {"appendonly": "no"}), text_of(3), Store.run, count()

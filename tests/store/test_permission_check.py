@@ -128,7 +128,7 @@ async def test_missing_permission_is_reported_before_the_agent_is_ready(
     assert users.client.zcard(f"{{{namespace}}}:agents") == 0
 
 
-async def test_agent_works_without_inspection_permissions(users: Users, namespace: str) -> None:
+async def test_agent_works_without_permission_for_diagnostic_and_admin_commands(users: Users, namespace: str) -> None:
     url = users(
         "+@all", *(f"-{rule(right)}" for right in LOOKING), "-config", "-keys", "-flushall", "-debug", "-shutdown"
     )

@@ -25,7 +25,7 @@ def _no_aws_variables(monkeypatch):
         monkeypatch.delenv(name)
 
 
-async def test_objects_are_deleted_without_the_bulk_call(fake_s3, url, namespace):
+async def test_objects_are_deleted_on_an_s3_server_that_lacks_bulk_delete(fake_s3, url, namespace):
     async with Mesh.connect(url, namespace=namespace, storage=fake_s3.url) as mesh:
         await mesh.store.external.put("values/a", b"a")
         await mesh.store.external.delete("values/a")
@@ -33,7 +33,9 @@ async def test_objects_are_deleted_without_the_bulk_call(fake_s3, url, namespace
 
 
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
-async def test_an_endpoint_and_keys_in_the_url_replace_the_variables(fake_s3, other_s3, monkeypatch, variable):
+async def test_endpoint_and_keys_in_the_url_override_the_aws_environment_variables(
+    fake_s3, other_s3, monkeypatch, variable
+):
     monkeypatch.setenv(variable, f"http://{other_s3.address}")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
         monkeypatch.setenv(name, "for-another-service")
@@ -44,7 +46,7 @@ async def test_an_endpoint_and_keys_in_the_url_replace_the_variables(fake_s3, ot
     assert other_s3.requests == []
 
 
-async def test_a_url_without_endpoint_and_keys_uses_the_variables(fake_s3, monkeypatch):
+async def test_url_without_endpoint_and_keys_uses_the_aws_environment_variables(fake_s3, monkeypatch):
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{fake_s3.address}")
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
         monkeypatch.setenv(name, "from-the-environment")
@@ -59,7 +61,7 @@ def impatient(fake_s3, monkeypatch):
     return TimedStorage(open_storage(fake_s3.url, "shop"), 1.0)
 
 
-async def test_every_call_to_a_silent_server_times_out(fake_s3, impatient):
+async def test_every_call_times_out_if_the_s3_server_does_not_respond(fake_s3, impatient):
     fake_s3.answering.clear()
     calls = impatient.put("a", b"a"), impatient.get("a"), impatient.delete("a"), anext(impatient.list("runs"))
     for error in await asyncio.gather(*calls, return_exceptions=True):
@@ -67,7 +69,7 @@ async def test_every_call_to_a_silent_server_times_out(fake_s3, impatient):
         assert "did not answer within 1 s" in str(error)
 
 
-async def test_a_slow_upload_continues_while_the_server_answers(fake_s3, impatient):
+async def test_slow_upload_does_not_time_out_while_the_server_answers_health_checks(fake_s3, impatient):
     fake_s3.uploading.clear()
     upload = asyncio.create_task(impatient.put("a", b"a"))
     # The storage is checked four times per timeout.

@@ -23,7 +23,7 @@ def test_script_includes_no_unused_library_function(name: str) -> None:
     assert [one for one in made if not re.search(rf"lib\.{one}\b", code)] == []
 
 
-def test_no_variable_has_the_name_of_a_shared_function() -> None:
+def test_no_lua_variable_shadows_a_library_function() -> None:
     """It would be taken for the function."""
     functions = {
         name for file in LUA.glob("lib/*.lua") for name in re.findall(r"^local function (\w+)", file.read_text(), re.M)

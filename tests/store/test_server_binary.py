@@ -64,7 +64,7 @@ def test_existing_data_directory_selects_a_server_that_can_load_it(
 
 
 @pytest.mark.parametrize("first", ["valkey", "redis"])
-def test_data_directory_keeps_its_server_when_another_server_is_installed(
+def test_data_directory_keeps_using_redis_or_valkey_after_the_other_is_installed(
     tmp_path: Path, monkeypatch, first: str
 ) -> None:
     if not shutil.which("redis-server"):

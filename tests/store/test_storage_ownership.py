@@ -103,7 +103,9 @@ async def archived(mesh, id):
     return not await mesh.store.command("EXISTS", mesh.keys.run(id))
 
 
-async def test_a_second_mesh_can_neither_read_nor_change_the_archive(start_redis, connect, url, tmp_path):
+async def test_second_mesh_can_neither_read_nor_change_the_runs_archived_by_the_first_mesh(
+    start_redis, connect, url, tmp_path
+):
     production, staging = await connect(url), await connect(start_redis().url)
     async with working(production, shop()):
         await (await production.start("invoice", customer="a customer", id="order-7")).result(30)
@@ -120,7 +122,7 @@ async def test_a_second_mesh_can_neither_read_nor_change_the_archive(start_redis
     assert await production.run("order-7").result(5) == "invoice for a customer"
 
 
-async def test_an_agent_with_another_storage_leaves_large_tasks_to_other_agents(connect, url, tmp_path):
+async def test_agent_with_the_wrong_storage_url_leaves_large_payloads_to_other_agents(connect, url, tmp_path):
     (tmp_path / "unshared").mkdir()
     mesh, stray = await connect(url), await connect(url, (tmp_path / "unshared").as_uri())
     task = await mesh.enqueue("measure", text=TEXT)
@@ -135,7 +137,9 @@ async def test_an_agent_with_another_storage_leaves_large_tasks_to_other_agents(
     assert files(tmp_path / "unshared") == {}
 
 
-async def test_an_empty_mount_point_is_unavailable_and_stays_empty(connect, url, tmp_path, monkeypatch):
+async def test_unmounted_storage_directory_raises_storage_unavailable_and_is_not_written_to(
+    connect, url, tmp_path, monkeypatch
+):
     mesh, disk = await connect(url), tmp_path / "storage"
     await mesh.store.external.put("values/a", b"a")
     disk.rename(tmp_path / "away")
@@ -159,7 +163,7 @@ async def test_an_empty_mount_point_is_unavailable_and_stays_empty(connect, url,
         await mesh.run("order-7").head()
 
 
-async def test_a_proxy_that_answers_404_is_not_an_empty_bucket(connect, url, fake_s3, monkeypatch):
+async def test_404_from_a_broken_s3_proxy_raises_storage_unavailable(connect, url, fake_s3, monkeypatch):
     mesh = await connect(url, fake_s3.url)
     for call in (lambda: mesh.store.external.get("values/a"), lambda: mesh.store.external.delete("values/a")):
         fake_s3.proxy_down = False
@@ -171,7 +175,7 @@ async def test_a_proxy_that_answers_404_is_not_an_empty_bucket(connect, url, fak
             await call()
 
 
-async def test_processes_that_start_together_agree_on_one_storage(connect, url, tmp_path):
+async def test_only_one_storage_is_accepted_if_clients_start_concurrently_with_different_urls(connect, url, tmp_path):
     folders = [tmp_path / name for name in "ab"]
     for folder in folders:
         folder.mkdir()
@@ -182,7 +186,7 @@ async def test_processes_that_start_together_agree_on_one_storage(connect, url, 
     assert [bool(files(folder)) for folder in folders] == accepted[:2]
 
 
-async def test_a_memory_mesh_ignores_the_storage_in_the_environment(monkeypatch, directory_url, namespace):
+async def test_in_memory_mesh_ignores_the_storage_url_environment_variable(monkeypatch, directory_url, namespace):
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
     assert Mesh.connect("memory://").store.external is None
     async with Mesh.connect("memory://", namespace=namespace, storage=directory_url) as mesh:
@@ -201,7 +205,9 @@ async def test_a_copy_of_redis_at_another_address_cannot_use_the_storage(start_r
     assert files(tmp_path / "storage") == before
 
 
-async def test_a_copy_of_redis_at_the_same_address_is_rejected_for_good(start_redis, connect, monkeypatch):
+async def test_redis_copy_at_the_same_address_is_denied_the_storage_even_after_restarts(
+    start_redis, connect, monkeypatch
+):
     original = start_redis()
     production = await connect(original.url, known_as=SERVICE)
     await production.store.external.put("values/a", b"a")
@@ -227,7 +233,9 @@ async def test_a_copy_of_redis_at_the_same_address_is_rejected_for_good(start_re
     assert await restarted.store.external.get("values/a") == b"a"
 
 
-async def test_a_cloned_machine_does_not_take_over_immediately(start_redis, connect, tmp_path, monkeypatch):
+async def test_redis_on_a_cloned_machine_cannot_immediately_delete_from_the_storage(
+    start_redis, connect, tmp_path, monkeypatch
+):
     original, local = start_redis(), "redis://localhost:6379"
     await (await connect(original.url, known_as=local)).store.external.put("values/a", b"a")
     (tmp_path / "boot_id").write_text("another boot")
@@ -242,7 +250,7 @@ async def test_a_cloned_machine_does_not_take_over_immediately(start_redis, conn
 
 @pytest.mark.parametrize("persistence", ["yes", "no"])
 @pytest.mark.parametrize("witness", ["a process that kept running", "the port on this machine"])
-async def test_a_restart_of_redis_needs_no_command_and_no_wait(start_redis, connect, witness, persistence):
+async def test_storage_is_usable_immediately_after_redis_restarts(start_redis, connect, witness, persistence):
     redis, known_as = start_redis(appendonly=persistence), SERVICE if "process" in witness else None
     mesh = await connect(redis.url, known_as=known_as)
     await mesh.store.external.put("runs/a", b"a")
@@ -255,7 +263,9 @@ async def test_a_restart_of_redis_needs_no_command_and_no_wait(start_redis, conn
 
 
 @pytest.mark.parametrize("change", ["restart", "failover to another address"])
-async def test_a_new_server_without_a_witness_becomes_the_owner_after_a_wait(start_redis, connect, monkeypatch, change):
+async def test_new_client_can_delete_from_the_storage_only_after_a_wait_if_redis_restarted_or_failed_over(
+    start_redis, connect, monkeypatch, change
+):
     redis, address = start_redis(**{"repl-diskless-sync-delay": "0"}), SERVICE
     if change != "restart":
         replica, address = start_redis(), "redis://standby:6379"
@@ -293,12 +303,14 @@ async def test_an_embedded_server_keeps_its_storage_if_the_host_name_changes(dir
             assert await mesh.store.external.get("runs/laptop.home") == b"a"
 
 
-async def test_an_empty_redis_at_the_same_remote_address_is_another_mesh(start_redis, connect):
+async def test_empty_redis_at_the_same_remote_address_cannot_use_the_storage(start_redis, connect):
     await (await connect(start_redis().url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
 
 
-async def test_a_client_may_use_any_address_but_only_agents_are_remembered(connect, url, tmp_path, namespace):
+async def test_storage_works_via_any_redis_address_but_records_only_the_first_and_those_of_agents(
+    connect, url, tmp_path, namespace
+):
     await (await connect(url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await (await connect(url, known_as="redis://:secret@localhost:7000")).store.external.delete("values/a")
     await (await connect(url, known_as="redis://user:secret@internal:6379?password=secret")).store.external.maintain()
@@ -311,7 +323,7 @@ async def test_a_client_may_use_any_address_but_only_agents_are_remembered(conne
 
 @pytest.mark.parametrize("stored", ["value", "run", "expired run"])
 @pytest.mark.parametrize("mistake", ["unmounted", "other path"])
-async def test_the_storage_of_release_0_3_is_adopted_but_an_empty_one_is_not(
+async def test_upgraded_mesh_takes_ownership_of_its_0_3_storage_but_not_of_an_empty_directory(
     connect, url, tmp_path, directory_url, namespace, stored, mistake
 ):
     earlier, disk = await connect(url), tmp_path / "storage"
@@ -337,7 +349,7 @@ async def test_the_storage_of_release_0_3_is_adopted_but_an_empty_one_is_not(
             assert await task.result(30) == len(TEXT)
 
 
-async def test_a_new_mesh_gets_its_marker_after_a_typo_in_the_url_is_corrected(connect, url, tmp_path):
+async def test_new_mesh_can_archive_runs_after_a_typo_in_the_storage_url_is_corrected(connect, url, tmp_path):
     typo = await connect(url, (tmp_path / "typo").as_uri())
     await typo.start("invoice", customer="a customer", id="order-7")
     await shop().serve(typo, burst=True)
@@ -346,7 +358,7 @@ async def test_a_new_mesh_gets_its_marker_after_a_typo_in_the_url_is_corrected(c
     assert await mesh.run("order-7").result(5) == "invoice for a customer"
 
 
-async def test_an_interrupted_adoption_is_completed_by_the_next_call(connect, url, monkeypatch):
+async def test_storage_stays_readable_after_a_crash_while_taking_ownership_of_it(connect, url, monkeypatch):
     storage = (await connect(url)).store.external
     await storage.put("values/a", b"a")
     note = storage.ownership.note
@@ -366,7 +378,9 @@ async def is_done(mesh, id):
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b'{"mesh": "a"}', b"\xff"])
-async def test_a_damaged_marker_is_unavailable_until_it_is_replaced(connect, url, tmp_path, namespace, content):
+async def test_corrupt_ownership_file_makes_the_storage_unavailable_until_it_is_rewritten(
+    connect, url, tmp_path, namespace, content
+):
     mesh = await connect(url)
     await mesh.store.external.put("values/a", b"a")
     (tmp_path / "storage" / namespace / "mesh.json").write_bytes(content)

@@ -84,7 +84,9 @@ async def test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair: Pair) -
 
 
 @pytest.mark.full
-async def test_agent_receives_commands_and_membership_after_a_lossy_failover(pair: Pair, namespace: str) -> None:
+async def test_agent_sees_new_agents_and_drain_commands_after_a_failover_that_lost_writes(
+    pair: Pair, namespace: str
+) -> None:
     async with (
         Mesh.connect(pair.line.url, namespace=namespace, patience=None) as own,
         Mesh.connect(pair.line.url, namespace=namespace) as mesh,

@@ -98,7 +98,9 @@ def sentinels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sentinels]:
 
 
 @pytest.mark.full
-async def test_client_leaves_a_demoted_primary_that_still_answers(tmp_path: Path, namespace: str) -> None:
+async def test_client_switches_to_the_new_primary_even_if_the_demoted_primary_still_answers(
+    tmp_path: Path, namespace: str
+) -> None:
     """The address moves to the new primary; connections to the old one stay open, and refuse every write."""
     servers = []
     for name in ("old", "new"):

@@ -124,7 +124,9 @@ def waiting(agent: Agent, kind: str) -> storage_waits.StorageWaits:
 
 
 @pytest.mark.parametrize("kind", ["task", "run"])
-async def test_small_work_continues_while_large_results_wait(mesh: Mesh, outage: Outage, kind: str) -> None:
+async def test_work_with_small_results_continues_while_large_results_cannot_be_uploaded(
+    mesh: Mesh, outage: Outage, kind: str
+) -> None:
     agent = press(calls := Counter[int]())
     outage.modes["put"] = "fail"
     async with working(mesh, agent):
@@ -147,7 +149,9 @@ async def test_small_work_continues_while_large_results_wait(mesh: Mesh, outage:
     assert calls == Counter(range(10))
 
 
-async def test_addressed_task_is_deferred_while_too_many_results_wait(mesh: Mesh, outage: Outage) -> None:
+async def test_task_sent_to_a_specific_agent_is_deferred_while_too_many_results_await_upload(
+    mesh: Mesh, outage: Outage
+) -> None:
     agent = press(calls := Counter[int]())
     outage.modes["put"] = "fail"
     async with working(mesh, agent):
@@ -164,7 +168,9 @@ async def test_addressed_task_is_deferred_while_too_many_results_wait(mesh: Mesh
     assert calls == Counter(range(6))
 
 
-async def test_waiting_work_can_be_cancelled_and_is_handed_back_by_a_drain(mesh: Mesh, outage: Outage) -> None:
+async def test_work_whose_result_awaits_upload_can_be_cancelled_and_is_requeued_by_a_drain(
+    mesh: Mesh, outage: Outage
+) -> None:
     agent = press(Counter(), grace=0.1)
     outage.modes["put"] = "fail"
     async with working(mesh, agent):
@@ -179,7 +185,7 @@ async def test_waiting_work_can_be_cancelled_and_is_handed_back_by_a_drain(mesh:
 
 
 @pytest.mark.parametrize("kind", ["task", "run"])
-async def test_unreadable_inputs_do_not_starve_small_work(
+async def test_large_inputs_that_cannot_be_downloaded_do_not_block_work_with_small_inputs(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     monkeypatch.setattr(large_values, "AGENT_READ_PATIENCE_S", 1.0)
@@ -195,7 +201,7 @@ async def test_unreadable_inputs_do_not_starve_small_work(
         assert [await handle.result(timeout=WAIT) for handle in large] == [len(text)] * 20
 
 
-async def test_running_step_is_not_repeated_because_a_signal_is_unreadable(
+async def test_running_step_is_not_repeated_if_a_large_signal_payload_cannot_be_downloaded(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large_values, "AGENT_READ_PATIENCE_S", 0.0)
@@ -222,7 +228,9 @@ async def test_running_step_is_not_repeated_because_a_signal_is_unreadable(
     assert calls == [1]
 
 
-async def test_failed_deletion_does_not_stop_the_others(mesh: Mesh, outage: Outage) -> None:
+async def test_failure_to_delete_one_large_value_does_not_stop_deletion_of_the_others(
+    mesh: Mesh, outage: Outage
+) -> None:
     for _ in range(3):
         await mesh.queue.values.release(await mesh.queue.values.stored(b'"%s"' % (b"x" * 2**20), 0))
     outage.only, outage.modes["delete"] = min(await mesh.store.command("ZRANGE", mesh.keys.values(0), 0, -1)), "fail"
@@ -233,7 +241,7 @@ async def test_failed_deletion_does_not_stop_the_others(mesh: Mesh, outage: Outa
     assert await remaining(mesh) == []
 
 
-async def test_timeouts_end_calls_to_a_silent_storage(
+async def test_result_and_call_raise_result_timeout_if_the_storage_hangs(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(large_values, "STALLED_AFTER_S", 0.1)
@@ -256,7 +264,7 @@ async def test_timeouts_end_calls_to_a_silent_storage(
     await asyncio.to_thread(blocking, task.id)
 
 
-async def test_download_that_makes_progress_outlasts_the_timeout(
+async def test_result_timeout_does_not_abort_a_download_that_is_making_progress(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with working(mesh, press(Counter())):
@@ -267,7 +275,7 @@ async def test_download_that_makes_progress_outlasts_the_timeout(
     assert await task.result(timeout=0) == TEXT
 
 
-async def test_record_names_the_cause_of_an_unreadable_payload(
+async def test_task_record_payload_raises_with_the_cause_if_the_large_value_is_not_loaded(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = await mesh.enqueue("measure", text=TEXT)

@@ -67,7 +67,7 @@ def test_server_keeps_its_port_and_data_after_a_kill(flavour: str, tmp_path_fact
 
 
 @pytest.mark.everywhere
-def test_each_server_fixture_runs_the_expected_flavour(each_server: Server) -> None:
+def test_each_server_fixture_starts_redis_or_valkey_as_requested(each_server: Server) -> None:
     with redis.Redis.from_url(each_server.url) as client:
         info = client.info("server")
     assert info.get("server_name", "redis") == each_server.flavour
@@ -85,7 +85,9 @@ def test_slow_tests_are_deselected_by_default(pytester: pytest.Pytester) -> None
 
 
 @pytest.mark.full
-def test_quick_option_omits_full_tests_and_samples_parametrized_cases(pytester: pytest.Pytester) -> None:
+def test_quick_option_skips_tests_marked_full_and_runs_a_sample_of_parametrized_cases(
+    pytester: pytest.Pytester,
+) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
     pytester.makeini("[pytest]\nmarkers =\n  full\n  every_case")
     pytester.makepyfile("""
@@ -105,7 +107,7 @@ def test_quick_option_omits_full_tests_and_samples_parametrized_cases(pytester: 
     pytester.runpytest("--quick").assert_outcomes(passed=108, deselected=13)
 
 
-def test_test_seed_selects_one_shard_count_for_each_test(
+def test_seed_environment_variable_selects_one_shard_count_for_each_test(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")

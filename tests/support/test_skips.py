@@ -30,7 +30,9 @@ def _project(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_tests=TESTS, test_module="import pytest; pytest.importorskip('a_missing_package')")
 
 
-def test_ci_fails_every_skip_that_is_not_listed(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skipped_test_fails_in_ci_unless_the_skip_is_on_the_allowlist(
+    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("CI", "true")
     result = pytester.runpytest("--continue-on-collection-errors")
     result.assert_outcomes(errors=3, failed=1, skipped=1, xfailed=1)

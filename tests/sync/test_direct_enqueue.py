@@ -74,7 +74,9 @@ async def test_enqueue_retried_after_a_broken_connection_creates_one_task(client
     assert (line.cuts, task.created, await queued(mesh)) == (1, True, 1)
 
 
-async def test_the_reply_to_an_interrupted_call_is_discarded(client, mesh, monkeypatch):
+async def test_enqueue_after_a_keyboard_interrupt_does_not_read_the_reply_to_the_previous_call(
+    client, mesh, monkeypatch
+):
     def interrupt(*_):
         raise KeyboardInterrupt
 
@@ -89,7 +91,7 @@ async def test_the_reply_to_an_interrupted_call_is_discarded(client, mesh, monke
         await asyncio.to_thread(enqueue_twice)
 
 
-async def test_threads_share_the_client(client, mesh):
+async def test_concurrent_enqueues_from_many_threads_each_create_the_right_task(client, mesh):
     def enqueue_all():
         with ThreadPoolExecutor(8) as pool:
             return list(pool.map(lambda n: client.enqueue("pair", n=n), range(100)))
@@ -99,7 +101,7 @@ async def test_threads_share_the_client(client, mesh):
     assert await queued(mesh) == 100
 
 
-async def test_bad_calls_raise_the_usual_errors(client, mesh):
+async def test_enqueue_raises_for_an_invalid_name_an_invalid_payload_or_a_closed_client(client, mesh):
     with pytest.raises(InvalidName):
         await asyncio.to_thread(client.enqueue, "no spaces")
     with pytest.raises(InvalidPayload):
@@ -110,7 +112,7 @@ async def test_bad_calls_raise_the_usual_errors(client, mesh):
     assert await queued(mesh) == 0
 
 
-async def test_the_timeout_of_a_signal_handler_reaches_the_caller(client, monkeypatch):
+async def test_timeout_error_raised_by_an_os_signal_handler_propagates_out_of_enqueue(client, monkeypatch):
     def alarm(*_):
         raise TimeoutError("alarm")
 
@@ -121,7 +123,7 @@ async def test_the_timeout_of_a_signal_handler_reaches_the_caller(client, monkey
         await asyncio.to_thread(client.enqueue, "pair", n=1)
 
 
-async def test_enqueue_is_retried_even_inside_an_except_block_for_a_timeout(client, mesh, line):
+async def test_enqueue_called_while_handling_a_timeout_error_still_retries_a_lost_reply(client, mesh, line):
     def enqueue_after_timeout():
         try:
             raise TimeoutError

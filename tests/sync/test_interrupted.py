@@ -48,12 +48,14 @@ print(n > 20)
 
 
 @pytest.mark.parametrize("handler", ["interrupt()", "mesh.enqueue('y')"])
-def test_the_client_works_after_an_interruption_at_any_line(script: Script, handler: str) -> None:
+def test_client_still_works_after_an_os_signal_handler_interrupts_a_call_at_any_line(
+    script: Script, handler: str
+) -> None:
     code, out, err = ended(script(EVERY_LINE.format(handler=handler)))
     assert (code, out) == (0, "True\n"), err
 
 
-def test_patching_threads_after_import_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gevent_or_eventlet_monkey_patching_after_import_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     mesh, own = Mesh.connect("memory://"), _thread.get_ident
     monkeypatch.setattr(_thread, "get_ident", partial(own))
     with pytest.raises(ConfigError, match="gevent or eventlet patched"):
@@ -77,7 +79,7 @@ os.wait()
 """
 
 
-def test_forked_child_that_closed_all_files_keeps_newly_opened_files(script: Script) -> None:
+def test_client_does_not_close_file_descriptors_that_a_forked_child_has_reused(script: Script) -> None:
     code, out, err = ended(script(DAEMON))
     assert (code, out) == (0, "50\n"), err
 

@@ -136,7 +136,7 @@ def test_a_task_is_enqueued_and_its_result_waited_for(mesh: sync.Mesh) -> None:
     assert mesh.call("double", {"n": 5}, timeout=10) == 10
 
 
-def test_errors_are_those_of_the_async_client(mesh: sync.Mesh) -> None:
+def test_sync_client_raises_the_same_errors_as_the_async_client(mesh: sync.Mesh) -> None:
     mesh.enqueue("double", {"n": 1}, id="one")
     with pytest.raises(errors.PayloadConflict):
         mesh.enqueue("double", {"n": 2}, id="one")
@@ -150,7 +150,7 @@ def test_errors_are_those_of_the_async_client(mesh: sync.Mesh) -> None:
         mesh.task("no-such-task").record()
 
 
-def test_bulk_enqueue_returns_a_verdict_for_each_task(mesh: sync.Mesh) -> None:
+def test_enqueue_many_returns_a_task_or_an_error_for_each_payload(mesh: sync.Mesh) -> None:
     verdicts = mesh.enqueue_many("double", [{"n": 1}, {"n": 2}, {"n": 3}], ids=["a", "b", "a"])
     assert [type(one).__name__ for one in verdicts] == ["Task", "Task", "PayloadConflict"]
     assert [one.result(10) for one in verdicts if isinstance(one, sync.Task)] == [2, 4]
@@ -201,7 +201,7 @@ def test_payloads_are_iterated_in_the_calling_thread(
     assert mesh.call("double", n=3, timeout=10) == 6
 
 
-def test_queue_empty_from_a_payload_iterator_reaches_the_caller(mesh: sync.Mesh) -> None:
+def test_queue_empty_exception_raised_by_a_payload_iterator_reaches_the_caller(mesh: sync.Mesh) -> None:
     waiting: SimpleQueue[int] = SimpleQueue()
     with pytest.raises(Empty):
         mesh.enqueue_many("double", ({"n": waiting.get_nowait()} for _ in range(2)))
@@ -270,7 +270,7 @@ def test_questions_are_listed_and_answered(mesh: sync.Mesh) -> None:
         mesh.inbox.answer(question.id, "no")
 
 
-def test_wait_gives_access_to_async_only_apis(mesh: sync.Mesh) -> None:
+def test_mesh_wait_calls_async_only_apis_from_sync_code(mesh: sync.Mesh) -> None:
     (agent,) = mesh.agents()
     assert {one.capability for one in mesh.wait(lambda m: m.status.capabilities())} >= {"double", "refuse"}
     assert mesh.wait(lambda m: m.registry.resolve("librarian")).id == agent.id
@@ -282,7 +282,7 @@ def test_many_threads_share_one_client(mesh: sync.Mesh) -> None:
     assert results == [2 * n for n in range(200)]
 
 
-def test_thread_handler_passes_on_the_correlation_id(mesh: sync.Mesh, url: str) -> None:
+def test_task_enqueued_by_a_sync_handler_inherits_the_correlation_id(mesh: sync.Mesh, url: str) -> None:
     parent = mesh.enqueue("enqueue-from-thread", url=url, namespace=mesh.namespace, id="parent")
     assert parent.result(10) == "parent"
 
@@ -295,7 +295,7 @@ def test_sync_client_works_with_the_in_memory_server() -> None:
         assert task.result(5) == 4
 
 
-def test_closed_or_reopened_mesh_raises_config_error() -> None:
+def test_using_a_closed_mesh_or_opening_an_open_mesh_raises_config_error() -> None:
     mesh = sync.Mesh.connect("memory://unopened")
     with mesh:
         with pytest.raises(errors.ConfigError, match="already open"):
@@ -429,7 +429,9 @@ late = Late()
     assert ended.stderr == ""
 
 
-def test_atexit_function_can_use_a_mesh_opened_after_its_registration(url: str, namespace: str) -> None:
+def test_atexit_callback_can_use_a_mesh_that_connected_after_the_callback_was_registered(
+    url: str, namespace: str
+) -> None:
     script = f"""
 import atexit
 from streammesh.sync import Mesh
@@ -441,7 +443,7 @@ mesh.enqueue("x")
     assert (ended.stdout, ended.stderr) == ("True\n", "")
 
 
-def test_start_signals_are_iterated_in_the_calling_thread(url: str, namespace: str) -> None:
+def test_signals_argument_of_start_is_iterated_in_the_calling_thread(url: str, namespace: str) -> None:
     signals = (("thread", threading.get_ident()) for _ in range(1))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         assert mesh.start("w", signals=signals).history()[1]["payload"] == threading.get_ident()
@@ -488,7 +490,7 @@ def test_failed_message_becomes_a_dead_letter(url: str, namespace: str) -> None:
         assert mesh.wait(lambda own: own.dead.counts()) == {"inbox": 1}
 
 
-def test_foreign_handles_and_copying_raise_with_a_hint() -> None:
+def test_using_a_task_handle_of_another_client_or_deep_copying_raises_with_a_hint() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
         with pytest.raises(errors.ConfigError, match=re.escape(f"use mesh.task('{task.id}')")):
@@ -547,7 +549,7 @@ logging.getLogger("shop").error("the payment service is down")
 @pytest.mark.parametrize(
     "module", ["anyio._backends._asyncio", "stringprep", "_itertools", "task_listing", "all_records"]
 )
-def test_fork_works_during_the_first_call_of_another_thread(
+def test_child_forked_during_the_first_call_of_another_thread_can_use_the_client(
     script: Callable[..., subprocess.Popen[str]], module: str
 ) -> None:
     code = """

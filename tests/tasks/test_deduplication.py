@@ -56,7 +56,7 @@ async def test_callers_with_the_same_unique_key_share_one_task_and_result(mesh: 
     assert await again.result() == "q3, 2"
 
 
-async def test_unique_replace_cancels_the_running_task(mesh: Mesh, serve: Serve) -> None:
+async def test_unique_task_with_the_replace_option_cancels_the_running_duplicate(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     old = await mesh.enqueue("report", quarter="old", unique=Unique(then="replace"))
@@ -74,7 +74,7 @@ async def _ended(mesh: Mesh, id: str) -> str:
     return str(state) if state.final else ""
 
 
-async def test_unique_result_is_reused_within_its_window(mesh: Mesh, serve: Serve) -> None:
+async def test_result_of_a_unique_task_is_reused_for_the_configured_period(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     desk.go_on.set()
     await serve(desk.agent)
@@ -111,7 +111,7 @@ async def test_debounce_collects_every_item_from_concurrent_producers(mesh: Mesh
     assert len(desk.done) < 250
 
 
-async def test_runs_share_one_unique_task(mesh: Mesh, serve: Serve) -> None:
+async def test_runs_and_a_client_with_the_same_unique_key_share_one_task(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
     # In a mesh with several shards a run and its unique tasks are in one.
@@ -186,7 +186,7 @@ async def _other_shards(mesh: Mesh, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize("mesh", [1], indirect=True)  # tasks that are forwarded between shards have no order
-async def test_replacing_task_keeps_the_queue_position(mesh: Mesh) -> None:
+async def test_unique_task_takes_the_queue_position_of_the_task_that_it_replaces(mesh: Mesh) -> None:
     agent, begun = Agent("market"), list[str]()
     agent.limit("api", concurrency=1)
 

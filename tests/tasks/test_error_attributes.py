@@ -272,7 +272,9 @@ def _at_once() -> Any:
     return tenacity.Retrying(stop=tenacity.stop_after_attempt(3), wait=tenacity.wait_none())
 
 
-async def test_error_during_cancellation_is_not_counted_as_a_failure(mesh: Mesh, serve: Serve) -> None:
+async def test_exception_raised_by_a_handler_while_it_is_cancelled_is_not_counted_as_a_failure(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, begun = Agent("shop", lease=1.0, grace=0.05), []
 
     def declared(agent: Agent) -> Callable[..., Any]:
@@ -325,7 +327,9 @@ async def _is_stuck(run: RunHandle[Any]) -> bool:
     return (await run.head()).state == "stuck"
 
 
-async def test_long_error_message_keeps_the_step_location(mesh: Mesh, serve: Serve) -> None:
+async def test_step_failed_detail_names_the_step_function_even_if_the_error_message_is_long(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("a")
 
     def verbose() -> None:
@@ -343,7 +347,7 @@ async def test_long_error_message_keeps_the_step_location(mesh: Mesh, serve: Ser
     assert "in verbose" in await (await mesh.start("w")).result(10)
 
 
-async def test_long_error_message_keeps_the_location_in_step_detail(mesh: Mesh) -> None:
+async def test_step_failed_detail_names_the_task_handler_even_if_the_error_message_is_long(mesh: Mesh) -> None:
     agent = Agent("ann")
 
     @agent.capability("fails")
@@ -360,7 +364,7 @@ async def test_long_error_message_keeps_the_location_in_step_detail(mesh: Mesh) 
         assert "in fails_here" in await (await mesh.start("asks")).result(10)
 
 
-async def test_library_frames_do_not_push_the_step_line_out_of_the_traceback(mesh: Mesh) -> None:
+async def test_truncated_step_traceback_keeps_the_user_frame_despite_many_library_frames(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     def fetch() -> None:

@@ -34,7 +34,9 @@ async def test_results_come_in_the_order_of_the_payloads(mesh: Mesh, serve: Serv
     assert [result async for result in mesh.map("square", payloads)] == [n * n for n in range(100)]
 
 
-async def test_function_options_apply_to_every_item(mesh: Mesh, serve: Serve) -> None:
+async def test_options_set_by_with_options_apply_to_every_item_of_map_and_enqueue_many(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("keys")
 
     @agent.capability("whose")
@@ -110,7 +112,7 @@ async def test_failed_item_raises_or_is_yielded_as_an_error(mesh: Mesh, serve: S
     await _finished(mesh, "square")
 
 
-async def test_results_rejects_unawaited_calls_and_plain_ids(mesh: Mesh) -> None:
+async def test_mesh_results_raises_config_error_for_unawaited_calls_and_id_strings(mesh: Mesh) -> None:
     forgotten = mesh.enqueue("double", n=1)
     with pytest.raises(ConfigError, match="add the missing await"):
         await mesh.results([forgotten])  # type: ignore[arg-type]
@@ -131,7 +133,9 @@ async def _finished(mesh: Mesh, capability: str) -> None:
     await eventually(finished)
 
 
-async def test_map_accepts_ids_and_results_waits_for_many_handles(mesh: Mesh, serve: Serve) -> None:
+async def test_map_and_start_many_accept_ids_and_mesh_results_waits_for_both_tasks_and_runs(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = squarer()
 
     @agent.workflow("twice")

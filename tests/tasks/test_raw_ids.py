@@ -26,7 +26,7 @@ def agent() -> Agent:
 
 @pytest.mark.parametrize("shard", [0, 1])
 @pytest.mark.parametrize("lane", ["normal", "high"])
-async def test_listed_raw_task_id_matches_its_later_record(
+async def test_task_added_by_xadd_is_listed_with_the_id_that_later_returns_its_result(
     url: str, namespace: str, agent: Agent, lane: str, shard: int
 ) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
@@ -46,7 +46,9 @@ async def ended(mesh: Mesh, id: str) -> str | None:
     return state
 
 
-async def test_raw_id_in_the_wrong_shard_is_dead_lettered_and_replays_once(url: str, namespace: str) -> None:
+async def test_task_added_by_xadd_to_the_wrong_shard_is_dead_lettered_and_can_be_replayed(
+    url: str, namespace: str
+) -> None:
     agent, done = Agent("reader"), list[int]()
 
     @agent.capability("read")
@@ -87,7 +89,9 @@ async def test_raw_id_in_the_wrong_shard_is_dead_lettered_and_replays_once(url: 
         assert await ended(mesh, letter.id) == "succeeded"
 
 
-async def test_inbox_drain_dead_letters_an_id_of_another_shard(url: str, namespace: str, agent: Agent) -> None:
+async def test_task_in_the_inbox_of_a_dead_agent_is_dead_lettered_if_its_id_is_for_another_shard(
+    url: str, namespace: str, agent: Agent
+) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
         await run_until_idle(mesh, agent)
         id = next(f"page-{n}" for n in range(9) if mesh.keys.shard_of(f"page-{n}") == 0)

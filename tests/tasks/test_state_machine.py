@@ -340,11 +340,11 @@ def run(server: Server, examples: int, steps: int) -> None:
 
 
 @pytest.mark.full
-def test_random_step_sequences_match_the_oracle(each_server: Server) -> None:
+def test_random_sequences_of_actions_and_faults_match_the_reference_model(each_server: Server) -> None:
     run(each_server, examples=40, steps=40)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_long_random_step_sequences_match_the_oracle(each_server: Server) -> None:
+def test_long_random_sequences_of_actions_and_faults_match_the_reference_model(each_server: Server) -> None:
     run(each_server, examples=1000, steps=100)

@@ -72,7 +72,7 @@ async def test_chunks_arrive_while_the_task_is_running(mesh: Mesh, serve: Serve,
 
 
 @pytest.mark.full
-async def test_many_chunks_of_a_thread_reach_many_readers_in_order(
+async def test_chunks_emitted_by_a_sync_handler_reach_many_readers_in_order(
     mesh: Mesh, serve: Serve, go_on: asyncio.Event
 ) -> None:
     task, long = await mesh.enqueue("in-a-thread", count=20), await mesh.enqueue("in-a-thread", count=3000)
@@ -123,7 +123,7 @@ async def test_agent_that_lost_the_task_cannot_emit_chunks(mesh: Mesh, serve: Se
     assert await values(task.stream()) == ["a", "b"]
 
 
-async def test_chunks_over_the_buffer_limit_are_dropped_with_a_stream_gap(
+async def test_chunks_over_the_buffer_limit_are_dropped_and_the_reader_gets_a_stream_gap_error(
     mesh: Mesh, serve: Serve, go_on: asyncio.Event
 ) -> None:
     await serve(writer(go_on))

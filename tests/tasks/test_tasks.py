@@ -109,7 +109,7 @@ async def test_existing_id_with_a_different_payload_raises_payload_conflict(mesh
     await task.cancel()
 
 
-async def test_bulk_enqueue_returns_a_verdict_for_each_task(mesh: Mesh) -> None:
+async def test_enqueue_many_returns_a_task_or_an_error_for_each_payload(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("square")

@@ -104,7 +104,9 @@ if __name__ == "__main__":
     assert seen == [("queued", 0), ("running", 1), ("running", 2), ("succeeded", 2)]
 
 
-async def test_waiting_client_receives_no_watch_notifications(mesh: Mesh, serve: Serve) -> None:
+async def test_client_that_only_waits_for_the_result_is_sent_no_progress_notifications(
+    mesh: Mesh, serve: Serve
+) -> None:
     baked: asyncio.Queue[int] = asyncio.Queue()
     await serve(baker(baked))
     for done in (1, 2, 0):

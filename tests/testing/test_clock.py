@@ -165,7 +165,7 @@ async def test_mesh_without_a_test_clock_never_reads_the_clock_key(url: str, nam
     assert "TAG .. 'clock'" not in load_script("due_fire").text
 
 
-async def test_waiting_handler_does_not_block_advance(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_clock_advances_even_if_a_handler_is_still_running(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = sleeper(), asyncio.Event()
 
     @agent.capability("stubborn")

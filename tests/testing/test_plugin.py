@@ -46,12 +46,12 @@ def _example() -> str:
 
 
 @pytest.mark.full
-def test_the_example_of_the_docstring_passes(session: pytest.Pytester) -> None:
+def test_example_in_the_plugin_docstring_passes(session: pytest.Pytester) -> None:
     session.makepyfile(_example())
     session.runpytest_inprocess("-p", "no:cacheprovider", "-q").assert_outcomes(passed=4)
 
 
-def test_the_example_passes_on_a_real_server_and_leaves_nothing_there(session: pytest.Pytester, url: str) -> None:
+def test_docstring_example_passes_on_a_real_server_and_leaves_no_keys(session: pytest.Pytester, url: str) -> None:
     session.makepyfile(_example())
     session.runpytest_inprocess("--mesh-url", url).assert_outcomes(passed=4)
 
@@ -62,7 +62,7 @@ def test_the_example_passes_on_a_real_server_and_leaves_nothing_there(session: p
     assert asyncio.run(left()) == []
 
 
-def test_test_that_leaks_keys_fails(session: pytest.Pytester) -> None:
+def test_no_leaked_keys_fixture_reports_a_test_that_leaves_tasks_or_keys_in_redis(session: pytest.Pytester) -> None:
     session.makepyfile(
         """
         import pytest
@@ -130,7 +130,7 @@ def pytest_configure(config):
 
 
 @pytest.mark.full
-def test_the_application_under_test_reaches_the_mesh_of_the_test(
+def test_mesh_connect_in_application_code_connects_to_the_mesh_fixture(
     session: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Nobody answers there: a task that went to the real mesh would fail the test.
@@ -204,7 +204,7 @@ def test_unused_plugin_does_not_import_heavy_modules() -> None:
 # -- run_until_idle
 
 
-async def test_run_until_idle_reports_every_outcome(mesh: Mesh) -> None:
+async def test_run_until_idle_report_counts_attempts_and_tasks_in_each_final_state(mesh: Mesh) -> None:
     agent = Agent("all-sorts", slots=4)
 
     @agent.capability("work", retries=1)
@@ -228,7 +228,7 @@ async def test_run_until_idle_reports_every_outcome(mesh: Mesh) -> None:
     )
 
 
-async def test_run_until_idle_runs_work_before_firing_its_deadline(mesh: Mesh) -> None:
+async def test_run_until_idle_runs_delayed_work_before_advancing_time_to_its_deadline(mesh: Mesh) -> None:
     agent = Agent("library")
 
     @agent.capability("remind")
@@ -294,7 +294,7 @@ async def test_run_until_idle_skips_paused_work(mesh: Mesh) -> None:
     assert await leaked_keys(mesh) == []
 
 
-async def test_inbox_counts_as_a_leak_only_while_its_agent_is_alive(mesh: Mesh) -> None:
+async def test_leak_check_reports_an_agent_inbox_without_a_ttl_unless_the_agent_is_marked_dead(mesh: Mesh) -> None:
     inbox = mesh.keys.inbox("ann.1")
     await mesh.store.command("XADD", inbox, "*", "payload", "{}")
     assert await leaked_keys(mesh) == [f"{inbox} has no TTL"]

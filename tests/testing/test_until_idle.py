@@ -14,7 +14,7 @@ from streammesh.testing import run_until_idle, until_idle
 pytestmark = pytest.mark.anyio
 
 
-async def test_timer_does_not_fire_while_a_short_call_is_running(mesh: Mesh) -> None:
+async def test_workflow_timeout_does_not_fire_early_while_a_short_task_is_running(mesh: Mesh) -> None:
     agent = Agent("library")
 
     @agent.capability("print")
@@ -34,7 +34,9 @@ async def test_timer_does_not_fire_while_a_short_call_is_running(mesh: Mesh) -> 
     assert await run.result(1) == "printed"
 
 
-async def test_time_advances_for_a_handler_that_waits_on_a_timer(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_time_advances_if_a_handler_is_blocked_waiting_for_a_sleeping_run(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(until_idle, "STALL_TIMEOUT_S", 0.1)
     agent = Agent("library")
 

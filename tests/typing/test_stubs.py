@@ -98,7 +98,7 @@ async def test_stubs_support_root_models_and_omit_computed_fields(mesh: Mesh, tm
         assert await mesh.call(stubs.total, stubs.Basket([1, 2])) == 3
 
 
-async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh, tmp_path: Path) -> None:
+async def test_stubs_preserve_str_and_flag_enums_and_deserialize_generic_models(mesh: Mesh, tmp_path: Path) -> None:
     pages = Agent("pages")
 
     @pages.capability("page")
@@ -113,7 +113,7 @@ async def test_stubs_keep_the_kinds_of_enums_and_read_generic_models(mesh: Mesh,
     assert rights == stubs.Right.READ | stubs.Right.WRITE
 
 
-def test_app_output_is_not_written_into_the_stub_module(tmp_path: Path) -> None:
+def test_text_printed_by_the_app_on_import_does_not_end_up_in_the_stub_module(tmp_path: Path) -> None:
     (tmp_path / "loud.py").write_text(
         "import streammesh\nprint('settings are read')\nagent = streammesh.Agent('loud')\n"
         "agent.capability('ping')(lambda: 1)\n"

@@ -110,7 +110,7 @@ async def test_each_voting_method_gives_the_expected_winner(
     assert (await mesh.votes.recount(decision.id)).agrees
 
 
-async def test_weights_count_and_invalid_ballots_are_reported(mesh: Mesh, serve: Serve) -> None:
+async def test_ballots_are_counted_by_voter_weight_and_invalid_ballots_are_reported(mesh: Mesh, serve: Serve) -> None:
     ids = await serve_all(serve, {"ann": "a", "bob": "b", "eve": "b", "odd": "z", "sick": ValueError("boom")})
     weights = {"ann": 5, ids["bob"]: 2, "eve": 0, "odd": 9, "sick": 1}
     decision = await mesh.vote("?", ["a", "b"], voters=weights, method="weighted", quorum=3, change="last")

@@ -175,7 +175,7 @@ async def test_application_callback_controls_access(mesh: Mesh) -> None:
         assert (await browser.request("GET", "/login")).status in (403, 404)
 
 
-async def test_viewers_see_everything_and_change_nothing(mesh: Mesh) -> None:
+async def test_read_only_user_can_view_pages_but_gets_403_for_actions(mesh: Mesh) -> None:
     await mesh.enqueue("read", id="t-1")
     access = Access("a-token-of-the-tests", viewer_token="a-token-of-viewers")
     viewer = Browser(application_of(Console(mesh, access)))

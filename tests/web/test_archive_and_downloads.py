@@ -27,7 +27,7 @@ async def downloads(browser: Browser, path: str) -> list[Any]:
     return [json.loads(file.text) for file in files]
 
 
-async def test_tasks_and_dead_letters_offer_downloads_without_secrets(
+async def test_large_values_of_tasks_and_dead_letters_are_downloadable_with_secrets_redacted(
     mesh: Mesh, serve: Serve, browser: Browser
 ) -> None:
     await serve(make_agent())
@@ -40,7 +40,7 @@ async def test_tasks_and_dead_letters_offer_downloads_without_secrets(
     assert await downloads(browser, group) == [{"text": TEXT, "fail": True}]
 
 
-async def test_runs_offer_downloads_in_redis_and_in_the_archive(
+async def test_large_values_of_runs_are_downloadable_before_and_after_archiving(
     mesh: Mesh, serve: Serve, browser: Browser, tmp_path: Path
 ) -> None:
     await serve(make_agent())

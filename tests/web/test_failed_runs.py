@@ -31,7 +31,7 @@ def shown_command(page: Answer) -> list[str]:
     return shlex.split(unescape(command[1]))
 
 
-async def test_runs_are_grouped_by_workflow_and_cause_and_one_group_is_retried(
+async def test_failed_runs_are_grouped_by_cause_and_retrying_a_group_retries_only_its_runs(
     mesh: Mesh, browser: Browser, outage: Outage
 ) -> None:
     for number in range(2):
@@ -54,7 +54,7 @@ async def test_runs_are_grouped_by_workflow_and_cause_and_one_group_is_retried(
     assert retry["by"] == "ada via web"
 
 
-async def test_retry_all_leaves_children_to_their_parents_and_explains_rejections(
+async def test_retry_all_skips_child_runs_and_explains_why_a_run_cannot_be_retried(
     browser: Browser, outage: Outage
 ) -> None:
     await outage.start("with-fallback", "handled", "succeeded")
@@ -114,7 +114,9 @@ async def test_failed_run_lists_and_retry_all_keep_the_time_and_error_filters(
     assert (await browser.get("/failed?ended_since=yesterday")).status == 400
 
 
-async def test_console_warns_before_and_after_retrying_an_awaited_child(browser: Browser, outage: Outage) -> None:
+async def test_console_warns_that_retrying_a_child_run_does_not_resume_its_parent(
+    browser: Browser, outage: Outage
+) -> None:
     await outage.start("order", "o-1")
     outage.down = False
     warning = "The parent does not continue"
@@ -124,7 +126,7 @@ async def test_console_warns_before_and_after_retrying_an_awaited_child(browser:
     await outage.reaches("o-1:pay", "succeeded")
 
 
-async def test_a_retry_that_reruns_no_step_shows_the_fork_command(browser: Browser, outage: Outage) -> None:
+async def test_console_suggests_forking_a_run_if_a_retry_would_rerun_no_step(browser: Browser, outage: Outage) -> None:
     await outage.start("buggy", "b-1")
     preview = await browser.get("/failed/retry")
     report = await browser.submit("/failed/retry", *preview.hidden)

@@ -20,7 +20,7 @@ async def shows(browser: Browser, path: str, text: str) -> bool:
     return text in (await browser.get(path)).words
 
 
-async def test_workflows_are_counted_by_version_and_failures_need_attention(
+async def test_overview_counts_runs_by_workflow_version_and_highlights_failed_runs(
     mesh: Mesh, serve: Serve, browser: Browser
 ) -> None:
     agent = Agent("docs")
@@ -46,7 +46,9 @@ async def test_overview_shows_task_rates_and_the_oldest_task_age_on_the_first_pa
     assert re.search(r"read no agent 1 0 0 0 [\d.]+s 0.0 0.0 0", (await browser.get("/")).words)
 
 
-async def test_each_chart_period_counts_reported_tasks(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_capability_chart_counts_a_finished_task_in_every_time_range(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     agent = Agent("docs", lease=1)
 
     @agent.capability("read")

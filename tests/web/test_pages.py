@@ -82,7 +82,7 @@ async def parked(mesh: Mesh, id: str, at: str) -> None:
 
 
 @pytest.mark.full
-async def test_operator_can_replay_answer_signal_change_limits_and_drain(
+async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set_limits_and_drain(
     mesh: Mesh, serve: Serve, browser: Browser
 ) -> None:
     """Find what died of one cause and run it again, answer questions, signal a run, change a limit, drain an agent."""
@@ -177,7 +177,7 @@ async def _no_agents(mesh: Mesh) -> bool:
     return not await mesh.agents()
 
 
-async def test_tasks_are_found_explained_cancelled_and_run_again(mesh: Mesh, browser: Browser) -> None:
+async def test_operator_can_find_inspect_cancel_and_retry_a_task(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue("read", {"text": "x", "api_key": "k-123", "max_tokens": 7}, id="t-1", headers={"token": "k-9"})
     assert "t-1 queued read" in (await browser.get("/tasks")).words
     assert "t-1" not in (await browser.get("/tasks?state=dead")).words.split()
@@ -225,7 +225,7 @@ async def test_capabilities_and_schedules_can_be_paused_and_resumed(mesh: Mesh, 
     assert "schedule.run schedule morning by ada via web" in (await browser.get("/events?kind=acts")).words
 
 
-async def test_a_run_is_paused_resumed_and_ended(mesh: Mesh, browser: Browser) -> None:
+async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: Mesh, browser: Browser) -> None:
     await browser.get("/runs")
     started = await browser.submit("/runs", act="start", start="digest", input='{"folder": "docs"}', id="d-1")
     assert '"folder": "docs"' in started.words
@@ -336,7 +336,9 @@ async def test_pages_get_503_during_a_redis_outage_and_then_recover(tmp_path: Pa
         server.stop()
 
 
-async def test_votes_and_auctions_are_shown_and_ended(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_votes_and_auctions_are_shown_and_an_open_vote_can_be_cancelled(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     agent, over = Agent("shop"), asyncio.Event()
 
     @agent.votes("taste")
@@ -372,7 +374,9 @@ async def test_votes_and_auctions_are_shown_and_ended(mesh: Mesh, serve: Serve, 
 
 
 @pytest.mark.full
-async def test_limit_page_shows_holders_and_can_skip_a_dead_task(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_console_shows_which_task_blocks_a_limit_and_can_skip_a_blocking_dead_task(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     """On the page of the capability whose tasks wait. A dead task that holds up its key is skipped."""
     agent, over = Agent("ann"), asyncio.Event()
     agent.limit("ledger", concurrency=1)

@@ -16,7 +16,9 @@ def call(path: str, began: float = 0, ended: float = 100, name: str = "read", st
     return Step("call", name, path, state, began=began, ended=ended)
 
 
-async def test_fan_out_is_folded_into_one_row_below_the_run_summary(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_fan_out_steps_are_collapsed_into_one_expandable_row_below_the_run_summary(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     agent = Agent("docs", slots=1)
 
     @agent.capability("summarize")
@@ -50,13 +52,13 @@ async def test_fan_out_is_folded_into_one_row_below_the_run_summary(mesh: Mesh, 
     assert (await browser.get("/runs/d-1?unfold=x&page=-1")).status == 200
 
 
-def test_sequential_step_splits_concurrent_steps_into_two_folded_rows() -> None:
+def test_two_fan_outs_separated_by_a_step_are_collapsed_into_separate_rows() -> None:
     first, second = ([call(f"{n}:read.0") for n in tasks] for tasks in (range(6), range(6, 13)))
     rows = waterfall([*first, call("merge.0", name="merge"), *second], 0, 100).rows
     assert [(row.number, row.size if isinstance(row, Fold) else None) for row in rows] == [(1, 6), (7, None), (8, 7)]
 
 
-def test_folded_steps_are_ordered_by_item_even_if_they_start_out_of_order() -> None:
+def test_fan_out_steps_are_listed_by_item_index_even_if_they_start_out_of_order() -> None:
     (fold,) = waterfall([call(f"{n}:read.0") for n in (10, 2, 0, 1, 9)], 0, 100, unfold=1).rows
     assert isinstance(fold, Fold)
     assert [row.step.path for row in fold.shown] == [f"{n}:read.0" for n in (0, 1, 2, 9, 10)]

@@ -56,7 +56,7 @@ def test_console_is_served_and_exits_cleanly_on_sigterm(cli: Cli, spawn: Spawner
     assert console.err == ""
 
 
-def test_a_proxy_may_strip_the_base_path(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
+def test_console_works_whether_or_not_a_proxy_strips_the_base_path(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     cli.ok("enqueue", "greet", "--id", "t-1")
     (tmp_path / "token").write_text("a-token-of-the-tests\n")
     console = spawn("web", "--port", "0", "--token-file", str(tmp_path / "token"), "--base-path", "/me", "--json")
@@ -77,7 +77,7 @@ def test_a_proxy_may_strip_the_base_path(cli: Cli, spawn: Spawner, tmp_path: Pat
     assert console.ends() == 143
 
 
-def test_insecure_options_exit_2(cli: Cli, tmp_path: Path) -> None:
+def test_web_command_exits_with_code_2_for_insecure_or_invalid_options(cli: Cli, tmp_path: Path) -> None:
     empty, short = tmp_path / "empty", tmp_path / "short"
     empty.touch()
     short.write_text("12345")

@@ -75,7 +75,7 @@ async def test_cache_is_bounded_and_entries_expire(monkeypatch: pytest.MonkeyPat
     assert len(looks._entries) == MAX_ENTRIES
 
 
-def test_secrets_are_hidden_by_the_names_of_their_fields() -> None:
+def test_fields_with_names_like_password_or_api_key_are_redacted() -> None:
     secret = ("password", "dbPassword", "api_key", "apiKey", "API-KEY", "x-api-key", "Authorization", "access_token")
     plain = ("max_tokens", "tokens", "key", "author", "secretary", "monkey")
     given = {"a": [dict.fromkeys((*secret, *plain), "s")], "token": "", "secret": {"deep": 1}}

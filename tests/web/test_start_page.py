@@ -76,7 +76,7 @@ async def test_start_form_uses_the_schema_of_the_newest_workflow_version(mesh: M
 
 
 @pytest.mark.usefixtures("shop")
-async def test_a_task_form_has_one_input_for_each_field_of_a_class(mesh: Mesh, browser: Browser) -> None:
+async def test_task_form_has_one_input_for_each_field_of_a_nested_parameter(mesh: Mesh, browser: Browser) -> None:
     form = await browser.get("/start?capability=ship")
     assert "Ships &lt;b&gt;one" in form.text
     assert "field.ctx" not in form.text
@@ -98,7 +98,7 @@ async def test_start_form_falls_back_to_json_without_a_usable_schema(
 
 
 @pytest.mark.usefixtures("shop")
-async def test_string_defaults_are_not_published_and_heartbeats_carry_no_schema(mesh: Mesh) -> None:
+async def test_published_input_schema_omits_string_defaults_and_is_not_sent_in_heartbeats(mesh: Mesh) -> None:
     interface = await read_interface(mesh.store, mesh.keys, "capability", "sync")
     assert "dsn" in str(interface.input)
     assert "s3cret" not in str(interface)

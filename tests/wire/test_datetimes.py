@@ -21,7 +21,7 @@ class Price:
     value: Any
 
 
-def test_times_keep_the_seconds_of_their_offset() -> None:
+def test_datetime_whose_utc_offset_includes_seconds_round_trips() -> None:
     when = datetime(1880, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
     assert datetime.fromisoformat(codec.decode(codec.encode(when))) == when
 

@@ -18,7 +18,7 @@ from streammesh.wire.durability import Durability
         ("disk:1", ("WAITAOF", 1, 1, 9), [1, 1], [1, 0]),
     ],
 )
-def test_durability_level_builds_its_wait_command_and_checks_the_reply(
+def test_each_durability_level_builds_the_right_wait_command_and_detects_too_few_acks(
     name: str, command: object, enough: object, too_little: object
 ) -> None:
     level = Durability.named(name)

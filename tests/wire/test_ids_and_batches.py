@@ -51,7 +51,7 @@ async def test_reusing_a_run_id_with_another_workflow_or_input_conflicts(mesh: M
 
 
 @pytest.mark.anyio
-async def test_run_that_continued_as_new_is_matched_by_its_first_input(mesh: Mesh) -> None:
+async def test_reusing_a_run_id_after_continue_as_new_compares_against_the_original_input(mesh: Mesh) -> None:
     agent = Agent("counting", lease=1.0)
 
     @agent.workflow("count")
@@ -99,7 +99,7 @@ async def test_reusing_a_child_name_with_another_workflow_or_input_fails(mesh: M
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("last", [False, True])
-async def test_conflict_of_an_unawaited_child_is_logged_and_explained(
+async def test_id_conflict_of_a_detached_child_run_is_logged_and_shown_by_explain(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, last: bool
 ) -> None:
     agent = Agent("ann", lease=1.0)
@@ -144,7 +144,7 @@ async def test_a_workflow_that_starts_itself_is_stopped_by_the_hop_limit(mesh: M
 
 
 @pytest.mark.anyio
-async def test_task_due_after_its_deadline_raises_invalid_payload(mesh: Mesh) -> None:
+async def test_enqueue_raises_invalid_payload_if_the_task_would_start_after_its_deadline(mesh: Mesh) -> None:
     agent = Agent("late", lease=1.0)
     now = datetime.now(UTC)
 
@@ -228,7 +228,7 @@ async def test_enqueue_many_reports_an_invalid_or_missing_id(mesh: Mesh) -> None
 
 
 @pytest.mark.anyio
-async def test_results_keep_the_error_of_an_invalid_item_at_its_position(mesh: Mesh) -> None:
+async def test_map_and_results_return_the_error_of_an_invalid_item_at_its_position(mesh: Mesh) -> None:
     agent = Agent("many")
 
     @agent.capability("echo")
@@ -277,7 +277,7 @@ async def test_unknown_option_error_suggests_the_closest_name(mesh: Mesh) -> Non
 
 
 @pytest.mark.anyio
-async def test_surplus_ids_raise_but_an_endless_id_iterator_is_accepted(mesh: Mesh) -> None:
+async def test_more_ids_than_payloads_raises_but_an_infinite_id_iterator_is_accepted(mesh: Mesh) -> None:
     with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*Nothing was enqueued"):
         await mesh.enqueue_many("x", [{}], ids=["b1", "b2"])
     with pytest.raises(InvalidPayload, match=r"2 IDs for 1 payloads.*already enqueued"):
@@ -294,7 +294,7 @@ def chunks() -> Iterator[dict[str, list[int]]]:
         rows.clear()
 
 
-async def test_payload_generator_can_reuse_one_list(mesh: Mesh) -> None:
+async def test_payloads_stay_distinct_if_a_generator_mutates_and_yields_the_same_list(mesh: Mesh) -> None:
     agent = Agent("loader")
 
     @agent.capability("load")
@@ -330,7 +330,7 @@ async def test_message_id_is_deduplicated_within_its_topic(mesh: Mesh) -> None:
     assert await mesh.store.command("XLEN", mesh.keys.topic("paid")) == 1
 
 
-async def test_fork_and_vote_ids_conflict_if_the_input_differs(mesh: Mesh) -> None:
+async def test_reusing_a_run_fork_id_or_vote_id_with_different_input_raises_a_conflict(mesh: Mesh) -> None:
     agent = Agent("judge")
     agent.votes("taste")(lambda ballot: "yes")
 
@@ -376,7 +376,7 @@ async def test_payload_that_mismatches_the_signature_does_not_fail_the_rest_of_a
         await mesh.enqueue_many(load, UserList(rows), ids=["a", "b", "c"])
 
 
-def test_lazy_query_is_evaluated_in_the_calling_thread(url: str, namespace: str) -> None:
+def test_sync_enqueue_many_iterates_a_lazy_query_in_the_calling_thread(url: str, namespace: str) -> None:
     @Agent("loader").capability("load")
     async def load(n: int) -> None: ...
 
@@ -394,7 +394,7 @@ def test_lazy_query_is_evaluated_in_the_calling_thread(url: str, namespace: str)
 
 
 @pytest.mark.anyio
-async def test_set_of_ids_raises_invalid_payload(mesh: Mesh) -> None:
+async def test_passing_ids_as_an_unordered_set_raises_invalid_payload(mesh: Mesh) -> None:
     payloads, ids = [{"n": 1}, {"n": 2}], {"a", "b"}
     for verb in (mesh.enqueue_many, mesh.start_many, lambda *given, ids: anext(mesh.map(*given, ids=ids))):
         with pytest.raises(InvalidPayload, match="ids= is a set"):
@@ -402,7 +402,7 @@ async def test_set_of_ids_raises_invalid_payload(mesh: Mesh) -> None:
 
 
 @pytest.mark.anyio
-async def test_row_with_an_extra_column_does_not_fail_the_rest_of_a_batch(mesh: Mesh) -> None:
+async def test_payload_with_a_none_key_does_not_fail_the_rest_of_a_batch(mesh: Mesh) -> None:
     @Agent("loader").workflow("load")
     async def load(run: Run, n: int) -> None: ...
 

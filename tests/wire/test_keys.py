@@ -67,7 +67,7 @@ def test_user_and_generated_ids_never_collide() -> None:
 
 
 @pytest.mark.parametrize("shards", [1, 3, 12])
-def test_shard_tag_is_not_a_valid_namespace(shards: int) -> None:
+def test_hash_tag_of_a_shard_cannot_be_used_as_the_namespace_of_another_mesh(shards: int) -> None:
     for shard in range(1, shards):
         tag = Keys("shop", shards).prefix(shard)[1:-2]
         with pytest.raises(InvalidName):
@@ -91,7 +91,7 @@ def test_ids_created_by_a_run_map_to_the_shard_of_the_run() -> None:
         assert {keys.shard_of(f"{raw}{end}") for end in ("", "~t1/x.0", "/kid")} == {shard}
 
 
-def test_no_key_pattern_has_a_suffix_after_an_id() -> None:
+def test_ids_appear_only_at_the_end_of_documented_redis_key_patterns() -> None:
     for line in (keys.__doc__ or "").splitlines():
         if line.strip().startswith("{mesh}:"):
             key = line.split()[0]

@@ -146,7 +146,7 @@ async def dump(url: str, namespace: str) -> AsyncIterator[Dump]:
         yield dumped
 
 
-def test_cases_cover_every_public_method() -> None:
+def test_every_public_method_has_an_unencodable_string_test_case() -> None:
     public = {name for name, member in inspect.getmembers(Mesh, inspect.isfunction) if not name.startswith("_")}
     assert public <= CALLS.keys() | READ
     for kind in (Task, RunHandle, Schedule, Auction):

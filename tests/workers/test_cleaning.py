@@ -66,7 +66,7 @@ def test_headings_and_list_items_are_paragraphs() -> None:
     assert plain(text) == "Title of it\n\nText here.\n\nfirst item goes on\n\nsecond item\n\nnumbered"
 
 
-def test_leading_signature_is_removed() -> None:
+def test_function_signature_at_the_start_of_a_docstring_is_removed() -> None:
     assert plain("openpty() -> (master, slave)\nOpen a pty pair.") == "Open a pty pair."
 
 

@@ -21,7 +21,7 @@ def test_coverage_never_falls_when_a_sentence_is_added() -> None:
     assert coverage(GOOD + POOR, TEXT) >= coverage(GOOD, TEXT)
 
 
-def test_redundancy_is_the_score_of_the_most_similar_pair() -> None:
+def test_redundancy_score_is_the_similarity_of_the_two_most_similar_sentences() -> None:
     assert redundancy(GOOD) == 0.0
     assert redundancy([*GOOD, *GOOD, *POOR]) == 1.0
     assert redundancy([*GOOD, *POOR]) == 0.0

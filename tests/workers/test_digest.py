@@ -71,7 +71,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-async def test_summaries_are_voted_on_and_the_long_document_is_auctioned(
+async def test_digest_chooses_a_summary_by_vote_and_assigns_a_long_document_by_auction(
     url: str, namespace: str, folder: Path
 ) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
@@ -92,7 +92,9 @@ async def test_summaries_are_voted_on_and_the_long_document_is_auctioned(
     assert sum(made["methods"].values()) == made["documents"] == 2
 
 
-async def test_single_proposal_skips_the_vote(url: str, namespace: str, folder: Path) -> None:
+async def test_no_vote_for_the_best_summary_is_held_if_only_one_summary_is_proposed(
+    url: str, namespace: str, folder: Path
+) -> None:
     async with (
         Mesh.connect(url, namespace=namespace) as mesh,
         at_work(mesh, *several(summarizer.agent, 1), keywords.agent, reader.agent, editor.agent, digest.agent),
@@ -141,5 +143,5 @@ def test_duplicate_proposals_are_merged() -> None:
     assert digest.distinct(made) == {"graph": ["A."], "frequency": ["B."]}
 
 
-def test_consecutive_summarizers_use_different_methods() -> None:
+def test_summarizer_agents_with_consecutive_ids_use_different_summarization_methods() -> None:
     assert len({summarizer.own(f"summarizer.{epoch}") for epoch in (7, 8, 9)}) == 3

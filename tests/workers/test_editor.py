@@ -98,11 +98,11 @@ def test_separately_written_sections_join_into_the_full_digest() -> None:
         ("", ""),
     ],
 )
-def test_code_is_marked_up_and_prose_is_unchanged(text: str, marked: str) -> None:
+def test_code_in_a_sentence_is_wrapped_in_backticks_and_prose_is_unchanged(text: str, marked: str) -> None:
     assert prose(text) == marked
 
 
-def test_entries_written_in_batches_name_each_folder_once() -> None:
+def test_digest_written_in_batches_has_only_one_heading_for_each_folder() -> None:
     paths = ["x.md", "a/1.md", "a/2.md", "b/1.md"]
     documents = [{"path": path, "title": "t", "words": 1} for path in paths]
     whole = assemble_digest(documents, sections=["entries"])["markdown"]
@@ -113,7 +113,7 @@ def test_entries_written_in_batches_name_each_folder_once() -> None:
     assert whole.count("## a/\n") == 1
 
 
-def test_common_keyword_lists_some_documents_and_counts_the_rest() -> None:
+def test_keyword_index_truncates_a_long_document_list_and_counts_the_omitted_documents() -> None:
     documents = [{"path": f"{n:02}.md", "title": "t", "words": 1, "keywords": ["codec"]} for n in range(20)]
     assert "`11.md` and 8 more" in assemble_digest(documents)["markdown"]
 

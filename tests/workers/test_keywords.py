@@ -41,7 +41,7 @@ def test_licences_and_credits_do_not_count_unless_there_is_nothing_else() -> Non
     assert "copyright" in count_terms("Copyright by Acme.")["counts"]
 
 
-def test_docstring_terms_count_toward_the_class_name() -> None:
+def test_class_name_is_not_counted_again_for_each_method_docstring() -> None:
     counts = count_terms("class Mailbox: A mailbox.\n\nMailbox.add(): Add a message.")["counts"]
     assert counts == {"mailbox": 3, "add": 1, "message": 1}
 

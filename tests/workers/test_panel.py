@@ -50,7 +50,7 @@ async def _panel(serve: Serve) -> None:
         ("Who feeds the giraffes?", scripted_model.NO_ANSWER),
     ],
 )
-async def test_the_vote_selects_the_answer_from_the_documents(
+async def test_panel_votes_for_the_answer_that_the_documents_support(
     mesh: Mesh, tmp_path: Path, question: str, answer: str
 ) -> None:
     write(tmp_path, {"a.md": TIED["a.md"], "b.md": "A ticket for the ferry will cost nine euros."})
@@ -79,6 +79,6 @@ async def test_an_unanswered_tie_has_no_winner(mesh: Mesh, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("path", ["missing.md", "../outside.md"])
-def test_invalid_path_raises_model_retry(path: str) -> None:
+def test_read_document_raises_model_retry_for_a_missing_or_outside_path(path: str) -> None:
     with pytest.raises(ModelRetry, match=path):
         panel.read_document(path)

@@ -77,7 +77,7 @@ def test_listing_groups_documents_by_folder(tmp_path: Path) -> None:
         assert list_documents(str(tmp_path), after=path)["documents"] == listed[number + 1 :]
 
 
-def test_tests_folder_is_listed_if_requested_directly(folder: Path) -> None:
+def test_normally_skipped_tests_folder_is_listed_if_requested_directly(folder: Path) -> None:
     assert list_documents(str(folder / "tests"))["documents"] == ["notes.md"]
 
 
@@ -214,7 +214,7 @@ def test_nothing_outside_of_the_root_is_listed(outside: Path, folder: str) -> No
         list_documents(folder.format(out=outside))
 
 
-def test_every_path_form_inside_the_root_is_readable(outside: Path, tmp_path: Path) -> None:
+def test_document_inside_the_root_is_readable_by_relative_or_absolute_path(outside: Path, tmp_path: Path) -> None:
     for folder, path in (
         ("", "b.md"),
         ("", "in.txt"),

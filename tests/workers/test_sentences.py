@@ -44,7 +44,7 @@ def test_splitting_loses_and_reorders_no_words() -> None:
     assert " ".join(sentences(text)).split() == text.split()
 
 
-def test_plain_sentence_gets_the_highest_fitness_score() -> None:
+def test_plain_sentence_gets_the_top_score_as_a_summary_candidate() -> None:
     assert fitness(GOOD) == 1.0
     assert fitness(f"heapify(): {GOOD}") == 1.0
     assert fitness(f"class Heap: {GOOD}") == 1.0
@@ -74,7 +74,7 @@ def test_plain_sentence_gets_the_highest_fitness_score() -> None:
         "Here os.pardir is the parent directory (always '..')",
     ],
 )
-def test_fragments_code_licences_and_credits_have_zero_fitness(sentence: str) -> None:
+def test_fragments_code_licences_and_credits_score_zero_as_summary_candidates(sentence: str) -> None:
     assert fitness(sentence) == 0.0
 
 

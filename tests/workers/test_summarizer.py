@@ -41,7 +41,7 @@ def test_summary_sentences_are_also_emitted_as_chunks() -> None:
     assert summarize(TEXT, ctx=TaskContext.fake(emit=given.append))["sentences"] == given != []
 
 
-def test_lead_method_picks_the_first_self_contained_sentence() -> None:
+def test_lead_method_picks_the_first_sentence_that_is_not_a_heading_or_copyright_notice() -> None:
     text = (
         "However, this depends on it all.\n\nA heading\n\nThe first real sentence is here. The second one follows it."
     )
@@ -89,7 +89,7 @@ def test_the_same_text_gives_the_same_summary(method: str) -> None:
 
 @pytest.mark.parametrize("method", ALL)
 @pytest.mark.parametrize("text", ["", "\n\n", "A heading", ">>> code()\n\n...", "See https://example.org/ for it."])
-def test_a_text_with_nothing_to_quote_has_an_empty_summary(method: str, text: str) -> None:
+def test_text_without_usable_sentences_has_an_empty_summary(method: str, text: str) -> None:
     assert summarize(text, 3, method) == {"sentences": [], "method": method, "considered": 0}
 
 
@@ -128,7 +128,7 @@ def test_only_the_first_400_sentences_are_considered() -> None:
     assert summarize(text)["considered"] == 400
 
 
-def test_similarity_is_a_symmetric_cosine() -> None:
+def test_sentence_similarity_is_symmetric_and_is_highest_for_identical_terms() -> None:
     edges = similarities([["rain", "wind"], ["rain", "coast"], ["cat"], ["wind", "rain"]])
     assert edges[0][1] == edges[1][0]
     assert math.isclose(edges[0][3], 1.0)
@@ -136,7 +136,7 @@ def test_similarity_is_a_symmetric_cosine() -> None:
     assert edges[2] == {}
 
 
-def test_centrality_sums_to_one_and_peaks_at_the_hub() -> None:
+def test_centrality_scores_sum_to_one_and_the_most_connected_node_scores_highest() -> None:
     star: list[dict[int, float]] = [{1: 1.0, 2: 1.0, 3: 1.0}, {0: 1.0}, {0: 1.0}, {0: 1.0}, {}]
     ranks = centrality(star, [1.0] * 5)
     assert math.isclose(sum(ranks), 1.0, rel_tol=1e-9)
@@ -144,5 +144,5 @@ def test_centrality_sums_to_one_and_peaks_at_the_hub() -> None:
     assert math.isclose(ranks[1], ranks[3])
 
 
-def test_duplicate_sentences_are_one_candidate() -> None:
+def test_duplicate_sentences_count_as_one_summary_candidate() -> None:
     assert len(quotable("The same sentence stands here. The same sentence stands here.")) == 1

@@ -39,7 +39,7 @@ from workers.text.terms import fold, overlap, terms, words
         ("state-of-the-art", ""),
     ],
 )
-def test_fold_normalizes_a_word_to_its_term(word: str, term: str) -> None:
+def test_fold_normalizes_case_and_plurals_and_drops_stop_words(word: str, term: str) -> None:
     assert fold(word) == term
 
 
@@ -58,7 +58,7 @@ def test_dotted_name_is_one_word_and_urls_are_dropped() -> None:
     ]
 
 
-def test_overlap_is_relative_to_the_smaller_set() -> None:
+def test_overlap_is_the_number_of_shared_terms_divided_by_the_size_of_the_smaller_set() -> None:
     assert overlap({"a", "b"}, {"b", "c", "d"}) == 0.5
     assert overlap({"a"}, {"a", "b"}) == 1.0
     assert overlap(set(), {"a"}) == 0.0

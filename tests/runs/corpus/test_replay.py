@@ -28,7 +28,7 @@ ENGINE_MARKS = {
 
 @pytest.mark.every_case
 @pytest.mark.parametrize("path", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
-def test_journal_replays_at_every_prefix(path: Path) -> None:
+def test_recorded_journal_replays_when_truncated_after_any_record(path: Path) -> None:
     journal = read(path)
     run = json.loads(path.with_name("index.json").read_text())[path.name]
     result = replay_every_prefix(agent.workflows[journal[0]["workflow"]], journal, **run)
@@ -38,7 +38,7 @@ def test_journal_replays_at_every_prefix(path: Path) -> None:
     assert [asked for asked in result.asks if not asked.startswith("unpatched/")] == []
 
 
-def test_recorded_journals_cover_every_engine_patch_and_workflow() -> None:
+def test_recorded_journals_cover_every_sample_workflow_and_every_engine_compatibility_marker() -> None:
     records = [record for path in JOURNALS for record in read(path)]
     assert {record["name"] for record in records if record["what"] == "patched"} >= ENGINE_MARKS | {"made", "unfit"}
     assert {record["workflow"] for record in records if record["what"] == "start"} == set(agent.workflows) - {"double"}
