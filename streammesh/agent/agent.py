@@ -623,8 +623,7 @@ class Agent:
         ready_file = check_start(self.name, ready_file)
         if self._serving is not None and not self._serving.forked:
             raise ConfigError(
-                f"agent {self.name!r} is already running; to run another copy, create a second Agent or start a "
-                "second process"
+                f"agent {self.name!r} is already running; for another copy, create a second Agent or process"
             )
         tracing = [mesh.spans.middleware(mesh.journal)] if mesh.spans else []
         declared = Declared(

@@ -206,10 +206,7 @@ def _convert(value: Any) -> Any:
             seconds = value.total_seconds()
             if kind is not timedelta and timedelta(seconds=seconds) != value:
                 raise TypeError(
-                    error_message(
-                        "json-nanoseconds",
-                        "it has nanoseconds, but only microseconds can be stored; round it with value.round('us')",
-                    )
+                    error_message("json-nanoseconds", "its nanoseconds would be lost; round it with value.round('us')")
                 )
             if value.microseconds and abs(seconds) >= _EXACT_SECONDS:
                 # A float would lose microseconds here, so write a decimal string.

@@ -41,11 +41,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
         raise Unbuildable(
-            error_message(
-                "bare-model",
-                "BaseModel has no fields, so it cannot be used as a type annotation; use your own subclass of "
-                "pydantic.BaseModel",
-            )
+            error_message("bare-model", "BaseModel has no fields to deserialize; annotate with your own subclass")
         )
     try:
         from pydantic import TypeAdapter, ValidationError
