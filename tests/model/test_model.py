@@ -81,7 +81,7 @@ def test_model_checker_gives_the_expected_verdict_for_each_injected_bug(mutant: 
     assert report.complete or report.verdict & HARM.keys()
 
 
-def test_every_kind_of_violation_is_triggered_by_an_injected_bug() -> None:
+def test_model_checker_detects_each_invariant_violation_in_at_least_one_mutant() -> None:
     shown = frozenset().union(*(mutant.verdict for mutant in MUTANTS))
     assert shown >= HARM.keys()
     assert shown | {"REMAINS"} >= UNTIDY.keys()  # what remains at rest is always the trace of a greater harm

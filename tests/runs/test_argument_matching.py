@@ -220,7 +220,7 @@ async def test_closure_values_defaults_and_partial_arguments_are_compared(way: s
 
 
 @pytest.mark.anyio
-async def test_mutable_closure_values_are_not_compared() -> None:
+async def test_step_still_matches_the_journal_if_a_captured_list_or_dict_changes() -> None:
     async def step(rates: dict[str, int], seen: list[str]) -> dict[str, str]:
         began = time.monotonic()
         return sketched(lambda: (rates, seen, _price("a"), began), (), {})

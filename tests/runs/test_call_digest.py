@@ -199,7 +199,7 @@ def test_changed_default_or_generated_field_compares_as_unknown():
     assert compare(old, new) is Match.UNKNOWN
 
 
-def test_step_of_a_library_integration_never_compares_as_equal_without_a_retry_key():
+def test_integration_step_is_recognized_as_the_same_call_only_if_it_has_an_identifying_key():
     blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 

@@ -69,7 +69,7 @@ async def test_slow_run_delays_other_runs_suspected_of_crashing_agents_only_for_
         await eventually(lambda: len(begun) == 3)
 
 
-async def test_runs_whose_agent_crashed_only_once_restart_concurrently(
+async def test_one_agent_crash_does_not_force_its_runs_to_resume_one_at_a_time(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 60.0)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     ("kind", "kept", "built"),
     [(Path, "https://example.org/", "a/b"), (UUID, "0" * 32, str(UUID(int=1))), (Decimal, "007", "7.50")],
 )
-def test_string_in_a_union_with_str_is_converted_only_if_it_would_serialize_back_unchanged(
+def test_union_such_as_uuid_or_str_keeps_the_string_if_parsing_would_change_it(
     kind: Any, kept: str, built: str
 ) -> None:
     shape = shape_of(kind | str)
