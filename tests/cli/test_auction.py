@@ -28,7 +28,7 @@ def test_auction_wait_exits_1_on_no_bids_and_5_on_timeout(cli: Cli) -> None:
     assert (ended.code, ended.json["state"]) == (1, "no_bids")
     later = cli("auction", "open", "summarize", "--id", "later", "--wait", "--timeout", "100ms")
     assert later.code == 5
-    assert "queued after 0.1 s" in later.err
+    assert "after 0.1 s: auction later is queued" in later.err
     cli.ok("auction", "cancel", "later")
 
 

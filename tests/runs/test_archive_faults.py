@@ -77,7 +77,8 @@ async def gauges(mesh: Mesh) -> list[float]:
 
 
 async def state(mesh: Mesh) -> set[str]:
-    return set(await mesh.store.command("HKEYS", mesh.keys.archive_state())) - {"where", "seen", "pruned"}
+    fields = await mesh.store.command("HKEYS", mesh.keys.archive_state())
+    return set(fields) - {"where", "seen", "pruned", "needs_marker"}
 
 
 def before_the_commit(archive: Archive, action: Callable[[], Awaitable[object]]) -> None:

@@ -131,7 +131,8 @@ async def test_slow_archive_write_does_not_overwrite_a_retried_run(mesh: Mesh, s
     await serve(make_agent())
     run = await mesh.start("pay")
     await reaches(run, "failed")
-    slow = Archive(mesh, open_storage(archive.storage.url, mesh.namespace))
+    # A renewal of this lease would keep the other archiver from taking the retried run.
+    slow = Archive(mesh, open_storage(archive.storage.url, mesh.namespace), lease=600)
 
     async def late_put(key: str, pieces: Any) -> None:
         data = [piece async for piece in pieces]

@@ -493,7 +493,7 @@ def test_failed_message_becomes_a_dead_letter(url: str, namespace: str) -> None:
 def test_using_a_task_handle_of_another_client_or_deep_copying_raises_with_a_hint() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
-        with pytest.raises(errors.ConfigError, match=re.escape(f"use mesh.task('{task.id}')")):
+        with pytest.raises(errors.ConfigError, match=re.escape(f"from this Mesh with mesh.task('{task.id}')")):
             other.results([task], timeout=1)
         for one in (keeper, task):
             with pytest.raises(TypeError, match=r"cannot copy or pickle.*call Mesh\.connect"):
