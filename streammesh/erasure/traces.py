@@ -1,7 +1,7 @@
 """Deletes what erased work has left outside its records: chunks, update answers, pushed results, events and IDs.
 
 These have no headers, and they can outlive their record. If the record expired before the erasure, nothing says whose
-they are. Such chunks, answers and pushed results are deleted whoever owned them, but only after `GRACE_MS`. No call can
+they are. Such chunks, answers and pushed results are deleted for every customer, but only after `GRACE_MS`. No call can
 ask for them any more, so only a caller that was already waiting could still read them.
 """
 

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Deletes runs, tasks, dead letters, votes and auctions in any state. Open work first ends as cancelled, which frees
 -- its slots and notifies its waiters. Each run and task is noted in the erasure's hash, so that a repeated erasure
--- still finds what it has left behind.
+-- still finds its remaining data.
 -- Uses streams, journal, replies, deadlines, limits, buckets, statistics, tasks, auction_endings, runs, record_index
 -- Uses archive_queue, archive_attempts, debounce_order
 -- KEYS 1 prefix of the shard
