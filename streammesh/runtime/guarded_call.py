@@ -33,6 +33,8 @@ CANCEL_TIMEOUT_S = 1.0
 EXHAUSTED_RETRY_S = 10.0
 #: An exception with a longer message is truncated in place.
 _MAX_MESSAGE_CHARS = 1_000_000
+#: Results of these types skip `inspect.isawaitable`, which is slow.
+_JSON_TYPES = frozenset((type(None), bool, int, float, str, list, dict))
 
 
 class Raised(Exception):
@@ -115,19 +117,25 @@ async def call_function(
     Returns ``finish(result)``. It runs in the same place as the function, because serializing a large result is slow.
     See `in_thread` for ``left``. Raises Raised, or CancelledError if the current task is being cancelled.
     """
-
-    async def awaited(result: Awaitable[Any]) -> Any:
-        return finish(await result)
-
-    def called() -> tuple[bool, Any]:
-        result = function(*args)
-        # For example, a lambda that calls an async def.
-        return (True, result) if inspect.isawaitable(result) else (False, finish(result))
-
     if inspect.iscoroutinefunction(function):
-        return await on_loop(lambda: awaited(function(*args)))
-    is_awaitable, result = await in_thread(called, threads, left and (lambda _: left()))
-    return await on_loop(awaited, result) if is_awaitable else result
+        return await on_loop(lambda: finish_awaitable(finish, function(*args)))
+    work = partial(call_and_finish, finish, function, *args)
+    is_awaitable, result = await in_thread(work, threads, left and (lambda _: left()))
+    return await on_loop(finish_awaitable, finish, result) if is_awaitable else result
+
+
+def call_and_finish(finish: Callable[[Any], Any], function: Callable[..., Any], *args: Any) -> tuple[bool, Any]:
+    """Return False and the finished result, or True and an awaitable for `finish_awaitable`."""
+    result = function(*args)
+    # For example, a lambda that calls an async def.
+    return (
+        (True, result) if type(result) not in _JSON_TYPES and inspect.isawaitable(result) else (False, finish(result))
+    )
+
+
+async def finish_awaitable(finish: Callable[[Any], Any], result: Awaitable[Any]) -> Any:
+    """Await a function's result, and pass it to ``finish``."""
+    return finish(await result)
 
 
 async def on_loop(function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any) -> Any:

@@ -117,3 +117,16 @@ async def test_other_runs_still_get_a_thread_when_one_run_fills_the_step_thread_
     finally:
         over.set()
         await large
+
+
+@pytest.mark.parametrize(("function", "on_loop"), [(lambda: 1, False), (lambda: asyncio.sleep(0, 1), True)])
+async def test_step_result_is_finished_where_it_was_computed(threads: Threads, function: Any, on_loop: bool) -> None:
+    def finish(answer: int) -> tuple[int, bool]:
+        return answer, threading.current_thread() is threading.main_thread()
+
+    assert await threads.call("run", function, finish) == (1, on_loop)
+
+
+async def test_steps_that_wait_for_each_other_all_get_a_thread() -> None:
+    threads, barrier = Threads("a", 20), threading.Barrier(20, timeout=30)
+    assert sorted(await asyncio.gather(*(threads.call("run", barrier.wait) for _ in range(20)))) == [*range(20)]

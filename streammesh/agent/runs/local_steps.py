@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
@@ -26,9 +26,10 @@ from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
-from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function, on_loop
+from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Reject
+from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.serialization import codec
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
@@ -60,6 +61,10 @@ class Threads:
         self._pool = ThreadPoolExecutor(threads + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me}-step")
         self._slot_permits, self._thread_permits = _FairSemaphore(slots), _FairSemaphore(threads, one_per_run=True)
 
+    @cached_property
+    def _queue(self) -> ThreadQueue:
+        return ThreadQueue(self._pool)
+
     async def call(
         self,
         run: str,
@@ -69,18 +74,20 @@ class Threads:
     ) -> Any:
         """Call ``work`` in a thread, calling ``on_start`` first. ``finish`` is as in `call_function`. Raises Raised."""
         slot_permits: _FairSemaphore | None = self._slot_permits
+        if not self._slot_permits.try_acquire(run):
+            try:
+                async with asyncio.timeout(SLOT_WAIT_S):
+                    await self._slot_permits.wait(run)
+            except TimeoutError:
+                slot_permits = None
         try:
-            async with asyncio.timeout(SLOT_WAIT_S):
-                await self._slot_permits.acquire(run)
-        except TimeoutError:
-            slot_permits = None
-        try:
-            await self._thread_permits.acquire(run)
+            if not self._thread_permits.try_acquire(run):
+                await self._thread_permits.wait(run)
             try:
                 on_start()
-                return await call_function(
-                    work, threads=self._pool, left=partial(self._warn_abandoned, run), finish=finish
-                )
+                left = partial(self._warn_abandoned, run)
+                is_awaitable, result = await self._queue.call(partial(call_and_finish, finish, work), left)
+                return await on_loop(finish_awaitable, finish, result) if is_awaitable else result
             finally:
                 self._thread_permits.release(run)
         finally:
@@ -93,7 +100,7 @@ class Threads:
         self._thread_permits.add_permits(MAX_ABANDONED_THREADS)
 
     @staticmethod
-    def _warn_abandoned(run: str) -> bool:
+    def _warn_abandoned(run: str, _: object) -> bool:
         _log.warning("run=%s a cancelled step is still running; its thread is abandoned", run)
         return False
 
@@ -112,14 +119,19 @@ class _FairSemaphore:
     def __init__(self, count: int, *, one_per_run: bool = False) -> None:
         self._available = count
         self._one_per_run = one_per_run
-        self._permits = Counter[str]()
+        self._permits: dict[str, int] = {}
         #: The waiting steps of each run. The first run is served next.
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
 
-    async def acquire(self, run: str) -> None:
+    def try_acquire(self, run: str) -> bool:
+        """Take a permit if one is available now."""
         if self._available > 0 or self._is_owed(run):
             self._count(run, 1)
-            return
+            return True
+        return False
+
+    async def wait(self, run: str) -> None:
+        """Wait for a permit, after `try_acquire` has failed."""
         turn = asyncio.get_running_loop().create_future()
         self._waiting.setdefault(run, deque()).append(turn)
         try:
@@ -132,9 +144,10 @@ class _FairSemaphore:
 
     def release(self, run: str) -> None:
         self._count(run, -1)
-        while run in self._waiting and self._is_owed(run):
-            self._serve(run)
-        self.add_permits(0)
+        if self._waiting:
+            while run in self._waiting and self._is_owed(run):
+                self._serve(run)
+            self.add_permits(0)
 
     def add_permits(self, more: int) -> None:
         self._available += more
@@ -146,9 +159,8 @@ class _FairSemaphore:
 
     def _count(self, run: str, taken: int) -> None:
         self._available -= taken
-        self._permits[run] += taken
-        if not self._permits[run]:
-            del self._permits[run]
+        if held := self._permits.pop(run, 0) + taken:
+            self._permits[run] = held
 
     def _serve(self, run: str) -> None:
         steps = self._waiting.pop(run)
