@@ -12,6 +12,7 @@ from typing import Any
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
+from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.slots import Slots
@@ -119,6 +120,7 @@ class Parts:
     runs: Claimer | None
     #: One claimer per batch capability, each with dedicated slots.
     batches: Sequence[Claimer]
+    pauses: Pauses
     task_executor: TaskExecutor
     run_executor: RunExecutor | None
     message_threads: MessageThreads
@@ -180,6 +182,7 @@ def assemble(
     batches = _batches(mesh, id, declared, task_executor, wakeup, readers, claiming[0], counted)
     claimers = [task_claimer, mail_claimer, *([run_claimer] if run_claimer else []), *batches]
     maintenance = _maintenance(mesh, id, claimers, declared.lease, detection, wakeup, counters, bidder)
+    pauses = Pauses(mesh.registry, declared.handlers, [task_claimer, *batches])
     return Parts(
         id=id,
         clock=clock,
@@ -190,13 +193,16 @@ def assemble(
         mail=mail_claimer,
         runs=run_claimer,
         batches=batches,
+        pauses=pauses,
         task_executor=task_executor,
         run_executor=run_executor,
         message_threads=threads,
         message_executor=mail_executor,
         watchers=watchers,
         feed=FeedReader(mesh, id, messages, obey, watchers.tell),
-        offered=OfferedCapabilities(mesh, id, declared.handlers, declared.limits, lanes, task_claimer, beat_now),
+        offered=OfferedCapabilities(
+            mesh, id, declared.handlers, declared.limits, lanes, task_claimer, pauses, beat_now
+        ),
         handover=TaskHandover(mesh, id, task_claimer),
         detection=detection,
         disconnects=VanishedAgents(mesh, id, counters),

@@ -314,10 +314,9 @@ class AgentRuntime:
             await mesh.registry.open_streams(shard, streams, parts.id)
         await self._declare(parts)
         await parts.feed.begin()
-        paused = await mesh.registry.paused(declared.handlers)
+        await parts.pauses.refresh()
         for claimer in parts.task_claimers:
             await claimer.find_lanes()
-            claimer.pause(paused)
         # Assemble the script now. Doing it lazily would add 20 ms to the first task.
         mesh.store.script("task_settle")
 
@@ -452,9 +451,7 @@ class AgentRuntime:
                 parts.beat_now.set()
                 parts.maintenance.sweep_now()
             case "pause" | "resume":
-                paused = await self._mesh.registry.paused(self._declared.handlers)
-                for claimer in parts.task_claimers:
-                    claimer.pause(paused)
+                await parts.pauses.refresh()
 
     # -- heartbeats
 
@@ -492,8 +489,7 @@ class AgentRuntime:
         if beat.word == "back":
             _log.warning("agent=%s was missing from the registry and has rejoined", parts.id)
             self._was_unregistered.set()
-        for claimer in parts.task_claimers:
-            claimer.pause(beat.paused)
+        parts.pauses.update(beat.paused, beat.asked_at)
         parts.offered.on_heartbeat()
 
     def _cancel(self, id: str) -> None:

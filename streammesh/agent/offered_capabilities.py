@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from threading import Event
 
 from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.input_schema import input_schema, output_schema
@@ -46,6 +47,7 @@ class OfferedCapabilities:
         limits: Mapping[str, Limit],
         lanes: TaskStreams,
         claims: Claimer,
+        pauses: Pauses,
         beat_now: Event,
     ) -> None:
         self._mesh = mesh
@@ -54,6 +56,7 @@ class OfferedCapabilities:
         self._limits = limits
         self._lanes = lanes
         self._claims = claims
+        self._pauses = pauses
         self._beat_now = beat_now
         self._beat = asyncio.Event()
         self._ended = False
@@ -101,8 +104,9 @@ class OfferedCapabilities:
             )
         self._handlers[name] = handler
         await self.describe()
-        self._claims.pause(self._lanes.paused | await self._mesh.registry.paused([name]))
+        await self._pauses.refresh()
         self._lanes.open(name)
+        self._pauses.apply()
         await self._claims.find_lanes()
         self._claims.wake()
         await self._wait_for_registry(name, True)

@@ -46,10 +46,12 @@ class Beat:
     word: str
     now_ms: int
     paused: frozenset[str]
+    #: The monotonic time just before the heartbeat's card was made.
+    asked_at: float
 
     @classmethod
-    def of(cls, reply: Sequence[Any]) -> Beat:
-        return cls(str(reply[0]), int(reply[1]), frozenset(reply[2:]))
+    def of(cls, reply: Sequence[Any], asked_at: float) -> Beat:
+        return cls(str(reply[0]), int(reply[1]), frozenset(reply[2:]), asked_at)
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,7 +108,7 @@ class Heartbeat(threading.Thread):
         failing = stalled = False
         # A closed loop can no longer call `stop`.
         while not self._ended and not self._loop.is_closed():
-            card = self._card()
+            asked_at, card = time.monotonic(), self._card()
             # Stop a runaway workflow before this agent is declared dead, so that it does not block another agent next.
             self._watchdog.end = min(MAX_WORKFLOW_BLOCK_S, card.lease * MAX_STALLED_LEASES / 2)
             try:
@@ -122,7 +122,7 @@ class Heartbeat(threading.Thread):
                         )
                     self._report_blocking_run()
                 else:
-                    self._beat(card)
+                    self._beat(card, asked_at)
                 failing = False
             except MeshError as error:
                 if not failing:
@@ -176,12 +176,12 @@ class Heartbeat(threading.Thread):
                 break
         self._beat_now.clear()
 
-    def _beat(self, card: Card) -> None:
+    def _beat(self, card: Card, asked_at: float) -> None:
         """Send the heartbeat and all shards' renewals together, so that an unavailable server delays no other."""
         link = self._link = self._link or self._connect(card)
         renewals = [self._renewal(shard, card) for shard in range(self._keys.shards)]
         reply, *renewed = link.run_all([self._registry.beat(self._id, card, *self._counted.report()), *renewals])
-        beat = None if isinstance(reply, MeshError) else Beat.of(reply)
+        beat = None if isinstance(reply, MeshError) else Beat.of(reply, asked_at)
         if beat is not None:
             self._clock.set(beat.now_ms)
             self._counted.confirmed()
