@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-import socket
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
 from functools import cache, partial
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Protocol, Self, cast
 from urllib.parse import urlsplit
@@ -26,7 +22,7 @@ from streammesh.errors import (
 )
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
-from streammesh.store.name_lookups import between_forks
+from streammesh.store.redis_internals import ThreadResolver, transport_of
 from streammesh.store.server_errors import is_transient
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.text.text_files import read_text_file
@@ -70,40 +66,6 @@ class Connections(Protocol):
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any: ...
 
 
-class _ThreadResolver:
-    """Resolves the hostname in a dedicated thread, because handlers can exhaust the event loop's thread pool."""
-
-    host: str
-    port: int
-    _address = ""
-
-    async def _connect(self) -> None:
-        failure = OSError(f"{self.host} has no address")
-        for address in await self._addresses():
-            self._address = address
-            try:
-                await super()._connect()  # type: ignore[misc]
-            except OSError as error:
-                failure = error
-            else:
-                return
-        raise failure
-
-    async def _addresses(self) -> Iterable[str]:
-        with suppress(ValueError):
-            return [str(ip_address(self.host))]
-        look_up = partial(socket.getaddrinfo, self.host, self.port, type=socket.SOCK_STREAM)
-        async with asyncio.timeout(CALL_TIMEOUT):
-            return dict.fromkeys(str(info[4][0]) for info in await in_own_thread(partial(between_forks, look_up)))
-
-    def _connection_arguments(self) -> dict[str, Any]:
-        arguments = dict(super()._connection_arguments())  # type: ignore[misc]
-        if arguments.get("ssl"):
-            # Verify the certificate against the hostname, not the resolved address.
-            arguments["server_hostname"] = self.host
-        return {**arguments, "host": self._address}
-
-
 class _Handshake:
     """Authenticates and names a new async connection.
 
@@ -130,19 +92,19 @@ class _UnixConnection(_Handshake, aconn.UnixDomainSocketConnection):
     """A ``unix://`` connection."""
 
 
-class _TCPConnection(_Handshake, _ThreadResolver, aconn.Connection):
+class _TCPConnection(_Handshake, ThreadResolver, aconn.Connection):
     """A ``redis://`` connection."""
 
 
-class _TLSConnection(_Handshake, _ThreadResolver, aconn.SSLConnection):
+class _TLSConnection(_Handshake, ThreadResolver, aconn.SSLConnection):
     """A ``rediss://`` connection."""
 
     async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
-        writer = self._writer
+        transport = transport_of(self)
         await super().disconnect(nowait, *args, **more)
-        if nowait and writer is not None:
+        if nowait and transport is not None:
             # Otherwise the socket stays open until the server completes the TLS shutdown, which a dead one never does.
-            writer.transport.abort()
+            transport.abort()
 
 
 class _Sockets:
@@ -246,13 +208,17 @@ def _set_auth(connection: Any, auth: tuple[str, ...]) -> None:
     connection.username, connection.password = auth if len(auth) == 2 else (None, auth[0])
 
 
-async def reauthenticate(connection: Any, credentials: Credentials) -> None:
-    """Send AUTH on an open connection if the provider has a new token. Servers cut connections whose token expired."""
+def is_authenticated(connection: Any, credentials: Credentials | None) -> bool:
+    """Return True if `reauthenticate` has nothing to do for an open connection."""
+    return credentials is None or (not credentials.stale and credentials.latest == connection.auth)
+
+
+async def reauthenticate(connection: Any, credentials: Credentials, call: Callable[..., Awaitable[object]]) -> None:
+    """Send AUTH with ``call`` if the provider has a new token. Servers cut connections whose token expired."""
     if credentials.stale:
         await in_own_thread(partial(credentials.fetch, RECHECK_WAIT))
     if (auth := credentials.latest) != connection.auth:
-        await connection.send_command("AUTH", *auth, check_health=False)
-        await connection.read_response()
+        await call("AUTH", *auth)
         connection.auth = auth
 
 

@@ -47,8 +47,8 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
-        "store.store store.thread_link",
-        "hiredis": "store.link",
+        "store.direct_socket store.store store.thread_link",
+        "hiredis": "store.direct_socket store.link",
         "obstore": "store.s3_storage",
         "orjson": "serialization.codec",
         "pydantic": "serialization.pydantic_builder gateway",
