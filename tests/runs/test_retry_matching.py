@@ -462,9 +462,10 @@ import os, signal
 from dataclasses import dataclass
 from streammesh import Agent, Run, TaskContext
 from streammesh.errors import StepFailed
-import redis
+from redis import Redis, RedisCluster
 
-agent, client = Agent("payroll", lease=1.0), redis.Redis.from_url(URL)
+agent = Agent("payroll", lease=1.0)
+client = (RedisCluster if "+cluster" in URL else Redis).from_url(URL.replace("+cluster", "").partition(",")[0])
 
 @dataclass
 class Payee:
