@@ -89,7 +89,7 @@ class Erasure:
             deleted.update(await self._delete(items))
             await self._outwait_archivers()
             # An entry of a damaged index can outlast its deletion. It has only a digest and an ID.
-            if not (items := [one for one in await self._search() if one.stamp is not None or one not in deleted]):
+            if not (items := [item for item in await self._search() if item.stamp is not None or item not in deleted]):
                 break
         else:
             raise MeshError(

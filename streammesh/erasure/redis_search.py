@@ -121,7 +121,7 @@ class RedisSearch:
                 continue
             kind, fields = _RECORD_KINDS[word], dict(zip(read, reply, strict=True))
             time = {"run": "started_at", "task": "enqueued_at"}.get(kind)
-            stamp = " ".join(fields[one] or "" for one in (time, *header)) if time else ""
+            stamp = " ".join(fields[name] or "" for name in (time, *header)) if time else ""
             forwarded = _FORWARDED.search(fields["waiters"] or "")
             self.items.add(
                 Item(

@@ -110,7 +110,7 @@ class TraceCleanup:
             erased, texts = [], []
             for entry, fields in page:
                 at, subjects = _time_of(entry), _subjects_in(name, fields)
-                if subject := next((one for one in subjects if self._is_erased(one, at)), None):
+                if subject := next((record for record in subjects if self._is_erased(record, at)), None):
                     erased.append((entry, subject))
                 elif subjects and _has_text(name, fields):
                     texts.append((entry, subjects[0]))
@@ -162,7 +162,7 @@ class TraceCleanup:
         """Return the subjects that have neither a record nor a run above them, in Redis or in the archive."""
         if not self._seeks_ownerless:
             return set()
-        owners = {one: [one, *(_Record("run", id) for id, _ in ancestors(one.id))] for one in set(subjects)}
+        owners = {item: [item, *(_Record("run", id) for id, _ in ancestors(item.id))] for item in set(subjects)}
         existing = await self._existing(owner for some in owners.values() for owner in some)
         return {
             subject

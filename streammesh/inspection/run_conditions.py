@@ -86,7 +86,7 @@ def _has_error_type(error: str, name: str) -> bool:
     """Return whether the error has the class ``name``, or is an exception group whose message lists that class."""
     members = _MEMBERS.search(error)
     return any(
-        name in error_types(one) for one in (error, *(re.findall("; ([^;]*)", f"; {members[1]}") if members else ()))
+        name in error_types(text) for text in (error, *(re.findall("; ([^;]*)", f"; {members[1]}") if members else ()))
     )
 
 

@@ -191,7 +191,7 @@ class RunListing:
     async def by_workflow(self) -> list[WorkflowCounts]:
         """Count the open, stuck and failed runs of each workflow version, sorted by name and version."""
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(*(self._store.view("workflow_counts", one) for one in shards))
+        replies = await asyncio.gather(*(self._store.view("workflow_counts", shard) for shard in shards))
         totals: dict[tuple[str, int], list[int]] = {}
         for name, *counts in (row for rows in replies for row in rows):
             workflow, _, version = name.partition("@")

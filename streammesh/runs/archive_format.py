@@ -185,7 +185,7 @@ async def open_run(
     blocks, newest = None, key
     # A retried run's copy can be replaced between the listing and the read.
     for _ in range(3):
-        keys = [key] if key else [one.key async for one in storage.list(folder_of(id)) if one.key.endswith(".jsonl")]
+        keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if item.key.endswith(".jsonl")]
         if progress:
             progress()
         if not keys or (blocks := await storage.read(newest := max(keys))) is not None:

@@ -78,7 +78,7 @@ class ArchiveQueue:
         for shard in range(keys.shards):
             await self._store.command("DEL", keys.archive_state(shard), keys.archive_taken(shard))
             while members := await self._store.command("ZRANGE", keys.archive_queue(shard), 0, 15):
-                count += (await asyncio.gather(*(self.release(shard, one, "off") for one in members))).count("ok")
+                count += (await asyncio.gather(*(self.release(shard, member, "off") for member in members))).count("ok")
         return count
 
 

@@ -65,7 +65,7 @@ async def erase_command(
     with _progress(out, 0) as erasure.on_progress:
         items = await erasure.find()
     if dry_run:
-        listed = [{"kind": _KINDS.get(one.kind, one.kind), "id": one.id} for one in items if one.stamp is not None]
+        listed = [{"kind": _KINDS.get(item.kind, item.kind), "id": item.id} for item in items if item.stamp is not None]
         if not out.listed(listed, dict, lambda item: item["id"]):
             for item in listed:
                 out.line(f"{item['kind']} {item['id']}")
