@@ -112,8 +112,8 @@ class AgentRuntime:
         except asyncio.CancelledError as error:
             message = f"a lifespan of agent {self._declared.name} raised an unexpected CancelledError"
             if not self._served:
-                hint = "the traceback shows the call, so check the address and state of the service that it opens"
-                raise RuntimeError(f"{message}, as some libraries do when a connection fails; {hint}") from error
+                hint = "this often means that a connection failed, so check the services that the lifespan connects to"
+                raise RuntimeError(f"{message} during startup; {hint}") from error
             _log.warning("%s while closing", message, exc_info=exc_info(error))
 
     async def _wait_for(self, work: asyncio.Task[None]) -> None:

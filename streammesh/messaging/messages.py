@@ -48,8 +48,8 @@ def check_type(type: str) -> str:
     """Validate and return a message type. Raises `InvalidName` if it is malformed or reserved."""
     if check_id(type, "message type").startswith(RESERVED):
         raise InvalidName(
-            f"message type {type!r} is reserved for the mesh's own messages; choose a type without any of these "
-            f"prefixes: {', '.join(map(repr, RESERVED))}"
+            f"message type {type!r} is reserved for streammesh; choose a type that does not start with "
+            f"{type.partition('.')[0] + '.'!r}"
         )
     return type
 
