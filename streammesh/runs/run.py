@@ -41,6 +41,7 @@ from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
 from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
+from streammesh.runs.engine.plain_steps import MAX_NAME_CHARS, STEP_OPTIONS, plain_step
 from streammesh.runs.engine.sections import current_section, open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
@@ -362,15 +363,17 @@ class Run:
         """
         if function is None:
             function = kwargs.pop("function", None)  # The first release accepted it by keyword.
-        check_uncalled("run.step", function)
+        if (plain := plain_step(function)) is None:
+            check_uncalled("run.step", function)
+            if kwargs:
+                check_options("run.step", function, args, kwargs.keys() & STEP_OPTIONS)
         at_most_once, retries = False, 0
         if kwargs:
-            check_options("run.step", function, args, kwargs.keys() & {"at_most_once", "retries"})
             at_most_once = option_checks.switch(kwargs.pop("at_most_once", False), "at_most_once")
             retries = option_checks.whole(kwargs.pop("retries", 0), "retries")
-        name = truncated(str(getattr(function, "__name__", "step")), 64)
+        name = plain.name if plain else truncated(str(getattr(function, "__name__", "step")), MAX_NAME_CHARS)
         try:
-            shape = returned_by_call(function, args, kwargs)
+            shape = plain.shape if plain else returned_by_call(function, args, kwargs)
         except Unbuildable as error:
             raise ConfigError(
                 error_message(
@@ -383,19 +386,9 @@ class Run:
             ) from None
         commands = self._commands
         path = commands.path(name)
-        commands.local(path, name, function, args, kwargs, at_most_once, retries, shape)
+        commands.local(path, name, function, args, kwargs, at_most_once, retries, shape, plain)
         result = await commands.outcome(path)
-
-        def invalid_result(error: ValueMismatch) -> StepFailed:
-            message = error_message(
-                "step-result",
-                "the result of step {name!r} does not match its return annotation: {error}",
-                name=name,
-                error=error,
-            )
-            return StepFailed(message, path=path)
-
-        return result if shape is None else fitted(commands, shape.build, result, invalid_result)
+        return result if shape is None else fitted(commands, shape.build, result, partial(_invalid_result, name, path))
 
     # -- support for libraries
 
@@ -858,6 +851,16 @@ class Run:
 
 def _header_dict(pairs: tuple[str, ...]) -> dict[str, str]:
     return dict(zip(pairs[::2], pairs[1::2], strict=True)) if pairs else {}
+
+
+def _invalid_result(name: str, path: str, error: ValueMismatch) -> StepFailed:
+    message = error_message(
+        "step-result",
+        "the result of step {name!r} does not match its return annotation: {error}",
+        name=name,
+        error=error,
+    )
+    return StepFailed(message, path=path)
 
 
 def current_run() -> Run | None:

@@ -172,12 +172,14 @@ def copied(
     kwargs: Mapping[str, Any],
     kept: frozenset[int] = frozenset(),
     tables: Tables | None = None,
+    *,
+    plain: bool = False,
 ) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
     """Copy a `detached` call for one attempt, so that it does not see the mutations of earlier attempts.
 
     Objects whose IDs are in ``kept`` are passed by reference.
     """
-    return detached(function, args, kwargs, _RetryOwnership, kept=kept, tables=tables)[:3]
+    return detached(function, args, kwargs, _RetryOwnership, kept=kept, tables=tables, plain=plain)[:3]
 
 
 def snapshot(value: _Value) -> _Value:
@@ -206,6 +208,7 @@ def detached(
     tables: Tables | None = None,
     *,
     single_use: bool = False,
+    plain: bool = False,
 ) -> CopiedCall:
     """Return copies of ``function`` and its arguments, and the IDs of the objects that are passed by reference.
 
@@ -215,13 +218,14 @@ def detached(
     Objects that outlive the run, and those whose IDs are in ``kept``, are passed by reference. A copy of the run's
     random generator is reseeded with ``seed``, or every step would get the same numbers. ``tables`` caches the copies
     of large collections between calls. ``single_use`` means that the caller will not read ``args`` or ``kwargs`` again.
+    ``plain`` means that ``function`` is known to be a module-level function, which needs no copy.
 
     Raises ConfigError if the step uses an event, queue, future or iterator of the run.
     """
-    all_scalars = _SCALARS.issuperset(map(type, args)) and _SCALARS.issuperset(map(type, kwargs.values()))
-    needs_no_copy = all_scalars or (single_use and _holds_only_unshared_data(args, kwargs))
-    self_contained = type(function) is FunctionType and not (
-        function.__closure__ or function.__defaults__ or function.__kwdefaults__
+    needs_no_copy = all_scalars(args, kwargs) or (single_use and _holds_only_unshared_data(args, kwargs))
+    self_contained = plain or (
+        type(function) is FunctionType
+        and not (function.__closure__ or function.__defaults__ or function.__kwdefaults__)
     )
     if needs_no_copy and self_contained:
         return function, args, dict(kwargs), frozenset()
@@ -232,6 +236,11 @@ def detached(
     if held := _still_held(copies.buffers, [clone, given, named]):
         return detached(function, args, kwargs, owners, seed, kept | held, tables)
     return clone, given, named, frozenset(copies.kept)
+
+
+def all_scalars(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether the arguments are immutable scalars, which need no copy."""
+    return _SCALARS.issuperset(map(type, args)) and (not kwargs or _SCALARS.issuperset(map(type, kwargs.values())))
 
 
 def _holds_only_unshared_data(*roots: Any) -> bool:

@@ -417,13 +417,14 @@ class LocalSteps:
         return {} if body == b"null" else {"data": codec.decode_own(body)}
 
     async def _call(self, start: StepStart, attempt: int) -> Any:
-        function, args, kwargs = start.function, start.args, start.kwargs
+        function, args, kwargs, plain = start.function, start.args, start.kwargs, start.plain
         if start.library:
             return await on_loop(partial(_as_json, function))
         if start.retries:
-            function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables)
-        function = self._inject(function)
-        if not inspect.iscoroutinefunction(function):
+            function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables, plain=plain is not None)
+        if plain is None:
+            function = self._inject(function)
+        if not (plain.is_async if plain else inspect.iscoroutinefunction(function)):
             work = partial(function, *args, **kwargs)
             if self._around.thread_hooks:
                 step = Work("step", start.name, self._id, attempt)
@@ -453,7 +454,17 @@ async def _as_json(function: Callable[[], Any]) -> Any:
 
 def _as_replayed(start: StepStart, result: Any) -> Any:
     """Return the result as a replay would read it. Raises PayloadError, or an error from the user's serializers."""
+    if start.plain and start.shape is None and _is_own_json(result):
+        return result
     return codec.decode_own(written(start.function, result, "result of the step", strict=True, shape=start.shape))
+
+
+def _is_own_json(value: Any) -> bool:
+    """Return whether ``value`` is immutable, and is certain to come back from JSON unchanged."""
+    kind = type(value)
+    if kind is str:
+        return len(value) < codec.MAX_BYTES and bool(value.isascii())
+    return value is None or kind is bool or (kind is int and value.bit_length() < 64)
 
 
 def _unexpected_cancellation() -> BaseException:

@@ -210,7 +210,7 @@ def _is_top_level(function: Any) -> bool:
 @lru_cache(1024)
 def _detail_of(function: FunctionType) -> str:
     """Return the detail of a call with scalar arguments, or '' if the function's name does not identify it."""
-    return _detail_digest(_joined_details([_by_name(function)])) if _is_importable(function) else ""
+    return _detail_digest(_joined_details([_by_name(function)])) if is_importable(function) else ""
 
 
 def _detail_digest(detail: str) -> str:
@@ -268,7 +268,7 @@ class _CallReader:
     def _shared_value(self, value: Any) -> _Description:
         kind = type(value)
         constant = issubclass(kind, tuple | type | ModuleType | MethodType | BuiltinMethodType) or _is_frozen(kind)
-        if constant or _is_importable(value):
+        if constant or is_importable(value):
             return self._own_value(value)
         if name := self._name_of(value):
             return f"{kind.__qualname__} at {name}", ""
@@ -280,7 +280,7 @@ class _CallReader:
         kind = type(value)
         if kind in (list, dict) and (text := _as_json(value)):
             return _digest(text), ""
-        if _is_importable(value):
+        if is_importable(value):
             return _by_name(value)
         if kind in (list, tuple):
             return _joined(kind.__name__, map(self.read, value))
@@ -414,7 +414,7 @@ def _is_frozen(kind: type) -> bool:
     return bool(options.frozen if options else fields_of(kind) and getattr(kind, "model_config", {}).get("frozen"))
 
 
-def _is_importable(value: Any) -> bool:
+def is_importable(value: Any) -> bool:
     """Return whether a function is found under its own name, so that the name identifies it."""
     if type(value) not in _FUNCTIONS or "<" in (name := getattr(value, "__qualname__", "<")):
         return False

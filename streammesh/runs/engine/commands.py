@@ -18,14 +18,17 @@ from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
 from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
+from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
-from streammesh.runtime.argument_copies import CopiedCall, Tables, detached
+from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
+
+_NOTHING_SHARED = frozenset[int]()
 
 
 class Commands:
@@ -193,6 +196,7 @@ class Commands:
         once: bool,
         retries: int,
         shape: Shape | None = None,
+        plain: PlainStep | None = None,
     ) -> None:
         """Start a local step, unless the journal has its outcome. ``shape`` deserializes its result."""
         cursor = self.cursor
@@ -211,24 +215,27 @@ class Commands:
             if not (retry and path in retry.rerun):
                 self.doubts[path] = known
                 return
-        call, digest = self._copy(path, function, args, kwargs)
+        call, digest = self._copy(path, function, args, kwargs, plain is not None)
         if known is None:
             self.identify(path, "step", name, fields, digest, once)
             if retry and self._reuse_step(path, name, fields, once):
                 return
             if once:
                 self.issue("begin", name, fields, None, path)
-        start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now)
+        start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now, plain)
         self.outbox.starts.append(start)
 
     def _copy(
-        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], plain: bool
     ) -> tuple[CopiedCall, Callable[[], Digest]]:
         """Copy a step's call, and return it with a function that digests it. Raises ConfigError."""
+        if plain and all_scalars(args, kwargs):
+            call: CopiedCall = function, args, kwargs, _NOTHING_SHARED
+            return call, partial(self._digests.of, *call, str)
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
         owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
         seed = f"{self.cursor.start.seed} {self.cursor.start.generation} {path}"
-        call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True)
+        call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True, plain=plain)
         return call, partial(self._digests.of, *call, owners.name_of)
 
     def digest_of(
@@ -236,7 +243,7 @@ class Commands:
     ) -> Digest:
         """Digest a call that does not run now, so the workflow must not see an error from copying it."""
         try:
-            return self._copy(path, function, args, kwargs)[1]()
+            return self._copy(path, function, args, kwargs, plain_step(function) is not None)[1]()
         except ConfigError:
             return {"args": f"- {OPAQUE}"}
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
+from streammesh.runs.engine.plain_steps import PlainStep
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.rewording import error_message
@@ -66,6 +67,7 @@ class StepStart:
     shape: Shape | None
     #: The run's time when it issued the step. No attempt of the step is older.
     issued_at: float = 0.0
+    plain: PlainStep | None = None
     library: LibraryStep | None = None
     context: Context = field(default_factory=copy_context)
 

@@ -1,0 +1,226 @@
+"""A module-level step function is inspected once. Its runs store the same data as if every call had inspected it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import random
+import weakref
+from collections import Counter
+from dataclasses import dataclass, field
+from decimal import Decimal
+from enum import IntEnum
+from typing import Any, TypeVar
+
+import pytest
+
+from streammesh import Agent, Mesh, Reject, Run, injected
+from streammesh.errors import ConfigError, RunCancelled, StepFailed
+from streammesh.runs.engine import plain_steps
+from streammesh.runs.engine.plain_steps import plain_step
+from streammesh.testing.until_idle import working
+
+T = TypeVar("T")
+PRICES = {"pen": [2]}
+
+
+@dataclass
+class Order:
+    items: list[str] = field(default_factory=list)
+
+
+class Level(IntEnum):
+    HIGH = 1
+
+
+@dataclass
+class Scene:
+    """What the steps of the current run act on."""
+
+    mesh: Mesh
+    agents: list[Agent]
+    id: str = ""
+    calls: Counter[str] = field(default_factory=Counter)
+
+
+SCENES: list[Scene] = []
+
+
+def echo(value=None):
+    return value
+
+
+async def echo_async(value=None, suffix="!"):
+    return value
+
+
+def as_number(value=None) -> float:
+    return value
+
+
+async def as_order(value=None) -> Order:
+    return Order([repr(type(value))])
+
+
+def mutate(value=None):
+    for part in value.values() if isinstance(value, dict) else (value,):
+        if isinstance(part, list) and part is not PRICES["pen"]:
+            part.append("changed")
+    return [value is PRICES, repr(value)]
+
+
+def returns_awaitable(value=None):
+    return echo_async(value)
+
+
+async def fails_first(value=None):
+    SCENES[-1].calls["fails_first"] += 1
+    result = mutate([value] if value is PRICES else value)
+    if SCENES[-1].calls["fails_first"] % 2:
+        raise ValueError("first attempt")
+    return result
+
+
+def rejects(value=None):
+    raise Reject("no")
+
+
+def names_an_option(value=None, retries=0):
+    return retries
+
+
+def first_of(value: T = None) -> T:
+    return value
+
+
+async def send_signal():
+    await SCENES[-1].mesh.run(SCENES[-1].id).signal("go", 1)
+
+
+async def cancel_run():
+    await SCENES[-1].mesh.run(SCENES[-1].id).cancel()
+    await asyncio.Event().wait()
+
+
+async def drain_agent():
+    """Stop the agent that runs this step. The second agent starts when the first has exited."""
+    SCENES[-1].agents[0].stop()
+
+
+FUNCTIONS = (echo, echo_async, as_number, as_order, mutate, returns_awaitable, rejects, names_an_option, first_of)
+SCALARS = (None, True, 0, -(2**63), 2**63, 2**64, 1.5, float("nan"), "", "null", '"[\0', "é", "\ud800", b"x")
+
+
+def make_value(rng: random.Random, held: dict[str, Any]) -> Any:
+    others = (
+        held,
+        held["items"],
+        {"order": held},
+        [1, {"a": None}],
+        Order(["pen"]),
+        PRICES,
+        (1,),
+        Decimal(1),
+        Level(1),
+    )
+    return rng.choice(rng.choice((SCALARS, others)))
+
+
+async def program(run: Run, seed: int, ending: str) -> list[Any]:
+    rng, held, outcomes = random.Random(seed), {"items": ["pen"]}, list[Any]()
+
+    async def call(function: Any) -> None:
+        value, options = make_value(rng, held), rng.choice(({}, {}, {"retries": 0}, {"at_most_once": True}))
+        options = {"retries": 1} if function is fails_first else options
+        args, kwargs = rng.choice((((value,), {}), ((), {"value": value})))
+        try:
+            outcomes.append(repr(await run.step(function, *args, **kwargs, **options)))
+        except (StepFailed, ConfigError) as error:
+            outcomes.append(f"{type(error).__name__}: {error}")
+
+    for place in range(40):
+        await call(fails_first if place == 5 else rng.choice(FUNCTIONS))
+        if rng.random() < 0.1:
+            await run.step(send_signal)
+            outcomes.append(await run.signal("go"))
+        if place == 20 and ending == "drained":
+            await run.step(drain_agent)
+    run.set_status(outcomes=outcomes, held=held)
+    if ending == "cancelled":
+        await run.step(cancel_run)
+    return outcomes
+
+
+async def stored_by(mesh: Mesh, id: str, seed: int, ending: str) -> dict[str, Any]:
+    """Run a program, and return its journal, its record and its keys, without times, IDs and tracebacks."""
+    agents = [Agent("first"), Agent("second")]
+    for agent in agents:
+        agent.workflow("program")(program)
+    SCENES.append(Scene(mesh, agents, id))
+    run = await mesh.start("program", {"seed": seed, "ending": ending}, id=id)
+    if ending == "drained":
+        await asyncio.wait_for(agents[0].serve(mesh), 60)
+    async with working(mesh, agents[1]):
+        if ending == "cancelled":
+            with pytest.raises(RunCancelled):
+                await run.result(60)
+        else:
+            await run.result(60)
+    SCENES.pop()
+    journal = await mesh.journal.history(id)
+    head = (await run.head()).fields
+    keys = (mesh.keys.run(id), mesh.keys.journal(id), mesh.keys.large(id))
+    return {
+        "journal": [{name: one[name] for name in one.keys() - {"at", "life", "detail"}} for one in journal],
+        "fields": sorted(head),
+        **{name: head.get(name) for name in ("state", "result", "status", "unread", "committed_at")},
+        "keys": [await mesh.store.command("EXISTS", key) for key in keys],
+    }
+
+
+@pytest.mark.parametrize("ending", ["succeeded", "cancelled", "drained"])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+async def test_generated_programs_store_the_same_data_with_and_without_the_cached_facts(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seed: int, ending: str
+) -> None:
+    seed = random.Random(f"{seed} {ending}").getrandbits(32)
+    cached = await stored_by(mesh, "cached", seed, ending)
+    monkeypatch.setattr(plain_steps, "_inspected", lambda function: None)
+    assert await stored_by(mesh, "inspected", seed, ending) == cached
+
+
+def with_resource(order: Order = injected):
+    pass
+
+
+@functools.wraps(echo)
+def wrapper(value):
+    pass
+
+
+def replaced():
+    pass
+
+
+original, replaced = replaced, None  # type: ignore[assignment]
+
+
+def test_only_functions_whose_facts_cannot_differ_between_calls_are_plain() -> None:
+    def nested():
+        pass
+
+    assert all(map(plain_step, (echo, echo_async, as_number, as_order, fails_first)))
+    others = (names_an_option, first_of, with_resource, wrapper, original, nested, lambda: 1, len, Order, None)
+    assert not any(map(plain_step, (*others, functools.partial(echo), Order().__repr__)))
+
+
+def test_cache_does_not_keep_a_nested_function_alive() -> None:
+    def nested():
+        pass
+
+    reference = weakref.ref(nested)
+    plain_step(nested)
+    del nested
+    gc.collect()
+    assert reference() is None
