@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 from traceback import walk_tb
 from types import CodeType, CoroutineType, FrameType
@@ -24,7 +25,11 @@ def is_ours(code: CodeType) -> bool:
 
 def _own(code: CodeType) -> bool:
     """Return whether the code belongs to neither streammesh nor the standard library."""
-    name = code.co_filename
+    return _is_own_file(code.co_filename)
+
+
+@lru_cache(1024)
+def _is_own_file(name: str) -> bool:
     # site-packages is a subdirectory of the standard library.
     return not name.startswith((_PACKAGE_DIR, "<")) and (not name.startswith(_STDLIB_DIR) or "/site-packages/" in name)
 
@@ -57,8 +62,9 @@ def inside(frame: FrameType | None) -> str:
 
 def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
     """Yield the frames of workflow code, from ``frame`` outwards."""
-    while frame is not None and frame.f_code.co_name != "within":
-        if _own(frame.f_code):
+    # Read `f_code` only once, because each read runs the process's audit hooks.
+    while frame is not None and (code := frame.f_code).co_name != "within":
+        if _is_own_file(code.co_filename):
             yield frame
         frame = frame.f_back
 

@@ -56,9 +56,8 @@ def named_objects(
     named keys of dicts with up to ``max_items`` items.
     """
     codes = [*codes]
-    # Ignore the attributes that the workflow assigns, because they may hold objects of the run.
-    names = Names().union(*(_names_in(code) for code, _ in codes)).difference(*(_set_in(code) for code, _ in codes))
-    queue: deque[_Place] = deque((name, obj, names, calls) for name, obj in (*variables_in(codes), *starts))
+    names = _names_to_follow(*[code for code, _ in codes])
+    queue: deque[_Place] = deque([(name, obj, names, calls) for name, obj in (*variables_in(codes), *starts)])
     # Keep the objects alive, so that their IDs are not reused.
     seen: dict[tuple[int, Names], object] = {}
     found: dict[int, str] = {}
@@ -70,6 +69,12 @@ def named_objects(
             for name, obj, further, left in _neighbors(value, names, calls, max_items):
                 queue.append((route and f"{route}.{name}", obj, further, left))
     return found, not queue
+
+
+@lru_cache(4096)
+def _names_to_follow(*codes: CodeType) -> Names:
+    # Ignore the attributes that the workflow assigns, because they may hold objects of the run.
+    return Names().union(*map(_names_in, codes)).difference(*map(_set_in, codes))
 
 
 def _neighbors(value: Any, names: Names, calls: int, max_items: float) -> Iterator[_Place]:

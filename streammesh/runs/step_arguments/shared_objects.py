@@ -8,8 +8,7 @@ import inspect
 import math
 import sys
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Collection, Mapping
 from enum import IntEnum
 from functools import cached_property, partial
 from itertools import filterfalse
@@ -57,6 +56,8 @@ _HOLDERS = (
 )
 #: The collections in which a module may keep clients, such as one for each customer.
 _COLLECTIONS = frozenset((dict, list, tuple, set, deque, OrderedDict, defaultdict, CACHE))
+#: Most steps ask only about lists and dicts. Cells are needed to follow each closure once.
+_ALWAYS_INDEXED = frozenset((dict, list, CellType))
 _FRAME_ATTRIBUTE_PREFIXES = {CoroutineType: "cr", GeneratorType: "gi", AsyncGeneratorType: "ag"}
 
 
@@ -100,8 +101,9 @@ class OwnerSearch:
         #: Whether a search stopped before it had seen every object.
         self.inconclusive = False
         self._frames = [*own_frames(sys._getframe(1))]
-        #: The IDs of the long-lived objects.
+        #: The IDs of the long-lived objects, and the objects whose IDs `_index` has yet to add.
         self._lasting: set[int] = set()
+        self._unindexed: list[Any] = []
         #: The long-lived collections and caches, whose items are read on demand.
         self._collections: list[Any] = []
         self._modules: set[Any] = set()
@@ -110,29 +112,32 @@ class OwnerSearch:
         self._starts: list[Any] = []
         self._root_functions: list[Any] = []
         self._method_of = id(getattr(function.func if type(function) is partial else function, "__self__", None))
-        if type(function) is FunctionType:
-            self._lasting.update(map(id, getattr(function, LASTING, ())))
-        self._add_workflow_roots(root and root.get_coro(), function)
-        #: The objects that the run is known to reach, and the next ones to visit.
+        if type(function) is FunctionType and (known := getattr(function, LASTING, ())):
+            self._mark(known)
+        self._root = root and root.get_coro()
+        self._add_workflow_roots(self._root, function)
+        #: The objects that the run is known to reach.
         self._found: dict[int, object] = {}
-        self._next = [
-            *(obj for frame in self._frames for obj in _variables_of(frame).values()),
-            root and root.get_coro(),
-        ]
         self._rest = [loop]
+
+    @cached_property
+    def _next(self) -> list[Any]:
+        """The objects that `share` visits next."""
+        return [*(obj for frame in self._frames for obj in _variables_of(frame).values()), self._root]
 
     def _add_workflow_roots(self, root: Any, function: Any) -> None:
         root_functions = []
-        if isinstance(root, CoroutineType) and root.cr_frame is not None:
+        if isinstance(root, CoroutineType) and (root_frame := root.cr_frame) is not None:
+            code = root.cr_code
             # This is the only way to get from a coroutine to its function.
-            root_functions = [obj for obj in gc.get_referents(root) if getattr(obj, "__code__", None) is root.cr_code]
+            root_functions = [obj for obj in gc.get_referents(root) if getattr(obj, "__code__", None) is code]
             # The first argument is the run, or the object whose method the workflow is.
-            first = _variables_of(root.cr_frame).get(root.cr_code.co_varnames[0])
+            first = _variables_of(root_frame).get(code.co_varnames[0])
             self._starts += first if type(first) is tuple else (first,)
             self._root_functions = root_functions
             self._starts += [known for obj in root_functions for known in getattr(obj, LASTING, ())]
             self._add([*root_functions, *self._starts])
-            self._codes.append((root.cr_code, root.cr_frame.f_globals))
+            self._codes.append((code, root_frame.f_globals))
         elif root is not None:
             # The workflow has returned, and another task's compensation is running.
             self._add([function])
@@ -148,20 +153,36 @@ class OwnerSearch:
 
     def _add(self, values: list[Any]) -> None:
         """Mark objects as long-lived, with their attributes or, for functions, their closure variables."""
-        self._lasting.update(map(id, values))
+        self._mark(values)
         for obj in values:
-            if type(obj) is FunctionType:
-                cells = [cell for cell in obj.__closure__ or () if id(cell) not in self._lasting]
-                self._lasting.update(map(id, cells))
-                self._add(around := [*map(content_of, cells)])
-                self._starts += around
-            elif type(obj) in _COLLECTIONS:
-                if type(obj) is CACHE or len(obj) <= self._max_items:
+            if (kind := type(obj)) is FunctionType:
+                if obj.__closure__:
+                    cells = [cell for cell in obj.__closure__ if id(cell) not in self._lasting]
+                    self._mark(cells)
+                    self._add(around := [*map(content_of, cells)])
+                    self._starts += around
+            elif kind in _COLLECTIONS:
+                if kind is CACHE or len(obj) <= self._max_items:
                     self._collections.append(obj)
-            elif type(obj).__dictoffset__:
-                with suppress(Exception):
+            elif kind.__dictoffset__:
+                try:
+                    self._mark([*vars(obj).values()])
+                except Exception:
                     # A proxy may raise while its target is unavailable.
-                    self._lasting.update(map(id, [*vars(obj).values()]))
+                    continue
+
+    def _mark(self, values: Collection[Any]) -> None:
+        """Mark objects as long-lived. Most IDs are left to `_index`, because each `id` call runs the audit hooks."""
+        self._unindexed += values
+        for obj in values:
+            if type(obj) in _ALWAYS_INDEXED:
+                self._lasting.add(id(obj))
+
+    def _index(self) -> None:
+        """Complete `_lasting`."""
+        if self._unindexed:
+            self._lasting.update(map(id, self._unindexed))
+            self._unindexed = []
 
     def outlives(self, value: object) -> bool:
         """Return whether other runs can reach ``value`` too.
@@ -172,10 +193,13 @@ class OwnerSearch:
         names the way to them.
         """
         kind = type(value)
+        if kind is dict or kind is list:
+            return self.container_outlives(id(value))
         if kind.__module__ != "builtins":
             self._add_module(kind.__module__)
             if any(obj is value for namespace in kind.__mro__[:-1] for obj in [*vars(namespace).values()]):
                 return True
+        self._index()
         key = id(value)
         if key in self._lasting or _is_container(value):
             return self.container_outlives(key)
@@ -233,6 +257,7 @@ class OwnerSearch:
 
     def share(self, value: object) -> bool:
         """Return whether the run can reach ``value`` other than through the step and through long-lived objects."""
+        self._index()
         found = self._found
         while id(value) not in found and len(found) < MAX_OBJECTS and (self._next or self._rest):
             if not self._next:
