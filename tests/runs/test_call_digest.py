@@ -12,6 +12,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 from uuid import UUID, uuid4
@@ -24,6 +25,7 @@ from hypothesis import strategies as st
 
 from streammesh.runs.engine import call_digest
 from streammesh.runs.engine.call_digest import Match, StepDigests, compare, library_digest, payload_digest
+from streammesh.runs.engine.input_digest import sketched
 from streammesh.runtime.argument_copies import Tables
 
 
@@ -223,3 +225,14 @@ def test_large_list_shared_by_steps_is_digested_only_once(monkeypatch):
     assert reads == []
     monkeypatch.undo()
     assert digest(pay, table, 1) == first
+
+
+def test_stored_digests_of_nested_values_do_not_change():
+    """These values reach each level of the check for plain JSON, and both characters that base64 has to replace."""
+    nested = [0]
+    for _ in range(18):
+        nested.append([nested[-1]] if len(nested) % 2 else {"a": nested[-1], "b": 1.5})
+    values = [*nested, *range(-40, 40), [], {}, {"a": [None, 1.5], "b": (1,)}, 2**53, -(2**53), "\ud800", Color.RED]
+    calls = [*((value,) for value in values), tuple(values[20:30])]
+    text = repr([(digest(len, *args), sketched(len, args, {})) for args in calls])
+    assert sha256(text.encode()).hexdigest()[:16] == "9a72e9e40f606207"

@@ -12,8 +12,8 @@ about the same item. Digests are stored data: the way they are computed must not
 from __future__ import annotations
 
 import sys
-from base64 import urlsafe_b64encode
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from binascii import b2a_base64
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -42,6 +42,7 @@ _MAX_JSON_DEPTH = 16
 _MAX_PARTS, _PART_CHARS = 8, 6
 #: An object of an arbitrary class may lead to a whole framework. With more parts than this, it is not compared.
 _MAX_OBJECT_PARTS = 10_000
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
 _SCALARS = frozenset((type(None), bool, int, float, str))
 _JSON = _SCALARS | {list, dict}
 _FUNCTIONS = (FunctionType, BuiltinMethodType, type(lru_cache(len)))
@@ -141,7 +142,7 @@ def _split(arguments: list[Any]) -> list[Any]:
 def _with_parts(args: str, parts: list[str]) -> Digest:
     if len(parts) < 2:
         return {"args": args}
-    digests = [f"{crc32(part.encode(errors='surrogatepass')) & 0xFFFFFF:06x}" for part in parts]
+    digests = [crc32(part.encode("utf-8", "surrogatepass")).to_bytes(4)[1:].hex() for part in parts]
     return {"args": args, "parts": "".join(digests)}
 
 
@@ -182,9 +183,9 @@ class StepDigests:
         reader = _CallReader(shared, name_of, tables, self._described)
         try:
             whole = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
-            arguments = [
-                value for value in (*_bound_to(function, shared), *args, *kwargs.values()) if id(value) not in shared
-            ]
+            arguments = [*_bound_to(function, shared), *args, *kwargs.values()]
+            if shared:
+                arguments = [value for value in arguments if id(value) not in shared]
             parts = [reader.read(value)[0] for value in _split(arguments)]
         except RecursionError:
             whole, parts = [("", _UNKNOWN)], []
@@ -384,9 +385,11 @@ def _by_name(value: Any) -> _Description:
 
 def _as_json(value: list[Any] | dict[Any, Any]) -> bytes:
     """Encode plain JSON data without a Python call for each item. Return b'' for anything else."""
-    level: list[Any] = [value]
+    level: Collection[Any] = value.values() if isinstance(value, dict) else value
     floats = False
-    for _ in range(_MAX_JSON_DEPTH):
+    for _ in range(_MAX_JSON_DEPTH - 1):
+        if len(level) > codec.MAX_VALUE_BYTES // 8:
+            break  # A cycle can multiply the items at each level.
         kinds = set(map(type, level))
         floats |= float in kinds
         if kinds <= _SCALARS:
@@ -398,8 +401,6 @@ def _as_json(value: list[Any] | dict[Any, Any]) -> bytes:
         if len(kinds) > 1:
             level = [item.values() if type(item) is dict else item for item in level if type(item) not in _SCALARS]
         level = [*chain.from_iterable(map(dict.values, level) if kinds == {dict} else level)]
-        if len(level) > codec.MAX_VALUE_BYTES // 8:
-            break  # A cycle can multiply the items at each level.
     return b""
 
 
@@ -425,9 +426,9 @@ def is_importable(value: Any) -> bool:
 
 
 def _text_digest(text: str) -> str:
-    return _digest(text.encode(errors="surrogatepass"))
+    return _digest(text.encode("utf-8", "surrogatepass"))
 
 
 def _digest(data: bytes) -> str:
     """Return 132 bits of SHA-256."""
-    return urlsafe_b64encode(sha256(data).digest())[:22].decode()
+    return b2a_base64(sha256(data).digest())[:22].translate(_URL_SAFE).decode()

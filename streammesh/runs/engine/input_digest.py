@@ -34,6 +34,7 @@ SKETCH_CHARS, SKETCH_ITEMS, SKETCH_DEPTH = 1_000, 40, 6
 MAX_USED_NAMES = 20
 _SIMPLE = frozenset((type(None), bool, float))
 _SCALARS = _SIMPLE | {str, int}
+_JSON_TYPES = _SCALARS | {list, dict}
 _MAX_EXACT_INT = 1 << 53
 #: The types that identify a step. Times and paths may harmlessly differ between processes.
 _FIXED = (str, int, bytes, UUID, Decimal)
@@ -84,7 +85,8 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
         # In `path.read_text`, the owner acts as the first argument. An absolute directory may change with a release.
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
         used = _digest(_sketch(owner, 0).encode())
-    members = [value for value in (*args, *kwargs.values()) if isinstance(value, Enum)] if args or kwargs else ()
+    values = (*args, *kwargs.values()) if kwargs else args
+    members = () if _JSON_TYPES.issuperset(map(type, values)) else [one for one in values if isinstance(one, Enum)]
     if members:
         # Kept out of the argument digest for compatibility with the first release.
         used = " ".join([*used.split(), *(_digest(ascii(member.name).encode()) for member in members)])
@@ -137,7 +139,7 @@ def fingerprint(record: Mapping[str, Any]) -> bytes:
 
 def _digest(text: bytes) -> str:
     # 24 bits keep the journal small, and miss one change in 16 million.
-    return f"{crc32(text) & 0xFFFFFF:06x}"
+    return crc32(text).to_bytes(4)[1:].hex()
 
 
 def _sketch(value: Any, level: int) -> str:
@@ -146,11 +148,13 @@ def _sketch(value: Any, level: int) -> str:
     The result is the `ascii` of a scalar or of nested lists. A dict is its length and the sorted strings of its pairs.
     """
     kind = type(value)
+    if kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT:
+        return repr(value)
     if kind is not dict and kind is not list:
         if kind in _SIMPLE or (kind is str and len(value) <= SKETCH_CHARS):
             return ascii(value)
         if isinstance(value, int):
-            return str(value if kind is int and -_MAX_EXACT_INT < value < _MAX_EXACT_INT else hash(value))
+            return str(hash(value))
         if isinstance(value, float):
             return ascii(float(value))
         if isinstance(value, str):
