@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from streammesh.errors import (
@@ -84,7 +85,9 @@ class Commit:
     @property
     def weight(self) -> int:
         """The approximate size in bytes."""
-        weight = len(self.value) + sum(map(len, self.records))
+        weight = len(self.value)
+        for record in self.records:
+            weight += len(record)
         for effect in self.effects:
             weight += effect.size
         return weight
@@ -520,7 +523,7 @@ class Journal:
 
     # -- for agents
 
-    async def commit(self, agent: str, commit: Commit) -> list[str]:
+    def commit(self, agent: str, commit: Commit) -> Awaitable[list[str]]:
         """Write a commit, batched with those of other runs.
 
         Returns the outcome ('ok', 'more' or 'fenced'), followed by the records that others appended meanwhile.
@@ -528,7 +531,7 @@ class Journal:
         batches = self._commits.get(agent)
         if batches is None:
             batches = self._commits[agent] = [self._commit_batch(shard, agent) for shard in range(self._keys.shards)]
-        return await batches[self._keys.shard_of(commit.id)].put(commit)
+        return batches[self._keys.shard_of(commit.id)].put(commit)
 
     async def give_up(
         self, agent: str, id: str, attempt: int, reason: str, kind: str, max_attempts: int, wait: float = 0
@@ -603,7 +606,7 @@ class Journal:
 
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.
         halves = self._store.confirmations.default.name == "primary"
-        return Batch(send, limit=200, weight=lambda commit: commit.weight, halves=halves)
+        return Batch(send, limit=200, weight=attrgetter("weight"), halves=halves)
 
 
 def value_bytes(texts: Iterable[str]) -> int:

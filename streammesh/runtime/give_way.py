@@ -32,21 +32,20 @@ class LoopBudget:
 
     async def work(self, pieces: Iterator[None]) -> None:
         """Exhaust ``pieces``, yielding to the loop between them as needed."""
-        since = time.monotonic()
+        since = 0.0
         while True:
             while self._spent > LOOP_BUDGET_S:
                 await asyncio.sleep(0.001)
-                since = time.monotonic()
+                since = 0.0
             if not self._spent:
                 asyncio.get_running_loop().call_soon(self._reset)
             started = time.monotonic()
             try:
-                next(pieces)
-            except StopIteration:
-                return
+                if next(pieces, True):
+                    return
             finally:
                 self._spent += time.monotonic() - started
-            since = await give_way(since)
+            since = await give_way(since or started)
 
     def _reset(self) -> None:
         self._spent = 0.0

@@ -128,9 +128,9 @@ def call_and_finish(finish: Callable[[Any], Any], function: Callable[..., Any], 
     """Return False and the finished result, or True and an awaitable for `finish_awaitable`."""
     result = function(*args)
     # For example, a lambda that calls an async def.
-    return (
-        (True, result) if type(result) not in _JSON_TYPES and inspect.isawaitable(result) else (False, finish(result))
-    )
+    if type(result) not in _JSON_TYPES and inspect.isawaitable(result):
+        return True, result
+    return False, finish(result)
 
 
 async def finish_awaitable(finish: Callable[[Any], Any], result: Awaitable[Any]) -> Any:

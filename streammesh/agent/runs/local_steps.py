@@ -7,7 +7,7 @@ import inspect
 import logging
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from types import FrameType
@@ -274,9 +274,13 @@ class LocalSteps:
         if outbox.given_up:
             self.cancel_abandoned()
         starts = outbox.take_starts()
-        self._started_paths += [start.path for start in starts]
+        for start in starts:
+            self._started_paths.append(start.path)
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
             return starts
+        if len(starts) == 1 and not starts[0].once:
+            self._start_step(starts[0])
+            return []
         await self._start_steps([start for start in starts if not start.once])
         return [start for start in starts if start.once]
 
@@ -292,9 +296,11 @@ class LocalSteps:
         since = 0.0
         for start in starts:
             since = await give_way(since) if since else time.monotonic()
-            step = unlisted(self._step(start))
-            self.tasks[start.path] = step
-            step.add_done_callback(partial(self._on_step_done, start))
+            self._start_step(start)
+
+    def _start_step(self, start: StepStart) -> None:
+        step = self.tasks[start.path] = unlisted(self._attempts(start))
+        step.add_done_callback(partial(self._on_step_done, start))
 
     def close(self) -> None:
         """Cancel all steps."""
@@ -340,69 +346,65 @@ class LocalSteps:
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
                 self._on_outcome()
 
-    async def _step(self, start: StepStart) -> None:
-        stream = StepStream(self._chunks, self._id, self._claim.attempt, start)
-        step_emitter.set((self._id, stream.emit))
-        try:
-            if start.path in self._interrupted:
-                await stream.restart()
-            await self._attempts(start, stream)
-        finally:
-            stream.close()
-
-    async def _attempts(self, start: StepStart, stream: StepStream) -> None:
+    async def _attempts(self, start: StepStart) -> None:
         attempt, me = 0, asyncio.current_task()
         assert me is not None
-        # Messages and tasks that the step sends belong to the run's lineage.
-        run = self._id
-        start.enter()
-        lineage.set(self._lineage.caused_by(f"{run}:{start.path}"))
-        while True:
-            current_fields.set({**(current_fields.get() or {}), "step": start.path, "attempt": attempt + 1})
-            try:
-                if attempt:
-                    await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt, 10)))
-                if self._around:
-                    work = Work("step", start.name, run, attempt + 1)
-                    result = await self._around.call(work, partial(self._call, start, attempt + 1))
-                else:
-                    result = await self._call(start, attempt + 1)
-                if stream.used:
-                    await stream.flush()
-                self._outbox.step_done(start, result=result, at=self._now())
-                break
-            except (Exception, asyncio.CancelledError) as caught:
-                if self.tasks.get(start.path) is not me or self._agent_cancelled():
-                    # The agent cancelled the step, so nothing awaits its outcome.
-                    return
-                error = caught.error if isinstance(caught, Raised) else caught
-                if isinstance(caught, asyncio.CancelledError):
-                    # The code cancelled its own task, which still has to record the outcome.
-                    while me.cancelling():
-                        me.uncancel()
-                    error = _unexpected_cancellation()
+        run, path = self._id, start.path
+        stream = StepStream(self._chunks, run, self._claim.attempt, start)
+        step_emitter.set((run, stream.emit))
+        try:
+            if path in self._interrupted:
+                await stream.restart()
+            start.enter()
+            # Messages and tasks that the step sends belong to the run's lineage.
+            lineage.set(self._lineage.caused_by(f"{run}:{path}"))
+            while True:
                 attempt += 1
-                last = attempt > start.retries or isinstance(error, PayloadError | Reject)
-                _log.log(
-                    logging.WARNING if last else logging.INFO,
-                    "agent=%s run=%s step %s failed%s: %s",
-                    self._me,
-                    run,
-                    start.path,
-                    "" if last else " and will be retried",
-                    error_text(error),
-                    exc_info=exc_info(error),
-                )
-                if stream.used:
-                    # An adapter retries a library step under a new path, so its failure voids its chunks too.
-                    await (stream.flush() if last and not start.library else stream.restart())
-                if last:
-                    details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
-                    details |= rejection_of(error)
-                    self._failed.add(start.path)
-                    self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
+                current_fields.set({**(current_fields.get() or {}), "step": path, "attempt": attempt})
+                try:
+                    if attempt > 1:
+                        await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt - 1, 10)))
+                    if self._around:
+                        work = Work("step", start.name, run, attempt)
+                        result = await self._around.call(work, partial(self._call, start, attempt))
+                    else:
+                        result = await self._call(start, attempt)
+                    if stream.used:
+                        await stream.flush()
+                    self._outbox.step_done(start, result, None, self._now())
                     break
+                except (Exception, asyncio.CancelledError) as caught:
+                    if self.tasks.get(path) is not me or self._agent_cancelled():
+                        # The agent cancelled the step, so nothing awaits its outcome.
+                        return
+                    if await self._attempt_failed(start, stream, _error_of(me, caught), attempt):
+                        break
+        finally:
+            stream.close()
         self._on_outcome()
+
+    async def _attempt_failed(self, start: StepStart, stream: StepStream, error: BaseException, attempt: int) -> bool:
+        """Log a failed attempt. If it was the last one, record the failure and return True."""
+        last = attempt > start.retries or isinstance(error, PayloadError | Reject)
+        _log.log(
+            logging.WARNING if last else logging.INFO,
+            "agent=%s run=%s step %s failed%s: %s",
+            self._me,
+            self._id,
+            start.path,
+            "" if last else " and will be retried",
+            error_text(error),
+            exc_info=exc_info(error),
+        )
+        if stream.used:
+            # An adapter retries a library step under a new path, so its failure voids its chunks too.
+            await (stream.flush() if last and not start.library else stream.restart())
+        if last:
+            details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
+            details |= rejection_of(error)
+            self._failed.add(start.path)
+            self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
+        return last
 
     def _error_data(self, start: StepStart, error: BaseException) -> dict[str, Any]:
         """Return the record field for a library step's ``error_data``. The failure is recorded even if that raises."""
@@ -416,10 +418,10 @@ class LocalSteps:
             return {}
         return {} if body == b"null" else {"data": codec.decode_own(body)}
 
-    async def _call(self, start: StepStart, attempt: int) -> Any:
+    def _call(self, start: StepStart, attempt: int) -> Awaitable[Any]:
         function, args, kwargs, plain = start.function, start.args, start.kwargs, start.plain
         if start.library:
-            return await on_loop(partial(_as_json, function))
+            return on_loop(_as_json, function)
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables, plain=plain is not None)
         if plain is None:
@@ -431,12 +433,8 @@ class LocalSteps:
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)
-            return await self._threads.call(self._id, work, partial(_as_replayed, start), on_start)
-
-        async def answer() -> Any:
-            return _as_replayed(start, await function(*args, **kwargs))
-
-        return await on_loop(answer)
+            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start)
+        return on_loop(_answer, start, function, args, kwargs)
 
 
 def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
@@ -445,6 +443,10 @@ def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
     while frame is not None and frame.f_code is not LocalSteps._attempts.__code__:
         frame = frame.f_back
     return (frame.f_locals["run"], place) if frame is not None and place else None
+
+
+async def _answer(start: StepStart, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    return _as_replayed(start, await function(*args, **kwargs))
 
 
 async def _as_json(function: Callable[[], Any]) -> Any:
@@ -465,6 +467,16 @@ def _is_own_json(value: Any) -> bool:
     if kind is str:
         return len(value) < codec.MAX_BYTES and bool(value.isascii())
     return value is None or kind is bool or (kind is int and value.bit_length() < 64)
+
+
+def _error_of(step: asyncio.Task[Any], caught: BaseException) -> BaseException:
+    """Return the error of a failed attempt."""
+    if not isinstance(caught, asyncio.CancelledError):
+        return caught.error if isinstance(caught, Raised) else caught
+    # The code cancelled its own task, which still has to record the outcome.
+    while step.cancelling():
+        step.uncancel()
+    return _unexpected_cancellation()
 
 
 def _unexpected_cancellation() -> BaseException:

@@ -13,7 +13,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -189,6 +189,7 @@ class RunActivation:
         self._commit_number = random.getrandbits(40)
         self._last_suffix = self._suffix_at_claim = b""
         self._warned_of_length = False
+        self._unchecked_commands = min(WARN_COMMANDS, MAX_COMMANDS)
         #: The journal's large values by SHA-256, which need not be stored again.
         self._large_values: dict[str, LargeValue] = {}
         #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
@@ -484,7 +485,7 @@ class RunActivation:
         )
         if commit.weight > codec.MAX_BYTES:
             await self._store_large_values(commit, written)
-        check_size(commit)
+            check_size(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
             return "ok", False
@@ -496,15 +497,12 @@ class RunActivation:
             execution.outbox.put_back(records, effects)
             await self._deliver(tail)
             return status, True
+        consumed = execution.cursor.consumed
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
-            try:
-                await self._deliver(tail)
-            except UnreadInvalidValue:
-                # The restarted activation must read these records too.
-                execution.cursor.seen += len(records)
-                raise
+            if tail:
+                await self._deliver_before(tail, len(records))
             if records:
                 self._last_suffix = record_suffix(commit.records[-1])
                 await self._services.loop_budget.work(execution.committing(records))
@@ -513,7 +511,16 @@ class RunActivation:
         elif then == "failed":
             failure = exc_info(execution.lifecycle.failure)
             _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
-        return "part" if part else status, part or bool(tail) or any(record["what"] == "step" for record in records)
+        return "part" if part else status, part or execution.cursor.consumed != consumed
+
+    async def _deliver_before(self, tail: list[str], committed: int) -> None:
+        """Feed the records that precede this activation's ``committed`` records in the journal."""
+        try:
+            await self._deliver(tail)
+        except UnreadInvalidValue:
+            # The restarted activation must read these records too.
+            self._execution.cursor.seen += committed
+            raise
 
     def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
         # Never go back before the last event, even if the Redis clock has jumped.
@@ -569,8 +576,10 @@ class RunActivation:
 
     def _next_state(self) -> tuple[str, Any]:
         """Return how the workflow has ended, or 'continue'. Raises HistoryFull."""
-        then, value = self._execution.ending() if self._execution.done else ("continue", "")
-        self._check_length(then)
+        lifecycle = self._execution.lifecycle
+        then, value = lifecycle.ending() if lifecycle.done else ("continue", "")
+        if len(self._execution.cursor.issued) > self._unchecked_commands:
+            self._check_length(then)
         return then, value
 
     def _check_length(self, then: str) -> None:
@@ -670,10 +679,11 @@ class RunActivation:
         """Return whether a notification announced a record that has to be read from the journal."""
         return bool(self._announcements) and self._announcements[0][0] > self._execution.cursor.seen
 
-    async def _wait(self) -> bool:
+    def _wait(self) -> Awaitable[bool]:
         """Wait for an event. Return False if the linger time passes while no step is running."""
-        linger = self._services.linger if self._services.slots.free > 0 else 0.005
-        return await self._wakeup.wait(None if self._steps.tasks else linger)
+        if self._steps.tasks:
+            return self._wakeup.wait(None)
+        return self._wakeup.wait(self._services.linger if self._services.slots.free > 0 else 0.005)
 
     def close(self) -> None:
         """Free the activation's memory."""

@@ -60,6 +60,8 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step
     that is ``suspected`` of crashing an agent is still running.
     """
+    if then == "continue" and not (alone or suspected):
+        return []
     failure = execution.lifecycle.failure
     notes = []
     if then in ("failed", "cancelled"):

@@ -229,14 +229,14 @@ class Execution:
         loop.replays = self.cursor.consumed <= self.cursor.delivered_before
         yield from loop.driving(first)
         root = lifecycle.root
-        if root and not loop.is_closed() and (self.signals.kept or root.done()):
+        if root and not loop.closed and (root.done() or self.signals.kept):
             self._wind_up(root)
         if outbox.given_up and outbox.starts:
             # An agent that takes over the run must not restart a step that nothing awaits.
             outbox.starts = [start for start in outbox.starts if start.path not in outbox.given_up]
         if self.commands.broken is not None:
             raise self.commands.broken  # Even if the workflow has caught it.
-        if lifecycle.done and not loop.is_closed():
+        if root and root.done() and lifecycle.done and not loop.closed:
             lifecycle.finish()
         self.commands.check_progress()
 
