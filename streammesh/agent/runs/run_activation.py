@@ -62,6 +62,8 @@ from streammesh.wire.times import iso
 UNBUDGETED_BYTES = 64 * 1024
 #: How often a mismatched run may return to this agent while others may have matching code, and the longest delay.
 MAX_HANDOVERS, MAX_HANDOVER_DELAY_S = 100, 5.0
+#: How long running steps may delay the read of the records that arrived between the claim and the replay.
+PEEK_DELAY_S = 0.02
 #: Records and effects are committed in parts of about this size.
 COMMIT_PART_BYTES = 8 * 1024 * 1024
 
@@ -296,7 +298,7 @@ class RunActivation:
         await self._load()
         execution = self._execution
         # The journal is as old as the claim: read it once more before waiting.
-        peek = fully_committed = True
+        peek = may_delay_peek = fully_committed = True
         while True:
             leaving = self._paused or self._services.slots.draining
             if fully_committed and leaving and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
@@ -306,7 +308,14 @@ class RunActivation:
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
             deferred = await self._steps.start_new() if execution.outbox.starts or execution.outbox.given_up else []
-            if execution.outbox.records or execution.outbox.effects or then != "continue" or peek:
+            has_news = execution.outbox.records or execution.outbox.effects or then != "continue"
+            if may_delay_peek:
+                may_delay_peek = False
+                if self._steps.tasks and not (has_news or deferred):
+                    # The commit of a quick step reads the journal too.
+                    await self._wakeup.wait(PEEK_DELAY_S)
+                    continue
+            if has_news or peek:
                 status, delivered = await self._commit(then, value)
                 fully_committed = status == "ok"
                 if status == "fenced" or (status == "ok" and then != "continue"):
@@ -333,11 +342,7 @@ class RunActivation:
                     if delivered:
                         # The answer may have just arrived.
                         continue
-                    raise NonDeterminism(
-                        f"the code waits for {named(execution.cursor.known[dead_wait])} at path {dead_wait!r}, but "
-                        "the journal records it as cancelled, so the wait would never end; guard the code change "
-                        "with run.patched(…)"
-                    )
+                    raise self._dead_wait_error(dead_wait)
                 status, _ = await self._commit("park", encode_waits(execution))
                 if status not in ("more", "part"):
                     self._log_unhandled()
@@ -359,6 +364,12 @@ class RunActivation:
         if not former or execution.cursor.fork:
             return ""
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
+
+    def _dead_wait_error(self, path: str) -> NonDeterminism:
+        return NonDeterminism(
+            f"the code waits for {named(self._execution.cursor.known[path])} at path {path!r}, but the journal records "
+            "it as cancelled, so the wait would never end; guard the code change with run.patched(…)"
+        )
 
     def _log_unhandled(self) -> None:
         """Log unhandled updates and unawaited errors once, because they may explain why the run stays parked."""
