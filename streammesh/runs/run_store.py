@@ -479,7 +479,13 @@ class Journal:
         return [text async for text in self.read(id, 1)] == first
 
     async def read(self, id: str, length: int | None = None) -> AsyncIterator[str]:
-        """Yield the first ``length`` records, or all, as JSON. Reading in pages limits memory and command duration."""
+        """Yield the first ``length`` records, or all, as JSON."""
+        async for page in self.pages(id, length):
+            for text in page:
+                yield text
+
+    async def pages(self, id: str, length: int | None = None) -> AsyncIterator[list[str]]:
+        """Yield the records of `read` in pages, which limits memory and command duration."""
         key = self._keys.journal(known_id(id, "run id"))
         at = 0
         while length is None or at < length:
@@ -494,8 +500,7 @@ class Journal:
                 texts.append(text)
                 if size > PAGE_BYTES or number == len(page):
                     await self._load_large(id, texts, large)
-                    for loaded in texts:
-                        yield loaded
+                    yield texts
                     texts, large, size = [], [], 0
             if len(page) < PAGE_RECORDS:
                 return

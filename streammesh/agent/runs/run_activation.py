@@ -38,7 +38,7 @@ from streammesh.errors import (
     WorkflowRunaway,
 )
 from streammesh.handlers.around import Around, Work
-from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.execution import RECORDS_PER_SLICE, Execution
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import IdlePoint
@@ -449,10 +449,12 @@ class RunActivation:
         if claim.length:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             input_is_utf8, since = True, time.monotonic()
-            async for last in self._mesh.journal.read(self._id, claim.length):
-                input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
-                records.append(read_record(last))
-                since = await give_way(since)
+            async for page in self._mesh.journal.pages(self._id, claim.length):
+                for last in page:
+                    input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
+                    records.append(read_record(last))
+                    if len(last) > UNBUDGETED_BYTES or not len(records) % RECORDS_PER_SLICE:
+                        since = await give_way(since)
             replay = execution.replaying(records, input_is_utf8)
         if not last:
             raise MeshError(f"run {self._id} has no journal: it was deleted, or Redis lost data")
