@@ -31,8 +31,8 @@ from streammesh.text.text_files import read_text_file
 CALL_TIMEOUT = 5.0
 
 _ENCODING_HINT = (
-    "the port, database or an option is invalid, or the username or password contains a character such as / ? # [ "
-    "that must be percent-encoded"
+    "if the username or password contains a character such as '/', '?', '#' or '[', percent-encode it; otherwise, "
+    "check the port, the database number and the options"
 )
 
 
@@ -131,7 +131,6 @@ class _Sockets:
             if parts.scheme != "unix" and not re.fullmatch(r"(/\d*)?", parts.path):
                 raise ValueError("the database must be a number, as in redis://localhost:6379/0")
             self._async = dict(aconn.parse_url(url))
-            _check_files(self._async)
             self._sync = dict(sconn.parse_url(url))  # type: ignore[no-untyped-call]
             self.synchronous("")
         except (ValueError, TypeError) as error:
@@ -142,6 +141,7 @@ class _Sockets:
                 else re.sub(r".*unexpected keyword argument", "there is no option", str(error))
             )
             raise InvalidURL(f"the URL {self.where} cannot be used: {cause}") from None
+        _check_files(self._async, self.where)
         self.database = cast("int", self._async.get("db", 0))
         # Sentinels have separate credentials.
         if not (asking and self.topology and self.topology.kind == "sentinel"):
@@ -237,11 +237,13 @@ def for_redis_py(url: str) -> str:
     return without_option(without_option(url, "durability")[0], "credential_provider")[0]
 
 
-def _check_files(options: dict[str, Any]) -> None:
-    """Raise ValueError if a TLS file is missing. Otherwise the failure would look like an unreachable server."""
+def _check_files(options: dict[str, Any], where: str) -> None:
+    """Raise InvalidURL if a TLS file is missing. Otherwise the failure would look like an unreachable server."""
     for name in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile"):
         if options.get(name) and not Path(options[name]).is_file():
-            raise ValueError(f"the file {options[name]} given as {name}= does not exist")
+            raise InvalidURL(
+                f"the URL {where} cannot be used: the file {options[name]} given as {name}= does not exist"
+            )
 
 
 def _address_options(to: Address | None) -> dict[str, Any]:

@@ -13,6 +13,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, InvalidURL
+from tests.support.closed_port import CLOSED
 from tests.support.servers import Server, find_binary, free_port
 from tests.support.steady_work import working
 from tests.support.topologies import ask
@@ -136,3 +137,9 @@ async def test_missing_or_mismatched_client_certificate_raises_config_error(
         await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "server.key")), namespace)
     finally:
         server.kill()
+
+
+async def test_missing_certificate_file_is_named_even_if_the_url_has_a_password():
+    with pytest.raises(InvalidURL, match="the file /nowhere given as ssl_ca_certs= does not exist") as caught:
+        await Mesh.connect(f"rediss://ada:hunter2@{CLOSED}?ssl_ca_certs=/nowhere", patience=0).open()
+    assert "hunter2" not in str(caught.value)
