@@ -40,8 +40,10 @@ def interval(
     try:
         span = seconds if isinstance(seconds, timedelta) else timedelta(seconds=seconds)
         return timedelta(days=days, hours=hours, minutes=minutes) + span
-    except (TypeError, ValueError, OverflowError) as error:
-        raise ConfigError(f"invalid interval ({error}); @agent.every takes numbers, such as minutes=5") from None
+    except (TypeError, ValueError, OverflowError):
+        units = {"days": days, "hours": hours, "minutes": minutes, "seconds": seconds}
+        given = ", ".join(f"{unit}={value!r:.40}" for unit, value in units.items() if value != 0)
+        raise ConfigError(f"invalid interval {given}; @agent.every takes numbers, such as minutes=5") from None
 
 
 @dataclass(frozen=True, slots=True)

@@ -425,7 +425,7 @@ def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], p
 def _lost_key_error() -> TypeError:
     return TypeError(
         error_message(
-            "model-key", "it contains a dict whose keys would change or collide in JSON; use distinct strings as keys"
+            "model-key", "it contains a dict with keys that JSON cannot store unchanged; use unique string keys"
         )
     )
 

@@ -61,8 +61,8 @@ class Collection:
             raise InvalidVote(
                 error_message(
                     "collect-counts",
-                    "invalid expected={expected} with at_least={at_least}: the expected number of answers must be at "
-                    "least 1, and not less than at_least",
+                    "cannot collect answers with at_least={at_least} and expected={expected}; use at_least >= 0, "
+                    "expected >= 1 and expected >= at_least",
                     at_least=at_least,
                     expected=expected,
                 )

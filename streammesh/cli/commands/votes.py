@@ -281,8 +281,7 @@ async def close(mesh: Mesh, out: Output, id: str) -> int:
         )
     if record.decision is None:
         raise VoteError(
-            f"{id} has no decision, because it is a collection of answers from collect(), not a vote; its state is "
-            f"{state}"
+            f"{id!r} is not a vote, so it has no decision; collect() created it to gather answers (state: {state})"
         )
     return _report_decision(out, record.decision)
 
