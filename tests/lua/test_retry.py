@@ -164,7 +164,7 @@ def test_retry_leaves_the_task_dead_if_its_queue_key_has_the_wrong_redis_type(sh
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_retry_repeated_after_a_lost_reply_does_not_run_the_task_again(shard: Shard) -> None:
+def test_duplicate_retry_request_after_a_lost_reply_changes_nothing(shard: Shard) -> None:
     """Even when the first run has ended by then: the repeat must not wipe its result."""
     shard.settle("ann.1", dead(shard.running("a")))
     assert shard.retry("a", "call-1") == "ok a"

@@ -290,7 +290,7 @@ async def test_run_patched_is_false_for_an_old_run_that_passed_that_point_withou
 
 
 @pytest.mark.parametrize("undoes", [False, True])
-async def test_new_error_in_already_executed_code_makes_the_run_stuck(mesh: Mesh, undoes: bool) -> None:
+async def test_run_becomes_stuck_if_redeployed_code_raises_during_replay(mesh: Mesh, undoes: bool) -> None:
     def ordering(parts: int) -> Callable[..., Any]:
         async def order(run: Run) -> int:
             async with run.saga() as saga:

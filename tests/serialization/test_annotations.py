@@ -53,7 +53,7 @@ class Outer:
     price: Fraction
 
 
-def test_nested_class_resolves_despite_another_unresolvable_name() -> None:
+def test_nested_class_annotation_resolves_even_if_a_sibling_annotation_does_not() -> None:
     shape = shape_of(Outer)
     assert shape is not None
     assert shape.build({"kind": "a", "price": 1}).kind is Outer.Kind.A

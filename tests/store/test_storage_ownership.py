@@ -308,9 +308,7 @@ async def test_empty_redis_at_the_same_remote_address_cannot_use_the_storage(sta
     await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
 
 
-async def test_storage_works_via_any_redis_address_but_records_only_the_first_and_those_of_agents(
-    connect, url, tmp_path, namespace
-):
+async def test_storage_marker_does_not_record_the_redis_address_of_a_later_client(connect, url, tmp_path, namespace):
     await (await connect(url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await (await connect(url, known_as="redis://:secret@localhost:7000")).store.external.delete("values/a")
     await (await connect(url, known_as="redis://user:secret@internal:6379?password=secret")).store.external.maintain()

@@ -123,7 +123,7 @@ async def test_timeout_error_raised_by_an_os_signal_handler_propagates_out_of_en
         await asyncio.to_thread(client.enqueue, "pair", n=1)
 
 
-async def test_enqueue_called_while_handling_a_timeout_error_still_retries_a_lost_reply(client, mesh, line):
+async def test_enqueue_inside_an_except_block_still_retries_after_a_lost_reply(client, mesh, line):
     def enqueue_after_timeout():
         try:
             raise TimeoutError

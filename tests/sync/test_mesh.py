@@ -490,7 +490,7 @@ def test_failed_message_becomes_a_dead_letter(url: str, namespace: str) -> None:
         assert mesh.wait(lambda own: own.dead.counts()) == {"inbox": 1}
 
 
-def test_using_a_task_handle_of_another_client_or_deep_copying_raises_with_a_hint() -> None:
+def test_task_handle_cannot_be_moved_to_another_client_or_deep_copied() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
         with pytest.raises(errors.ConfigError, match=re.escape(f"from this Mesh with mesh.task('{task.id}')")):

@@ -74,7 +74,7 @@ def test_plain_sentence_gets_the_top_score_as_a_summary_candidate() -> None:
         "Here os.pardir is the parent directory (always '..')",
     ],
 )
-def test_fragments_code_licences_and_credits_score_zero_as_summary_candidates(sentence: str) -> None:
+def test_non_prose_and_boilerplate_sentences_get_a_summary_score_of_zero(sentence: str) -> None:
     assert fitness(sentence) == 0.0
 
 
