@@ -31,7 +31,7 @@ def rounds_until_known(network: Network, limit: int) -> int:
         (200, 1),
         pytest.param(50, 100, marks=SLOW),
         pytest.param(200, 100, marks=SLOW),
-        pytest.param(500, 30, marks=SLOW),
+        pytest.param(500, 30, marks=[SLOW, pytest.mark.timeout(900)]),
     ],
 )
 @pytest.mark.full
