@@ -35,6 +35,7 @@ from ops.bench import (
     streams,
     votes,
 )
+from ops.bench.commits import has_commit
 from ops.bench.figures import Figure, as_json, table
 from ops.bench.workload_size import FULL, TINY, Size
 
@@ -113,7 +114,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     names = chosen.groups or [group for group in GROUPS if chosen.slow or group not in SLOW]
     if chosen.against and "everyday" not in names:
         parser.error("--against applies only to the everyday group; add `everyday` to the groups")
-    if chosen.against and not everyday.has_commit(chosen.against):
+    if chosen.against and not has_commit(chosen.against):
         parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
     if chosen.install_peers and not shutil.which(chosen.install_peers):
         parser.error(f"--install-peers {chosen.install_peers!r} is not a program; give a Python interpreter")

@@ -14,15 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from ops.bench.commits import unpack
 from ops.bench.figures import Figure
 from ops.bench.process import ROOT, Server
 from ops.bench.workload_size import Size
-
-
-def has_commit(commit: str) -> bool:
-    """Return whether ``commit`` names a commit of this repository."""
-    command = ["git", "rev-parse", "--verify", "--quiet", "--end-of-options", f"{commit}^{{commit}}"]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
 def measure(size: Size, say: Callable[[str], None], against: str = "") -> list[Figure]:
@@ -32,9 +27,7 @@ def measure(size: Size, say: Callable[[str], None], against: str = "") -> list[F
     with tempfile.TemporaryDirectory(prefix="streammesh-bench-") as folder:
         trees = [("this tree", ROOT, ours)]
         if against:
-            archive = subprocess.check_output(["git", "archive", against, "streammesh"], cwd=ROOT)
-            subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
-            trees.append((against, Path(folder), theirs))
+            trees.append((against, unpack(against, folder), theirs))
         for turn in range(size.everyday_rounds):
             for label, tree, found in trees:
                 say(f"everyday, round {turn + 1} of {size.everyday_rounds}: {label}")

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -53,9 +53,13 @@ def quiet(patience: float) -> None:
 
 
 class Server:
-    """An empty server on a loopback port. Its append-only file is synced every second and never rewritten."""
+    """An empty server on a loopback port. Its append-only file is synced every second and never rewritten.
 
-    def __init__(self) -> None:
+    ``command`` replaces the server program, and ``patience`` is how many seconds it may take to start or reply.
+    """
+
+    def __init__(self, command: Sequence[str] = (), patience: float = 20.0) -> None:
+        self._patience = patience
         self.folder = tempfile.mkdtemp(prefix="streammesh-bench-")
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
@@ -64,7 +68,7 @@ class Server:
         self._children: list[Child] = []
         self.process = subprocess.Popen(
             [
-                find_server(),
+                *(command or [find_server()]),
                 "--port",
                 str(self.port),
                 "--bind",
@@ -86,10 +90,14 @@ class Server:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        self.client = redis.Redis(port=self.port, decode_responses=True)
+        self.client = redis.Redis(port=self.port, decode_responses=True, socket_timeout=patience)
 
     def __enter__(self) -> Self:
-        until(self._answers, 20.0, "the server answers")
+        try:
+            until(self._answers, self._patience, "the server answers")
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -155,12 +163,21 @@ class Server:
 class Child:
     """A child process. It prints JSON lines, starting with ``"ready"``, and reads one-word commands."""
 
-    def __init__(self, role: str, url: str, options: dict[str, Any]) -> None:
+    def __init__(
+        self,
+        role: str,
+        url: str,
+        options: dict[str, Any],
+        *,
+        command: Sequence[str] = (sys.executable, "-m", "ops.bench.child"),
+        env: Mapping[str, str] | None = None,
+    ) -> None:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "ops.bench.child", role, url, json.dumps(options)],
+            [*command, role, url, json.dumps(options)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=ROOT,
+            env=env,
             bufsize=0,
         )
         self.pid = self.process.pid

@@ -215,6 +215,12 @@ def _bench(line: Line) -> None:
     helped([sys.executable, "-m", "ops.bench"], [word for word in line.words[1:] if word[0] == "-" or word.isalpha()])
 
 
+@held("./ops/bench/count")
+def _count(line: Line) -> None:
+    assert os.access(ROOT / "ops" / "bench" / "count", os.X_OK)
+    helped([sys.executable, "-m", "ops.bench.counts"], [word for word in line.words[1:] if "." not in word])
+
+
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", "tests.chaos"], [word for word in line.words[3:] if word[0] == "-"])

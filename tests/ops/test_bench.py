@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ops.bench.__main__ import GROUPS, main
-from ops.bench.everyday import has_commit
+from ops.bench.commits import has_commit
 from ops.bench.figures import Figure, as_json, table
 from ops.bench.peers import PEERS
 from ops.bench.workload_size import TINY
