@@ -498,7 +498,7 @@ class RunActivation:
         )
         if commit.weight > codec.MAX_BYTES:
             await self._store_large_values(commit, written)
-            check_size(commit)
+        check_size(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
             return "ok", False
