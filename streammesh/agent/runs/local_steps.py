@@ -232,6 +232,11 @@ class LocalSteps:
         """Whether the workflow waits for a step that this agent has started."""
         return any(path in self._pending for path in self._started_paths)
 
+    @property
+    def uncommitted(self) -> bool:
+        """Whether a step is running, or has an outcome in the outbox."""
+        return bool(self.tasks) or any(record["what"] == "step" for record in self._outbox.records)
+
     def suspect_unfinished(self) -> None:
         """Suspect the oldest unfinished steps of having crashed the run's previous agent."""
         starts = self._outbox.starts
@@ -274,15 +279,17 @@ class LocalSteps:
         if outbox.given_up:
             self.cancel_abandoned()
         starts = outbox.take_starts()
-        for start in starts:
-            self._started_paths.append(start.path)
+        self._started_paths += [start.path for start in starts]
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
             return starts
-        if len(starts) == 1 and not starts[0].once:
-            self._start_step(starts[0])
-            return []
         await self._start_steps([start for start in starts if not start.once])
         return [start for start in starts if start.once]
+
+    def start_single(self) -> None:
+        """Do the work of `start_new` if the outbox holds only one step, which need not wait for a commit."""
+        start = self._outbox.starts.pop()
+        self._started_paths.append(start.path)
+        self._start_step(start)
 
     async def start_deferred(self, starts: list[StepStart], *, committed: bool) -> None:
         """Start the steps that `start_new` returned if everything is ``committed``. Otherwise queue them again."""
@@ -299,8 +306,9 @@ class LocalSteps:
             self._start_step(start)
 
     def _start_step(self, start: StepStart) -> None:
-        step = self.tasks[start.path] = unlisted(self._attempts(start))
-        step.add_done_callback(partial(self._on_step_done, start))
+        on_done = partial(self._on_step_done, start)
+        step = self.tasks[start.path] = unlisted(self._attempts(start, on_done))
+        step.add_done_callback(on_done)
 
     def close(self) -> None:
         """Cancel all steps."""
@@ -346,7 +354,7 @@ class LocalSteps:
                 self._outbox.step_done(start, error=error_text(fault), at=self._now())
                 self._on_outcome()
 
-    async def _attempts(self, start: StepStart) -> None:
+    async def _attempts(self, start: StepStart, on_done: Callable[[asyncio.Task[None]], None]) -> None:
         attempt, me = 0, asyncio.current_task()
         assert me is not None
         run, path = self._id, start.path
@@ -381,6 +389,12 @@ class LocalSteps:
                         break
         finally:
             stream.close()
+        if self.tasks.get(path) is me:
+            # Do the work of `_on_step_done` now, which saves a callback.
+            me.remove_done_callback(on_done)
+            del self.tasks[path]
+            self._queued.pop(path, None)
+            self._in_threads.discard(path)
         self._on_outcome()
 
     async def _attempt_failed(self, start: StepStart, stream: StepStream, error: BaseException, attempt: int) -> bool:

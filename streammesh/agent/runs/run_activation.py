@@ -300,8 +300,9 @@ class RunActivation:
         # The journal is as old as the claim: read it once more before waiting.
         peek = may_delay_peek = fully_committed = True
         while True:
-            leaving = self._paused or self._services.slots.draining
-            if fully_committed and leaving and (execution.outbox.starts or not (execution.done or self._steps.tasks)):
+            if fully_committed and not peek and execution.outbox.starts and not await self._step_by_step():
+                return
+            if fully_committed and self._must_release():
                 await self._release()
                 return
             then, value = self._next_state()
@@ -328,11 +329,7 @@ class RunActivation:
             if self._announcements and await self._deliver_announced():
                 continue
             if execution.commands.holds and not self._steps.tasks:
-                path, reason = next(iter(execution.commands.holds.items()))
-                await self._mark_stuck(
-                    f"a compensation failed: {current_wording(reason)}; fix it by hand, then run: streammesh run skip "
-                    f"{self._id} {path}, and streammesh run resume {self._id}"
-                )
+                await self._mark_stuck(self._failed_compensation())
                 return
             if not await self._wait():
                 if dead_wait := await self._find_dead_wait():
@@ -355,6 +352,72 @@ class RunActivation:
                 self._release_memory()
                 await self._services.journal_memory.reserve(self._announced_bytes)
                 self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
+
+    def _must_release(self) -> bool:
+        """Return whether a pause or a drain stops the run now. The outcome of a running step may still end the run."""
+        if not (self._paused or self._services.slots.draining):
+            return False
+        return bool(self._execution.outbox.starts) or not (self._execution.done or self._steps.uncommitted)
+
+    def _failed_compensation(self) -> str:
+        path, reason = next(iter(self._execution.commands.holds.items()))
+        return (
+            f"a compensation failed: {current_wording(reason)}; fix it by hand, then run: streammesh run skip "
+            f"{self._id} {path}, and streammesh run resume {self._id}"
+        )
+
+    def _is_undisturbed(self) -> bool:
+        """Return whether no step is running, and nothing but the outbox's steps and records needs attention."""
+        outbox = self._execution.outbox
+        return not (
+            self._steps.tasks
+            or outbox.effects
+            or outbox.given_up
+            or self._announcements
+            or self._paused
+            or self._services.slots.draining
+            or self._claim.deaths
+        )
+
+    async def _step_by_step(self) -> bool:
+        """Run, commit and feed one local step after another. Return False if the run was lost.
+
+        This is `_run_until_idle` without the checks that cannot apply. Anything unusual is left to that method.
+        """
+        execution, claim, retention = self._execution, self._claim, self._workflow.retention
+        outbox, cursor, root = execution.outbox, execution.cursor, execution.lifecycle.root
+        assert root is not None
+        while len(outbox.starts) == 1 and not (outbox.starts[0].once or outbox.records or root.done()):
+            if len(cursor.issued) > self._unchecked_commands or not self._is_undisturbed():
+                break
+            self._steps.start_single()
+            await self._wakeup.wait(None)
+            records = outbox.records
+            succeeded = len(records) == 1 and "result" in records[0] and not outbox.starts and self._is_undisturbed()
+            if not succeeded or len(text := codec.encode_checked(records[0])) > UNBUDGETED_BYTES:
+                # `_run_until_idle` has to see this event.
+                self._wakeup.set()
+                break
+            outbox.records = []
+            self._commit_number += 1
+            number, effects = self._commit_number, execution.signals.news()
+            commit = Commit(
+                self._id,
+                claim.attempt,
+                number,
+                cursor.seen,
+                self._last_suffix,
+                "continue",
+                "",
+                (text,),
+                effects,
+                retention,
+            )
+            status, tail = await self._services.committer.send(claim, commit)
+            if status == "fenced":
+                return False
+            await self._feed_committed(commit, records, tail)
+        return True
 
     async def _find_dead_wait(self) -> str:
         """Return the path of a command that the code waits for but that an earlier execution cancelled, or ''."""
@@ -391,7 +454,7 @@ class RunActivation:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
         # A queued at-most-once step is already recorded as started.
-        busy = bool(self._steps.tasks) or self._claim.settling or self._storing
+        busy = self._steps.uncommitted or self._claim.settling or self._storing
         self._steps.take_back_queued()
         return busy
 
@@ -514,26 +577,26 @@ class RunActivation:
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
-            if tail:
-                await self._deliver_before(tail, len(records))
-            if records:
-                self._last_suffix = record_suffix(commit.records[-1])
-                await self._services.loop_budget.work(execution.committing(records))
-                if not suspected:
-                    self._services.suspects.end(self._claim)
+            await self._feed_committed(commit, records, tail)
+            if records and not suspected:
+                self._services.suspects.end(self._claim)
         elif then == "failed":
             failure = exc_info(execution.lifecycle.failure)
             _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
         return "part" if part else status, part or execution.cursor.consumed != consumed
 
-    async def _deliver_before(self, tail: list[str], committed: int) -> None:
-        """Feed the records that precede this activation's ``committed`` records in the journal."""
-        try:
-            await self._deliver(tail)
-        except UnreadInvalidValue:
-            # The restarted activation must read these records too.
-            self._execution.cursor.seen += committed
-            raise
+    async def _feed_committed(self, commit: Commit, records: list[dict[str, Any]], tail: list[str]) -> None:
+        """Feed the ``tail`` that others appended before a commit, and then the commit's own ``records``."""
+        if tail:
+            try:
+                await self._deliver(tail)
+            except UnreadInvalidValue:
+                # The restarted activation must read these records too.
+                self._execution.cursor.seen += len(records)
+                raise
+        if records:
+            self._last_suffix = record_suffix(commit.records[-1])
+            await self._services.loop_budget.work(self._execution.committing(records))
 
     def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
         # Never go back before the last event, even if the Redis clock has jumped.

@@ -1,9 +1,11 @@
-"""A module-level step function is inspected once. Its runs store the same data as if every call had inspected it."""
+"""Local steps have two shortcuts. A run stores the same data with and without them.
+
+A module-level function is inspected only once, and steps that follow each other skip most of the activation's loop.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import gc
 import random
 import weakref
@@ -11,15 +13,20 @@ from collections import Counter
 from dataclasses import dataclass, field
 from decimal import Decimal
 from enum import IntEnum
+from functools import partial, wraps
 from typing import Any, TypeVar
 
 import pytest
 
 from streammesh import Agent, Mesh, Reject, Run, injected
-from streammesh.errors import ConfigError, RunCancelled, StepFailed
+from streammesh.agent.runs.local_steps import LocalSteps
+from streammesh.agent.runs.run_activation import RunActivation
+from streammesh.errors import ConfigError, StepFailed
 from streammesh.runs.engine import plain_steps
 from streammesh.runs.engine.plain_steps import plain_step
+from streammesh.runs.run_store import Commit, Journal
 from streammesh.testing.until_idle import working
+from tests.support.eventually import eventually
 
 T = TypeVar("T")
 PRICES = {"pen": [2]}
@@ -103,6 +110,18 @@ async def cancel_run():
     await asyncio.Event().wait()
 
 
+async def signal_during_commit():
+    """`stored_by` sends a signal just before this step's outcome is written."""
+
+
+async def pause_run():
+    await SCENES[-1].mesh.run(SCENES[-1].id).pause()
+
+
+async def terminate_run():
+    await SCENES[-1].mesh.run(SCENES[-1].id).terminate()
+
+
 async def drain_agent():
     """Stop the agent that runs this step. The second agent starts when the first has exited."""
     SCENES[-1].agents[0].stop()
@@ -110,6 +129,10 @@ async def drain_agent():
 
 FUNCTIONS = (echo, echo_async, as_number, as_order, mutate, returns_awaitable, rejects, names_an_option, first_of)
 SCALARS = (None, True, 0, -(2**63), 2**63, 2**64, 1.5, float("nan"), "", "null", '"[\0', "é", "\ud800", b"x")
+
+
+#: The step that interrupts a program halfway.
+INTERRUPTIONS = {"drained": drain_agent, "paused": pause_run, "terminated": terminate_run, "cancelled": cancel_run}
 
 
 def make_value(rng: random.Random, held: dict[str, Any]) -> Any:
@@ -139,62 +162,91 @@ async def program(run: Run, seed: int, ending: str) -> list[Any]:
         except (StepFailed, ConfigError) as error:
             outcomes.append(f"{type(error).__name__}: {error}")
 
+    unread = 0
     for place in range(40):
         await call(fails_first if place == 5 else rng.choice(FUNCTIONS))
-        if rng.random() < 0.1:
-            await run.step(send_signal)
-            outcomes.append(await run.signal("go"))
-        if place == 20 and ending == "drained":
-            await run.step(drain_agent)
-    run.set_status(outcomes=outcomes, held=held)
-    if ending == "cancelled":
-        await run.step(cancel_run)
-    return outcomes
+        match rng.randrange(12):
+            case 0 | 1:
+                await run.step(rng.choice((send_signal, signal_during_commit)))
+                unread += 1
+            case 2 | 3 if unread:
+                outcomes.append(await run.signal("go"))
+                unread -= 1
+            case 4:
+                outcomes.append(await asyncio.gather(run.step(echo_async, 1), run.step(echo_async, 2)))
+            case 5:
+                run.set_status(place=place, held=held)
+            case 6:
+                async with asyncio.timeout(600):
+                    await call(echo)
+        if place == 20 and ending in INTERRUPTIONS:
+            await run.step(INTERRUPTIONS[ending])
+    return await run.step(rejects) if ending == "failed" else outcomes
 
 
 async def stored_by(mesh: Mesh, id: str, seed: int, ending: str) -> dict[str, Any]:
     """Run a program, and return its journal, its record and its keys, without times, IDs and tracebacks."""
-    agents = [Agent("first"), Agent("second")]
+    agents, send = [Agent("first"), Agent("second")], Journal.commit
+
+    async def overtaken(journal: Journal, me: str, commit: Commit) -> list[str]:
+        if any(b"signal_during_commit" in record for record in commit.records):
+            await send_signal()
+        return await send(journal, me, commit)
+
+    async def reached(*states: str) -> bool:
+        return (await run.head()).state in states
+
     for agent in agents:
         agent.workflow("program")(program)
     SCENES.append(Scene(mesh, agents, id))
     run = await mesh.start("program", {"seed": seed, "ending": ending}, id=id)
-    if ending == "drained":
-        await asyncio.wait_for(agents[0].serve(mesh), 60)
-    async with working(mesh, agents[1]):
-        if ending == "cancelled":
-            with pytest.raises(RunCancelled):
-                await run.result(60)
-        else:
-            await run.result(60)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Journal, "commit", overtaken)
+        if ending == "drained":
+            await asyncio.wait_for(agents[0].serve(mesh), 60)
+            assert not await reached("succeeded")
+        async with working(mesh, agents[1]):
+            if ending == "paused":
+                await eventually(partial(reached, "paused"), timeout=60)
+                await run.resume()
+            await eventually(partial(reached, "succeeded", "failed", "cancelled", "stuck"), timeout=60)
     SCENES.pop()
-    journal = await mesh.journal.history(id)
-    head = (await run.head()).fields
+    journal, head = await mesh.journal.history(id), (await run.head()).fields
     keys = (mesh.keys.run(id), mesh.keys.journal(id), mesh.keys.large(id))
     return {
-        "journal": [{name: one[name] for name in one.keys() - {"at", "life", "detail"}} for one in journal],
+        "journal": [{name: one[name] for name in one.keys() - {"at", "due", "life", "detail"}} for one in journal],
         "fields": sorted(head),
-        **{name: head.get(name) for name in ("state", "result", "status", "unread", "committed_at")},
+        **{name: head.get(name) for name in ("state", "result", "error", "status", "unread", "committed_at")},
         "keys": [await mesh.store.command("EXISTS", key) for key in keys],
     }
 
 
-@pytest.mark.parametrize("ending", ["succeeded", "cancelled", "drained"])
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
-async def test_generated_programs_store_the_same_data_with_and_without_the_cached_facts(
+@pytest.mark.parametrize("ending", ["succeeded", "failed", *INTERRUPTIONS])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+async def test_generated_programs_store_the_same_data_with_and_without_the_shortcuts(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seed: int, ending: str
 ) -> None:
-    seed = random.Random(f"{seed} {ending}").getrandbits(32)
-    cached = await stored_by(mesh, "cached", seed, ending)
+    seed, start_single, singles = (
+        random.Random(f"{seed} {ending}").getrandbits(32),
+        LocalSteps.start_single,
+        list[int](),
+    )
+    monkeypatch.setattr(LocalSteps, "start_single", lambda steps: (singles.append(1), start_single(steps)))
+    fast = await stored_by(mesh, "fast", seed, ending)
+    assert singles
+    assert fast["state"] == {"failed": "failed", "terminated": "cancelled", "cancelled": "cancelled"}.get(
+        ending, "succeeded"
+    )
     monkeypatch.setattr(plain_steps, "_inspected", lambda function: None)
-    assert await stored_by(mesh, "inspected", seed, ending) == cached
+    monkeypatch.setattr(RunActivation, "_is_undisturbed", lambda activation: False)
+    assert await stored_by(mesh, "general", seed, ending) == fast
 
 
 def with_resource(order: Order = injected):
     pass
 
 
-@functools.wraps(echo)
+@wraps(echo)
 def wrapper(value):
     pass
 
@@ -212,7 +264,7 @@ def test_only_functions_whose_facts_cannot_differ_between_calls_are_plain() -> N
 
     assert all(map(plain_step, (echo, echo_async, as_number, as_order, fails_first)))
     others = (names_an_option, first_of, with_resource, wrapper, original, nested, lambda: 1, len, Order, None)
-    assert not any(map(plain_step, (*others, functools.partial(echo), Order().__repr__)))
+    assert not any(map(plain_step, (*others, partial(echo), Order().__repr__)))
 
 
 def test_cache_does_not_keep_a_nested_function_alive() -> None:
