@@ -64,8 +64,11 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local former, generation
   if not state then
     -- The head may have just expired or been deleted manually, leaving the other keys behind.
-    former = current_life(id)
-    redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
+    local journal, large, chunks = TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id
+    if redis.call('EXISTS', journal, large, chunks) > 0 then
+      former = current_life(id)
+      redis.call('DEL', journal, large, chunks)
+    end
   else
     if policy == 'fail' then return 'conflict ' .. state end
     if policy ~= 'replace' then
@@ -98,7 +101,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   for j = records_at, records_at + records - 1 do
     append_journal(id, string.sub(ARGV[j], 1, -2) .. ',"at":"' .. at .. '"}')
   end
-  local times = {}
+  local times, head = {}, {}
   if pairs_at > 0 then
     for j = pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at]), 2 do
       local name, value = ARGV[j], ARGV[j + 1]
@@ -108,12 +111,13 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
         value = text(times[name])
         if span and name == 'begins' then redis.call('HSET', key, 'delay', span) end
       end
-      redis.call('HSET', key, name, value)
+      head[#head + 1], head[#head + 2] = name, value
     end
   end
+  if digest and digest ~= '' then head[#head + 1], head[#head + 2] = 'input', digest end
+  if #head > 0 then redis.call('HSET', key, unpack(head)) end
   local begins = times.begins
   if times.deadline then soft('ZADD', TAG .. 'due', text(times.deadline), 'end ' .. id) end
-  if digest and digest ~= '' then redis.call('HSET', key, 'input', digest) end
   local queue = string.sub(stream, #TAG + 6)
   if state then remove_from_index('run', id) end
   index_new_run(id, queue, at,
