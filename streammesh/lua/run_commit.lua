@@ -6,10 +6,11 @@
 -- Uses gateway_calls, run_statistics
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
---      run ID, attempt, commit token (unique within the attempt), seen (number of journal records already read), the
---      suffix of the last seen record, next state (continue | park | succeeded | failed | cancelled | stuck | again),
---      its value (for park: the awaited signal names as JSON, or ''), retention ms, number of records, the records
---      (JSON), number of effects, then for each effect: type, path, number of arguments, the arguments
+--      the header, the suffix of the last seen record, the value of the next state (for park: the awaited signal names
+--      as JSON, or ''), the records (JSON), then for each effect: type, path, number of arguments, the arguments
+--      The header joins these with spaces: attempt, commit token (unique within the attempt), seen (number of journal
+--      records already read), next state (continue | park | succeeded | failed | cancelled | stuck | again),
+--      retention ms, number of records, number of effects, run ID
 --      Effect types and their arguments:
 --        task     index into KEYS, capability, task ID, payload, when, then field/value pairs. The first pair may be
 --          `unique` or `debounce`, as in task_deduplicate.
@@ -63,19 +64,15 @@ local readers = {}
 -- Whether any item sets a timer, and the number of timers set so far.
 local timers, timers_set = false, 0
 
--- Advances `i` past one item. Returns its ARGV index, record count, first effect index and effect count.
-local function read_item()
-  local item_at = i
-  local records = tonumber(ARGV[item_at + 8])
-  local effects_at = item_at + 9 + records
-  local effects = tonumber(ARGV[effects_at])
-  local next_at = effects_at + 1
+-- Advances `i` past one item. Returns the ARGV index of its first effect.
+local function skip_item(records, effects)
+  local effects_at = i + 3 + records
+  i = effects_at
   for _ = 1, effects do
-    timers = timers or ARGV[next_at] == 'timer' or ARGV[next_at] == 'ask'
-    next_at = next_at + 3 + tonumber(ARGV[next_at + 2])
+    timers = timers or ARGV[i] == 'timer' or ARGV[i] == 'ask'
+    i = i + 3 + tonumber(ARGV[i + 2])
   end
-  i = next_at
-  return item_at, records, effects_at + 1, effects
+  return effects_at
 end
 
 local function reply_json(value)
@@ -330,15 +327,15 @@ end
 
 -- Commits the next item. Returns its reply, or nil and an error that aborts the script.
 local function commit_item()
-  local item_at, records, effect_at, effects = read_item()
+  local attempt, commit, seen, next_state, retention_ms, records, effects, id =
+    string.match(ARGV[i], '^(%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (.*)$')
+  seen, records, effects = tonumber(seen), tonumber(records), tonumber(effects)
+  local last_suffix, value, first_record_at, last_record_at = ARGV[i + 1], ARGV[i + 2], i + 3, i + 2 + records
+  local effect_at = skip_item(records, effects)
   -- Check before writing. If the call is repeated, earlier items are recognized by their commit tokens.
   local type_error = timers and check_types('due', 'zset')
   if type_error then return nil, type_error end
   local reply
-  local id, attempt, commit = ARGV[item_at], ARGV[item_at + 1], ARGV[item_at + 2]
-  local seen, last_suffix = tonumber(ARGV[item_at + 3]), ARGV[item_at + 4]
-  local next_state, value, retention_ms = ARGV[item_at + 5], ARGV[item_at + 6], ARGV[item_at + 7]
-  local first_record_at, last_record_at = item_at + 9, item_at + 8 + records
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local run = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability',

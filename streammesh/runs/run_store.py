@@ -581,19 +581,12 @@ class Journal:
             index: dict[str, int] = {}
             args: list[Any] = [agent, len(commits)]
             for commit in commits:
-                args += (
-                    commit.id,
-                    commit.attempt,
-                    commit.number,
-                    commit.seen,
-                    commit.last,
-                    commit.then,
-                    commit.value,
-                    int(commit.retention * 1000),
-                    len(commit.records),
-                    *commit.records,
+                # One argument instead of eight, because the client and Redis both pay for each one.
+                header = (
+                    f"{commit.attempt} {commit.number} {commit.seen} {commit.then} {int(commit.retention * 1000)} "
+                    f"{len(commit.records)} {len(commit.effects)} {commit.id}"
                 )
-                args.append(len(commit.effects))
+                args += (header, commit.last, commit.value, *commit.records)
                 for effect in commit.effects:
                     rest = effect.args
                     if effect.verb == "task":

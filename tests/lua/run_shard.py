@@ -106,8 +106,16 @@ class Runs:
             journal = self.journal_texts(one.of.id)
             seen = len(journal) if one.seen < 0 else one.seen
             last = journal[seen - 1][-40:] if 0 < seen <= len(journal) else "?"
-            args += (one.of.id, one.attempt or one.of.attempt, one.number, seen, last, one.then, one.value, KEEP)
-            args += (len(one.records), *map(json.dumps, one.records), len(one.effects))
+            header = (
+                one.attempt or one.of.attempt,
+                one.number,
+                seen,
+                one.then,
+                KEEP,
+                len(one.records),
+                len(one.effects),
+            )
+            args += (" ".join(map(str, (*header, one.of.id))), last, one.value, *map(json.dumps, one.records))
             for verb, path, *rest in one.effects:
                 if verb == "task":
                     if rest[0] not in streams:
