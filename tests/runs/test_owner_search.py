@@ -1,4 +1,4 @@
-"""The search for an argument's owner takes most IDs on demand. Its answers are those of a search that takes them all."""
+"""The search for an argument's owner takes most IDs on demand. Taking them all first gives the same answers."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class Level(IntEnum):
 
 @dataclass
 class Scene:
-    """What the steps of the current run act on."""
+    """The objects on which the steps of the current run act."""
 
     mesh: Mesh
     agents: list[Agent]
