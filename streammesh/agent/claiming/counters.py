@@ -60,7 +60,7 @@ class CountedTasks:
 
     def began(self, claim: TaskClaim) -> None:
         """Count the start of an attempt."""
-        row = self._row(claim)
+        row = self._counted.get(claim.capability) or self._new_row(claim)
         row[_STARTED] += 1
         if claim.attempt > 1 and claim.attempt > whole(claim.fields.get("attempt"), 1):
             # Another agent already started the attempt for which this entry was created.
@@ -70,14 +70,14 @@ class CountedTasks:
         waited = now - float(claim.entry.partition("-")[0])
         if waited > LONG_WAIT_MS:
             waited = now - _queued_at(claim)
-        _add_time(row, _WAITED, max(0.0, waited))
+        _add_time(row, _WAITED, waited if waited > 0 else 0.0)
 
     def ended(self, claim: Claim, outcome: Outcome, *, counts: bool) -> None:
         """Count a settled outcome. ``counts`` is False if another attempt owned the task by then."""
         at = _OUTCOMES.get(type(outcome), _STALE)
         if at == _STALE or not isinstance(claim, TaskClaim):
             return
-        row = self._row(claim)
+        row = self._counted.get(claim.capability) or self._new_row(claim)
         if not counts:
             row[_STALE] += 1
             return
@@ -85,11 +85,8 @@ class CountedTasks:
             row[at] += 1
         _add_time(row, _RAN, claim.took * 1000)
 
-    def _row(self, claim: TaskClaim) -> list[float]:
-        row = self._counted.get(claim.capability)
-        if row is None:
-            row = self._counted[claim.capability] = [0] * len(COUNTED)
-        return row
+    def _new_row(self, claim: TaskClaim) -> list[float]:
+        return self._counted.setdefault(claim.capability, [0] * len(COUNTED))
 
     # -- on the heartbeat's thread
 
