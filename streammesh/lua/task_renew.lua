@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Renews the lease on everything that an agent holds, and releases strays. A stray is an entry that is pending with the
 -- agent but never reached it, because a reply was lost.
--- Uses streams, dead_letters, journal, replies, tasks
+-- Uses streams, dead_letters, journal, tasks
 -- KEYS 1 prefix of the shard  2.. streams that the agent reads
 -- ARGV 1 agent  2 idle ms after which an unrenewed entry is a stray
 --      3 number of held entries, then for each: index into KEYS, entry, ID ('' for a message), attempt

@@ -1,6 +1,5 @@
 #!lua flags=allow-oom
 -- Returns the outcome of finished tasks, and adds the client to the waiters of unfinished tasks.
--- Uses replies
 -- KEYS 1 prefix of the shard
 -- ARGV 1 client, or 'watched <client>' to be notified of every change  2.. IDs
 -- Returns three values per ID: state ('missing' if there is no readable record), result, error

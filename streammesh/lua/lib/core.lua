@@ -71,6 +71,13 @@ local function fields(flat)
   return t
 end
 
+-- Returns a record's key. `id` is 'run <id>', 'auction <id>', 'vote <id>', 'update <id>' or a plain task ID.
+local function key_of(id)
+  local kind, rest = string.match(id, '^(%l+) (.*)')
+  if kind == 'run' or kind == 'auction' or kind == 'update' or kind == 'vote' then return TAG .. kind .. ':' .. rest end
+  return TAG .. 'task:' .. id
+end
+
 -- Appends to the event stream. Write errors are ignored, because the state change has already happened.
 local function event(kind, ...)
   redis.pcall('XADD', TAG .. 'events', 'MAXLEN', '~', '10000', '*', 'type', kind, ...)

@@ -2,13 +2,6 @@
 -- Uses journal, debounce_order, gateway_calls
 -- Ends with auction_endings
 
--- Returns a record's key. `id` is 'run <id>', 'auction <id>', 'vote <id>', 'update <id>' or a plain task ID.
-local function key_of(id)
-  local kind, rest = string.match(id, '^(%l+) (.*)')
-  if kind == 'run' or kind == 'auction' or kind == 'update' or kind == 'vote' then return TAG .. kind .. ':' .. rest end
-  return TAG .. 'task:' .. id
-end
-
 -- Adds `extra_fields` and the end of the traceback `detail` to a journal record of a failure.
 local function with_detail(record, extra_fields, detail)
   if #detail > 1000 then

@@ -1,5 +1,5 @@
 -- Checks a retry that the client has planned (see runs/retry.py), without writing.
--- Uses journal, replies, late_outcomes
+-- Uses journal, late_outcomes
 
 -- Returns the record of work that succeeded after the run had stopped waiting for it, or '' if it did not succeed.
 -- Otherwise returns nil and the problem.

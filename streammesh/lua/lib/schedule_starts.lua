@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, journal, replies, tasks, deduplication, runs
+-- Uses streams, journal, tasks, deduplication, runs
 
 -- Returns whether the schedule's most recent task or run is unfinished.
 local function last_is_running(schedule)
