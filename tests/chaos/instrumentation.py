@@ -18,11 +18,9 @@ from typing import Any
 
 from streammesh.store import scripts, store
 from tests.chaos.history import Execution, Recorder
+from tests.support.script_formats import claimed_item, settled_items
 
 __all__ = ["MUTANTS", "Ledger", "listen_in", "mutate", "mutated"]
-
-#: The fields of one item of `task_settle` (see lua/task_settle.lua).
-SETTLE_WIDTH = 8
 
 #: Name -> (script, pattern of what is taken out, what takes its place).
 MUTANTS = {
@@ -71,14 +69,14 @@ def listen_in(recorder: Recorder) -> None:
             return await settling(self, name, keys, args, link, durability)
         reply = await run(self, name, keys, args, link, durability)
         if name == "task_claim":
-            for _, entry, id, attempt, _, deaths, _ in reply[0]:
+            for _, entry, id, attempt, _, deaths, _ in map(claimed_item, reply[0]):
                 recorder.write("claim", "ok", id, attempt=attempt, agent=args[0], entry=entry, deaths=deaths)
         return reply
 
     async def settling(
         self: store.Store, name: str, keys: Sequence[Any], args: Sequence[Any], link: Any, durability: Any
     ) -> Any:
-        items = [args[at : at + SETTLE_WIDTH] for at in range(2, len(args), SETTLE_WIDTH)]
+        items = settled_items(args)
         for _, _, id, attempt, verb, value, *_ in items:
             said = value.decode() if isinstance(value, bytes) else str(value)
             recorder.settling(id, attempt, args[0], verb, said)

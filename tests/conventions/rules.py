@@ -314,19 +314,19 @@ def scripts_document_their_arguments_and_callers(root: Path) -> list[str]:
 
 
 def scripts(root: Path, folder: str = "") -> Iterator[tuple[Path, str]]:
-    """Yield every Lua script, or every shared library file if ``folder`` is ``lib``."""
+    """Yield every Lua script, or every file in the ``folder`` named ``lib`` or ``quick``."""
     where = root / "streammesh" / "lua" / folder
     yield from ((path, path.relative_to(root).as_posix()) for path in sorted(where.glob("*.lua")))
 
 
 def scripts_declare_the_libraries_they_use(root: Path) -> list[str]:
-    """Scripts and library files list the libraries that they call under ``-- Uses``. ``core`` is always included."""
+    """Every Lua file lists the libraries that it calls under ``-- Uses``. ``core`` is always included."""
     shared = {path.stem: path.read_text() for path, _ in scripts(root, "lib") if path.stem != "test_clock"}
     library_of = {
         name: stem for stem, text in shared.items() for name in re.findall(r"^local (?:function )?(\w+)", text, re.M)
     }
     violations = []
-    for path, name in [*scripts(root), *scripts(root, "lib")]:
+    for path, name in [*scripts(root), *scripts(root, "lib"), *scripts(root, "quick")]:
         text = path.read_text()
         code = re.sub(r"'[^'\n]*'", "", re.sub(r"--.*", "", text))
         own = set(re.findall(r"local function (\w+)", code))
@@ -343,6 +343,17 @@ def scripts_declare_the_libraries_they_use(root: Path) -> list[str]:
         violations += [
             f"{name}: lists lib/{library} under Uses but does not call it" for library in sorted(named - called)
         ]
+    return violations
+
+
+def quick_parts_have_a_script_and_one_condition(root: Path) -> list[str]:
+    """A file in `lua/quick` is named after a script, and has exactly one ``-- When`` line."""
+    violations = []
+    for path, name in scripts(root, "quick"):
+        if not (path.parent.parent / path.name).exists():
+            violations.append(f"{name}: there is no such script")
+        if len(re.findall(r"^-- When ", path.read_text(), re.MULTILINE)) != 1:
+            violations.append(f"{name}: needs exactly one line that starts with -- When")
     return violations
 
 
@@ -571,6 +582,7 @@ RULES = (
     scripts_document_their_arguments_and_callers,
     dunder_all_matches_the_defined_names,
     scripts_declare_the_libraries_they_use,
+    quick_parts_have_a_script_and_one_condition,
     functions_are_short,
     functions_take_few_parameters,
     lines_fit_the_width_limit,

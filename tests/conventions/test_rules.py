@@ -14,6 +14,7 @@ ROOT = Path(__file__).resolve().parents[2]
 Rule = Callable[[Path], list[str]]
 
 SCRIPT = "streammesh/lua/task_claim.lua"
+QUICK_PART = "streammesh/lua/quick/task_claim.lua"
 VALID_TREE = {
     "streammesh/__init__.py": 'from streammesh.errors import MeshError\n\n__all__ = ["MeshError"]\n',
     "streammesh/errors.py": 'class MeshError(Exception):\n    """Any."""\n\n    def why(self): "Why."\n',
@@ -37,6 +38,7 @@ VALID_TREE = {
     "streammesh/integrations/django.py": "import django\nfrom streammesh import MeshError\n",
     "streammesh/lua/lib/core.lua": "local function text() end\n",
     "streammesh/lua/lib/streams.lua": "local function ack() text() end\n",
+    QUICK_PART: "-- When ARGV[1]\n-- Uses streams\nack()\n",
     "docs/tasks.md": "from streammesh import MeshError\n",
     SCRIPT: (
         "#!lua flags=allow-oom\n-- Claims.\n-- KEYS 1 stream\n-- ARGV 1 agent\n-- Returns 'ok'\n"
@@ -121,6 +123,11 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
         (SCRIPT, "-- Uses streams", "--"),
         (SCRIPT, "ack()", ""),
         ("streammesh/lua/lib/core.lua", "end", "ack() end"),
+        (QUICK_PART, "-- Uses streams", "--"),
+    ],
+    rules.quick_parts_have_a_script_and_one_condition: [
+        (QUICK_PART, "-- When", "-- If"),
+        ("streammesh/lua/quick/task_other.lua", "", "-- When ARGV[1]\n"),
     ],
     rules.functions_are_short: [("streammesh/tasks/record.py", "", "def long():\n" + "    1\n" * 60)],
     rules.functions_take_few_parameters: [

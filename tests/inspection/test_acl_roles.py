@@ -59,7 +59,7 @@ def test_role_allows_the_commands_and_keys_of_its_scripts(role: str) -> None:
     text = "".join(map(reached, ROLES[role].scripts))
     commands = {
         f"{name}|{second}".lower() if name in CONTAINERS else name.lower()
-        for name, second in re.findall(r"(?:redis\.p?call|soft|see)\('(\w+)'(?:, *'(\w+)')?", text)
+        for name, second in re.findall(r"(?:redis\.p?call|soft|see|try)\('(\w+)'(?:, *'(\w+)')?", text)
     }
     assert len(commands) >= 20
     assert commands - set(ROLES[role].commands) == set()

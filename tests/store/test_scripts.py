@@ -23,6 +23,14 @@ def test_script_includes_no_unused_library_function(name: str) -> None:
     assert [one for one in made if not re.search(rf"lib\.{one}\b", code)] == []
 
 
+@pytest.mark.parametrize("name", sorted(path.stem for path in LUA.glob("quick/*.lua")))
+def test_code_before_a_script_needs_no_top_level_variable_of_a_library(name: str) -> None:
+    """The linker leaves these variables out of quick parts and the value check."""
+    before = load_script(name, checks_values=True).text.partition("\nlocal lib\n")[0]
+    code = re.sub(r"'[^'\n]*'", "", re.sub(r"--.*", "", before))
+    assert set(re.findall(r"\b[A-Z][A-Z_]+\b", code)) == {"ARGV", "KEYS", "TAG"}
+
+
 def test_no_lua_variable_shadows_a_library_function() -> None:
     """It would be taken for the function."""
     functions = {
