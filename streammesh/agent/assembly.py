@@ -12,7 +12,6 @@ from typing import Any
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
-from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.slots import Slots
@@ -120,7 +119,6 @@ class Parts:
     runs: Claimer | None
     #: One claimer per batch capability, each with dedicated slots.
     batches: Sequence[Claimer]
-    pauses: Pauses
     task_executor: TaskExecutor
     run_executor: RunExecutor | None
     message_threads: MessageThreads
@@ -176,34 +174,30 @@ def assemble(
     mail_executor = MessageExecutor(id, messages, threads, mail, clock)
     on_message, readers = MessageExecutor(id, messages, threads, tasks, clock).start, _readers(mesh, id)
     claiming = mesh.store.links("claim", mesh.keys.owner(id)), declared.lease
-    task_claimer = Claimer(mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, on_message, wakeup.within)
+    claimer = Claimer(mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, on_message, wakeup.within)
     mail_claimer = Claimer(mesh, id, MailStreams(mesh.keys, id), mail, readers(), *claiming, mail_executor.start_alone)
     run_executor, run_claimer = _runs(mesh, id, declared, clock, wakeup, readers(), claiming[0], counted)
     batches = _batches(mesh, id, declared, task_executor, wakeup, readers, claiming[0], counted)
-    claimers = [task_claimer, mail_claimer, *([run_claimer] if run_claimer else []), *batches]
+    claimers = [claimer, mail_claimer, *([run_claimer] if run_claimer else []), *batches]
     maintenance = _maintenance(mesh, id, claimers, declared.lease, detection, wakeup, counters, bidder)
-    pauses = Pauses(mesh.registry, declared.handlers, [task_claimer, *batches])
     return Parts(
         id=id,
         clock=clock,
         counters=counters,
         wakeup=wakeup,
         beat_now=beat_now,
-        tasks=task_claimer,
+        tasks=claimer,
         mail=mail_claimer,
         runs=run_claimer,
         batches=batches,
-        pauses=pauses,
         task_executor=task_executor,
         run_executor=run_executor,
         message_threads=threads,
         message_executor=mail_executor,
         watchers=watchers,
         feed=FeedReader(mesh, id, messages, obey, watchers.tell),
-        offered=OfferedCapabilities(
-            mesh, id, declared.handlers, declared.limits, lanes, task_claimer, pauses, beat_now
-        ),
-        handover=TaskHandover(mesh, id, task_claimer),
+        offered=OfferedCapabilities(mesh, id, declared.handlers, declared.limits, lanes, claimer, batches, beat_now),
+        handover=TaskHandover(mesh, id, claimer),
         detection=detection,
         disconnects=VanishedAgents(mesh, id, counters),
         gossip=gossip,

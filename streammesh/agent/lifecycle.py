@@ -314,7 +314,7 @@ class AgentRuntime:
             await mesh.registry.open_streams(shard, streams, parts.id)
         await self._declare(parts)
         await parts.feed.begin()
-        await parts.pauses.refresh()
+        await parts.offered.pauses.refresh()
         for claimer in parts.task_claimers:
             await claimer.find_lanes()
         # Assemble the script now. Doing it lazily would add 20 ms to the first task.
@@ -451,7 +451,7 @@ class AgentRuntime:
                 parts.beat_now.set()
                 parts.maintenance.sweep_now()
             case "pause" | "resume":
-                await parts.pauses.refresh()
+                await parts.offered.pauses.refresh()
 
     # -- heartbeats
 
@@ -489,7 +489,7 @@ class AgentRuntime:
         if beat.word == "back":
             _log.warning("agent=%s was missing from the registry and has rejoined", parts.id)
             self._was_unregistered.set()
-        parts.pauses.update(beat.paused, beat.asked_at)
+        parts.offered.pauses.update(beat.paused, beat.asked_at)
         parts.offered.on_heartbeat()
 
     def _cancel(self, id: str) -> None:

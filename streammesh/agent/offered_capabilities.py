@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from threading import Event
 
 from streammesh.agent.claiming.claimer import Claimer
@@ -47,7 +47,7 @@ class OfferedCapabilities:
         limits: Mapping[str, Limit],
         lanes: TaskStreams,
         claims: Claimer,
-        pauses: Pauses,
+        batches: Sequence[Claimer],
         beat_now: Event,
     ) -> None:
         self._mesh = mesh
@@ -56,7 +56,7 @@ class OfferedCapabilities:
         self._limits = limits
         self._lanes = lanes
         self._claims = claims
-        self._pauses = pauses
+        self.pauses = Pauses(mesh.registry, handlers, [claims, *batches])
         self._beat_now = beat_now
         self._beat = asyncio.Event()
         self._ended = False
@@ -104,9 +104,9 @@ class OfferedCapabilities:
             )
         self._handlers[name] = handler
         await self.describe()
-        await self._pauses.refresh()
+        await self.pauses.refresh()
         self._lanes.open(name)
-        self._pauses.apply()
+        self.pauses.apply()
         await self._claims.find_lanes()
         self._claims.wake()
         await self._wait_for_registry(name, True)
