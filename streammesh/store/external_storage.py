@@ -83,6 +83,9 @@ class ExternalStorage(ABC):
                 data.write(block)
         return data.getvalue()
 
+    async def exists(self, key: str) -> bool:
+        return await self.read(key) is not None
+
     @abstractmethod
     async def delete(self, key: str) -> None:
         """Delete an object if it exists."""

@@ -54,6 +54,9 @@ class GuardedStorage(ExternalStorage):
             await self._check(need, TRUSTED_S)
             await self.unguarded.put(key, data)
             await self._check(need)
+            # The check may have waited for Redis, while the storage got its volume back and hid the new object.
+            if not await self.unguarded.exists(key):
+                raise self.unavailable(f"{key} disappeared after it was written; check that the storage has its volume")
 
     async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
         async def counted(blocks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
@@ -76,14 +79,14 @@ class GuardedStorage(ExternalStorage):
         async with self._counting_errors():
             await self._check(StorageAccess.OWN, TRUSTED_S)
             await self.unguarded.delete(key)
-            await self._check(StorageAccess.OWN)
+            await self._confirm(StorageAccess.OWN)
 
     async def list(self, folder: str) -> AsyncIterator[StoredObject]:
         async with self._counting_errors():
             await self._check(StorageAccess.READ, TRUSTED_S)
             async for found in self.unguarded.list(folder):
                 yield found
-            await self._check(StorageAccess.READ)
+            await self._confirm(StorageAccess.READ)
 
     async def remove_remains(self, folders: Iterable[str]) -> None:
         async with self._counting_errors():
@@ -113,6 +116,12 @@ class GuardedStorage(ExternalStorage):
                 except StorageUnavailable as error:
                     kind = CannotDelete if name == "delete" else StorageUnavailable
                     raise kind(f"the {name.upper()} request of the storage check failed: {error}") from None
+
+    async def _confirm(self, need: StorageAccess) -> None:
+        """Raise StorageUnavailable unless the call that has just ended reached the mesh's storage."""
+        # A check can wait for Redis for so long that the right storage is back when it reads the marker.
+        await self.ownership.require_marker()
+        await self._check(need)
 
     async def _check(self, need: StorageAccess, max_age: float = 0.0, *, agent: bool = False) -> None:
         """Raise StorageUnavailable unless a check that began at most ``max_age`` seconds ago has granted ``need``."""

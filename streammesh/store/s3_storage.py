@@ -124,6 +124,12 @@ class S3Storage(ExternalStorage):
             found = blocks(await in_own_thread(download))
         return found  # noqa: RET504 (None if the object is missing)
 
+    async def exists(self, key: str) -> bool:
+        path, found = self._path(key), None
+        with self._reporting(missing_ok=True):
+            found = await in_own_thread(lambda: self._bucket().head(path))
+        return found is not None
+
     async def delete(self, key: str) -> None:
         path = self._path(key)
         with self._reporting(missing_ok=True):

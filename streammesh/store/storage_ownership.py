@@ -109,6 +109,11 @@ class StorageOwnership:
         except MeshError:
             raise self._storage.unavailable(f"its marker {MARKER} is damaged. To replace it, run {_ADOPT}") from None
 
+    async def require_marker(self) -> None:
+        """Raise StorageUnavailable if the marker has disappeared. Unlike `check`, this never waits for Redis."""
+        if self._storage.backend.marked and not await self._storage.exists(MARKER):
+            raise self._no_marker()
+
     async def adopt(self) -> None:
         """Make this Redis the owner. The new identity locks out the storage's earlier location and owner."""
         marker = Marker.new(secrets.token_hex(16), await RedisServer.of(self._store, self._url))

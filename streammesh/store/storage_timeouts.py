@@ -55,6 +55,10 @@ class TimedStorage(ExternalStorage):
             blocks = await self.backend.read(key, start)
         return None if blocks is None else timed(blocks)
 
+    async def exists(self, key: str) -> bool:
+        async with self._within(self._timeout):
+            return await self.backend.exists(key)
+
     async def delete(self, key: str) -> None:
         async with self._within(self._timeout):
             await self.backend.delete(key)

@@ -175,6 +175,30 @@ async def test_404_from_a_broken_s3_proxy_raises_storage_unavailable(connect, ur
             await call()
 
 
+@pytest.mark.parametrize("call", ["put", "delete", "list"])
+async def test_call_that_reached_an_empty_s3_server_fails_even_if_the_data_is_back_before_redis_answers(
+    connect, url, fake_s3, monkeypatch, call
+):
+    monkeypatch.setattr(guarded_storage, "TRUSTED_S", 60.0)
+    storage = (await connect(url, fake_s3.url)).store.external
+    await storage.put("runs/a", b"a")
+    volume, fake_s3.objects = fake_s3.objects, {}
+    read_state = storage.ownership._state
+
+    async def state_after_an_outage():
+        fake_s3.objects = volume
+        return await read_state()
+
+    monkeypatch.setattr(storage.ownership, "_state", state_after_an_outage)
+    calls = {
+        "put": lambda: storage.put("values/b", b"b"),
+        "delete": lambda: storage.delete("runs/a"),
+        "list": lambda: anext(storage.list("runs"), None),
+    }
+    with pytest.raises(StorageUnavailable, match="disappeared|lacks this mesh's marker"):
+        await calls[call]()
+
+
 async def test_only_one_storage_is_accepted_if_clients_start_concurrently_with_different_urls(connect, url, tmp_path):
     folders = [tmp_path / name for name in "ab"]
     for folder in folders:

@@ -44,7 +44,7 @@ class FakeS3(ThreadingHTTPServer):
         if method == "DELETE":
             self.objects.pop(key, None)
             return 204, b""
-        if method != "GET":
+        if method not in ("GET", "HEAD"):
             return 400, b"<Error><Code>NotImplemented</Code></Error>"
         if "list-type" in query:
             row = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
@@ -65,9 +65,10 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(reply)))
         self.send_header("ETag", '"0"')
         self.end_headers()
-        self.wfile.write(reply)
+        if self.command != "HEAD":
+            self.wfile.write(reply)
 
-    do_GET = do_PUT = do_POST = do_DELETE = _serve
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve
 
     def log_message(self, *_):
         """Keep the test output clean."""
