@@ -36,7 +36,7 @@ class ThreadResolver:
 
     host: str
     port: int
-    socket_connect_timeout: float
+    socket_connect_timeout: float | None
     _address = ""
 
     async def _connect(self) -> None:

@@ -27,7 +27,9 @@ class SlowLoop(uvloop.Loop):
 
     short_timer_s = 0.01
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Any, *args: Any, context: Any = None
+    ) -> Any:
         delay = delay * SLOWDOWN if delay > self.short_timer_s else delay
         return super().call_later(delay, callback, *args, context=context)
 
@@ -35,7 +37,7 @@ class SlowLoop(uvloop.Loop):
 def slow_down() -> None:
     """Slow the monotonic clock, timers and blocking reads. Call this before streammesh is imported."""
     pack = hiredis.pack_command
-    hiredis.pack_command = lambda command: pack(with_long_block(command))
+    hiredis.pack_command = lambda cmd: pack(with_long_block(cmd))
     uvloop.Loop = SlowLoop  # type: ignore[misc]
     # Built from C functions, because a Python function would add to the count.
     time.monotonic = map(operator.truediv, iter(time.monotonic, None), repeat(SLOWDOWN)).__next__
