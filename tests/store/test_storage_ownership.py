@@ -195,7 +195,7 @@ async def test_call_that_reached_an_empty_s3_server_fails_even_if_the_data_is_ba
         "delete": lambda: storage.delete("runs/a"),
         "list": lambda: anext(storage.list("runs"), None),
     }
-    with pytest.raises(StorageUnavailable, match="disappeared|lacks this mesh's marker"):
+    with pytest.raises(StorageUnavailable, match=r"disappeared|lacks this mesh's marker"):
         await calls[call]()
 
 
