@@ -100,7 +100,8 @@ class Line:
                 server_writer.close()
                 raise EOFError
             matched = next((word for word in self._lose_reply_words if word in chunk), None)
-            if matched is not None:
+            # Pipelined requests share one cut, even if they arrive in separate chunks.
+            if matched is not None and not lost.is_set():
                 self._lose_reply_words.remove(matched)
                 lost.set()
             server_writer.write(chunk)
