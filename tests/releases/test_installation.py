@@ -57,8 +57,12 @@ def test_the_quickstart_runs_from_the_wheel(venv: Path, tmp_path_factory: pytest
     # The folder's name is short because it will hold a Unix socket.
     page, folder = Page(ROOT / "docs" / "quickstart.md"), tmp_path_factory.mktemp("app")
     save(page.blocks, folder)
-    # The system's folders have no valkey-server from .ci/install, as on a new user's machine.
-    environment = CLEAN | {"PATH": os.pathsep.join((str(venv / "bin"), os.defpath)), "NO_COLOR": "1"}
+    # A new user's machine has no server, so the one from the `embedded` extra must work.
+    system = tmp_path_factory.mktemp("bin")
+    programs = {path.name: path for directory in os.get_exec_path({}) for path in Path(directory).iterdir()}
+    for name in programs.keys() - {"redis-server", "valkey-server"}:
+        (system / name).symlink_to(programs[name])
+    environment = CLEAN | {"PATH": os.pathsep.join((str(venv / "bin"), str(system))), "NO_COLOR": "1"}
     lines = [line for line in page.lines if not line.command.startswith("redis-cli")]
     assert type_into(Shell(folder, environment), lines) == {}
 
