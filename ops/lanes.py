@@ -10,7 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -83,8 +83,16 @@ def _run(lane: Lane) -> tuple[bool, str]:
     return passed, result
 
 
-def main(lanes: Sequence[Lane], arguments: Sequence[str], progress: Path | None = None) -> int:
-    """Run all selected lanes, and return 1 if any failed. Lanes recorded as passed in ``progress`` do not run again."""
+def main(
+    lanes: Sequence[Lane],
+    arguments: Sequence[str],
+    progress: Path | None = None,
+    has_changed: Callable[[], bool] = lambda: False,
+) -> int:
+    """Run all selected lanes, and return 1 if any failed. Lanes recorded as passed in ``progress`` do not run again.
+
+    The run stops if ``has_changed`` says that a lane may have tested other code.
+    """
     parser = argparse.ArgumentParser(usage="[--list] [LANE ...]")
     parser.add_argument("names", nargs="*", metavar="LANE", help="run only these lanes")
     parser.add_argument("--list", action="store_true", help="print the lanes and their commands")
@@ -104,6 +112,9 @@ def main(lanes: Sequence[Lane], arguments: Sequence[str], progress: Path | None 
             results[lane.name] = f"{record.read_text()} (earlier run)"
             continue
         passed, results[lane.name] = _run(lane)
+        if has_changed():
+            print(f"FAILED: the code changed while {lane.name} ran; start again, and edit in another checkout")
+            return 1
         if not passed:
             failed.append(lane.name)
         elif record:

@@ -49,6 +49,8 @@ def progress_folder(checkout: Path) -> Path:
 
 
 if __name__ == "__main__":
+    if subprocess.check_output(["git", "rev-parse", "--is-shallow-repository"], cwd=ROOT).strip() != b"false":
+        sys.exit("The compatibility tests need the commits of earlier releases. Run `git fetch --unshallow` first.")
     progress = progress_folder(ROOT)
     print(f"Progress is kept in {progress.relative_to(ROOT)}. Delete that folder to start over.")
-    sys.exit(main(LANES, sys.argv[1:], progress))
+    sys.exit(main(LANES, sys.argv[1:], progress, lambda: progress_folder(ROOT) != progress))

@@ -37,6 +37,12 @@ def test_rerun_repeats_only_the_ci_jobs_that_failed(tmp_path: Path) -> None:
     assert lanes.main(selection, [], tmp_path / "other-code") == 1
 
 
+def test_lane_is_not_recorded_as_passed_if_the_code_changed_while_it_ran(tmp_path: Path) -> None:
+    edited = tmp_path / "edited"
+    assert lanes.main([Lane("first", [f"touch {edited}"])], [], tmp_path / "progress", edited.exists) == 1
+    assert not (tmp_path / "progress").exists()
+
+
 def test_ci_jobs_are_selected_by_name_or_group() -> None:
     selection = [Lane("slow/good", ["true"]), Lane("slow/broken", ["false"]), Lane("fast", ["true"])]
     assert [lanes.main(selection, [name]) for name in ("fast", "slow/good", "slow")] == [0, 0, 1]
