@@ -39,6 +39,7 @@ from streammesh.wire.names import check_id, check_name
 from streammesh.wire.retention import RUN_RETENTION
 
 if TYPE_CHECKING:
+    from streammesh.agent.assembly import Declared
     from streammesh.agent.collaboration.gossip import GossipLoop
     from streammesh.agent.lifecycle import AgentRuntime
     from streammesh.agent.offered_capabilities import OfferedCapabilities
@@ -72,6 +73,8 @@ class Agent:
     - ``gossip``: whether to take part in the gossip protocol. None enables it once the mesh has ten agents.
     - ``journal_budget``: how many bytes of long journals and their large values the active runs may hold together.
       Further runs wait. None means 32 MiB.
+    - ``run_cache``: how many bytes the agent may use to keep parked runs with long journals in memory, so that they
+      wake up without a replay. None means 64 MiB, and 0 turns the cache off.
 
     Raises `InvalidName` for an invalid name, and `ConfigError` for an invalid option.
     """
@@ -85,6 +88,7 @@ class Agent:
         grace: float | timedelta = 30.0,
         gossip: bool | None = None,
         journal_budget: int | None = None,
+        run_cache: int | None = None,
     ) -> None:
         self.name = check_name(name, "agent name")
         self.slots = option_checks.whole(slots, "slots", least=1)
@@ -94,6 +98,7 @@ class Agent:
         self.journal_budget = (
             None if journal_budget is None else option_checks.whole(journal_budget, "journal_budget", least=2**20)
         )
+        self.run_cache = None if run_cache is None else option_checks.whole(run_cache, "run_cache", least=0)
         self.handlers: dict[str, Handler] = {}
         self.listeners: dict[str, Callable[..., Any]] = {}
         self.workflows: dict[str, Workflow] = {}
@@ -617,7 +622,6 @@ class Agent:
         Raises `ConfigError` if the agent is already running or has no handlers.
         """
         # Imported late, because clients and worker processes import an agent's module only for its functions.
-        from streammesh.agent.assembly import Declared
         from streammesh.agent.lifecycle import AgentRuntime
 
         ready_file = check_start(self.name, ready_file)
@@ -625,8 +629,24 @@ class Agent:
             raise ConfigError(
                 f"agent {self.name!r} is already running; for another copy, create a second Agent or process"
             )
+        declared = self._declared(mesh, ready_file)
+        declared.check()
+        serving = self._serving = AgentRuntime(mesh, declared)
+        if self._stop_pending:
+            serving.stop()
+        try:
+            await serving.serve(burst=burst)
+        finally:
+            try:
+                await run_to_completion(self._close_bridges())
+            finally:
+                self._serving = None
+
+    def _declared(self, mesh: Mesh, ready_file: Path | None) -> Declared:
+        from streammesh.agent.assembly import Declared
+
         tracing = [mesh.spans.middleware(mesh.journal)] if mesh.spans else []
-        declared = Declared(
+        return Declared(
             self.name,
             dict(self.handlers),
             self.listeners,
@@ -644,22 +664,12 @@ class Agent:
             around=Around([*tracing, *self.surroundings], self.thread_hooks),
             recycling=self.recycling,
             journal_budget=self.journal_budget,
+            run_cache=self.run_cache,
             schedules=self.schedules,
             topics=self.topics,
             limits=self.limits,
             bridged=any(not bridge.elsewhere for bridge in self.bridges.values()),
         )
-        declared.check()
-        serving = self._serving = AgentRuntime(mesh, declared)
-        if self._stop_pending:
-            serving.stop()
-        try:
-            await serving.serve(burst=burst)
-        finally:
-            try:
-                await run_to_completion(self._close_bridges())
-            finally:
-                self._serving = None
 
     async def _close_bridges(self) -> None:
         for bridge in self.bridges.values():

@@ -32,7 +32,7 @@ from streammesh.agent.messages.message_executor import MessageExecutor
 from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.agent.messages.message_threads import MAIL_SLOTS, MessageThreads
 from streammesh.agent.offered_capabilities import OfferedCapabilities
-from streammesh.agent.runs.run_executor import RunExecutor
+from streammesh.agent.runs.run_executor import RunExecutor, RunMemory
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
 from streammesh.agent.tasks.task_executor import TaskExecutor
 from streammesh.agent.tasks.task_handover import TaskHandover
@@ -80,6 +80,7 @@ class Declared:
     bridged: bool = False
     recycling: Recycling = field(default_factory=Recycling)
     journal_budget: int | None = None
+    run_cache: int | None = None
     #: Filled in once the lifespans are open.
     resources: Resources = field(default_factory=Resources)
 
@@ -245,7 +246,7 @@ def _runs(
         wakeup,
         declared.around,
         declared.resources.inject,
-        declared.journal_budget,
+        RunMemory(declared.journal_budget, declared.run_cache),
     )
     wakes = RunStreams(mesh.keys, mesh.replies.client, tuple(declared.workflows))
     return executor, Claimer(mesh, id, wakes, runs, readers, links, declared.lease, executor.start)

@@ -44,6 +44,12 @@ _COUNTED = (
     ("tasks_reclaimed_total", "Attempts that took over the task of a dead agent.", "reclaimed"),
     ("tasks_fenced_total", "Outcomes discarded because another attempt owned the task.", "stale"),
 )
+#: Counters per workflow: name, help text and the field in `{mesh}:tally:<workflow>`.
+_RUN_COUNTERS = (
+    ("local_steps_failed_total", "Local steps that failed after their last attempt.", "failed_steps"),
+    ("run_cache_hits_total", "Wake-ups of runs with long journals that continued from memory.", "cache_hits"),
+    ("run_cache_misses_total", "Wake-ups of runs with long journals that needed a replay.", "cache_misses"),
+)
 _TIMES = (
     ("task_wait_seconds", "Time from queueing a task to the start of an attempt.", "wait"),
     ("task_duration_seconds", "Duration of an attempt.", "run"),
@@ -105,12 +111,14 @@ def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:
     for name in sorted(totals):
         kept.setdefault("other" if name in folded else name, Counter()).update(totals[name])
     ends = (("", {"workflow": name, "outcome": end}, kept[name][end]) for name in kept for end in RUN_ENDS)
-    steps = (("", {"workflow": name}, kept[name]["failed_steps"]) for name in kept)
     durations = (sample for name in kept for sample in _buckets({"workflow": name}, kept[name], "duration", RUN_BOUNDS))
     return [
         _metric("runs_finished_total", "counter", "Runs that have ended. A retried run counts at each end.", ends),
         _metric("run_duration_seconds", "histogram", "Time from the start of a run to its end.", durations),
-        _metric("local_steps_failed_total", "counter", "Local steps that failed after their last attempt.", steps),
+        *(
+            _metric(metric, "counter", about, [("", {"workflow": name}, kept[name][field]) for name in kept])
+            for metric, about, field in _RUN_COUNTERS
+        ),
     ]
 
 

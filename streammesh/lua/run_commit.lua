@@ -34,6 +34,8 @@
 --        reread   a record count. Validation marks for later records are not committed, so the next executor treats
 --          those records as new.
 --        failures the number of local steps that failed, for metrics
+--        cached   a token for the execution that the agent keeps in memory, and the token that it replaces or ''
+--        wake_up  'hits' or 'misses': whether the activation continued a cached execution, for metrics
 --        detail   file and line of the run's failure, traceback
 --        ending   the steps that made the run fail, whether compensations ran (JSON, see runs/retry_plan.py), and the
 --          text of the `Reject` that caused the failure
@@ -148,6 +150,18 @@ local function give_new_input(id, arg, now)
   end
   index_run(child, now)
   return true
+end
+
+-- The most agents that can have a valid cached execution of one run.
+local MAX_TOKENS = 16
+
+-- Adds `token` to the run's `cached` field, and removes `former` and the oldest tokens.
+local function replace_token(key, token, former)
+  local tokens = {token}
+  for other in string.gmatch(redis.call('HGET', key, 'cached') or '', '%S+') do
+    if other ~= former and #tokens < MAX_TOKENS then tokens[#tokens + 1] = other end
+  end
+  redis.call('HSET', key, 'cached', table.concat(tokens, ' '))
 end
 
 -- Applies one effect and returns the ARGV index of the next. `flow` holds the run's hops, bounds and traceparent,
@@ -286,7 +300,11 @@ local function apply_effect(id, key, effect_at, flow)
     local location, traceback = ARGV[arg], ARGV[arg + 1]
     redis.call('HSET', key, 'error_at', location, 'error_detail', traceback)
   elseif effect_type == 'failures' then
-    count_failed_steps(id, ARGV[arg])
+    count_for_workflow(id, 'failed_steps', ARGV[arg])
+  elseif effect_type == 'cached' then
+    replace_token(key, ARGV[arg], ARGV[arg + 1])
+  elseif effect_type == 'wake_up' then
+    count_for_workflow(id, 'cache_' .. ARGV[arg], '1')
   elseif effect_type == 'new_input' then
     new_input = path
   elseif effect_type == 'suspect' then

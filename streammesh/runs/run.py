@@ -464,7 +464,7 @@ class Run:
     # -- time, randomness and waiting
 
     async def sleep(self, seconds: float | timedelta) -> None:
-        """Sleep durably for a number of seconds or a timedelta. A sleeping run uses no memory on an agent."""
+        """Sleep durably for a number of seconds or a timedelta. A sleeping run is parked, and uses no slot."""
         self._commands.check_inside()
         await asyncio.sleep(option_checks.seconds_left(seconds, "seconds", error=InvalidPayload))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -484,10 +484,10 @@ class Journal:
             for text in page:
                 yield text
 
-    async def pages(self, id: str, length: int | None = None) -> AsyncIterator[list[str]]:
-        """Yield the records of `read` in pages, which limits memory and command duration."""
+    async def pages(self, id: str, length: int | None = None, *, start: int = 0) -> AsyncGenerator[list[str]]:
+        """Yield the records of `read` from index ``start`` in pages, which limits memory and command duration."""
         key = self._keys.journal(known_id(id, "run id"))
-        at = 0
+        at = start
         while length is None or at < length:
             last = at + PAGE_RECORDS if length is None else min(at + PAGE_RECORDS, length)
             page: list[str] = await self._store.command("LRANGE", key, at, last - 1)
@@ -527,6 +527,15 @@ class Journal:
                 texts[number] = text or texts[number]
 
     # -- for agents
+
+    async def has_only_grown(self, id: str, token: str, generation: int) -> bool:
+        """Return whether the journal still starts with the records that it had at the commit of ``token``.
+
+        In every release, a script that rewrites a journal deletes the run's record or increments one of these counts.
+        """
+        key = self._keys.run(id)
+        tokens, current, retries = await self._store.command("HMGET", key, "cached", "generation", "retries")
+        return token in (tokens or "").split() and (current or "0") == str(generation) and not retries
 
     def commit(self, agent: str, commit: Commit) -> Awaitable[list[str]]:
         """Write a commit, batched with those of other runs.

@@ -50,7 +50,7 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
     await _check_sleep()
-    serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
+    serving = _start(mesh, agents)
     attempts = fired = 0
     # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
     clock = asyncio.get_running_loop().time
@@ -100,6 +100,11 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
     )
 
 
+def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
+    mesh.store.in_test = True
+    return [asyncio.create_task(agent.serve(mesh)) for agent in agents]
+
+
 async def _check_sleep() -> None:
     """Raise `ConfigError` if `asyncio.sleep` is mocked and does not yield, which would make agents block the loop."""
     yielded: list[bool] = []
@@ -122,7 +127,7 @@ async def working(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> AsyncIte
     ready after ``timeout`` seconds. Agent startup errors propagate.
     """
     await _check_sleep()
-    serving = [asyncio.create_task(agent.serve(mesh)) for agent in agents]
+    serving = _start(mesh, agents)
     try:
         async with asyncio.timeout(timeout):
             while not {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh):

@@ -57,7 +57,7 @@ and build the same names.
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
-    {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs, durations and failed steps
+    {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs and other run metrics
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed
     {mesh}:user:<name>             any     data that workflows store through Run.redis, in the run's shard

@@ -16,12 +16,14 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind
 
 from streammesh import Agent, Mesh, Retry, Run, TaskContext, sync
+from streammesh.agent.runs import execution_cache
 from streammesh.errors import ConfigError, InvalidPayload, TaskDead
 from streammesh.runs.run_store import Journal
 from streammesh.tasks.queue import Tasks
 from streammesh.testing import working
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually
+from tests.support.serving import serving
 
 
 @pytest.fixture(scope="module")
@@ -115,6 +117,26 @@ def test_missing_opentelemetry_raises_config_error_with_the_extra_to_install(mon
     monkeypatch.setenv("STREAMMESH_TRACING", "1")
     with pytest.raises(ConfigError, match=r"streammesh\[otel\]"):
         Mesh.connect(f"redis://{CLOSED}")
+
+
+@pytest.mark.usefixtures("spans")
+async def test_step_of_a_cached_run_belongs_to_the_span_of_its_own_activation(url: str, namespace: str) -> None:
+    agent, replays = Agent("chat"), []
+
+    @agent.workflow("chat")
+    async def chat(run: Run) -> list[list[str]]:
+        replays.append(run.id)
+        before = [await run.step(read_trace) for _ in range(execution_cache.MIN_RECORDS)]
+        await run.signal("reply")
+        return [before[-1], await run.step(read_trace)]
+
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, serving(mesh, agent):
+        run = await mesh.start("chat")
+        await eventually(lambda: agent.serving and agent.serving.parts.run_executor.services.cache.used)
+        await run.signal("reply")
+        before, after = await run.result(30)
+    assert len(replays) == 1
+    assert after[1] not in ("0", before[1])
 
 
 class Wordless(Exception):

@@ -22,6 +22,7 @@ from pathlib import Path
 import redis
 
 from streammesh import Mesh, MeshError
+from streammesh.inspection.run_statistics import run_totals
 from tests.chaos import faults
 from tests.chaos.history import read_history
 from tests.chaos.run_checks import Judgement, Tale, judge, leftovers, read_runs
@@ -62,6 +63,8 @@ class Setting:
     #: The server's appendfsync. With everysec a killed server may have lost what it had acknowledged a moment before:
     #: then clients say everything again at the end, as they would after a restore.
     fsync: str = "always"
+    #: Whether agents keep every parked run in their run cache, however short its journal is.
+    cache: bool = False
     shares: Mapping[str, int] = field(default_factory=lambda: SHARES)
 
     @property
@@ -169,6 +172,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         seed=setting.seed,
         fsync=setting.fsync,
         victim="tests.chaos.workflows",
+        victim_options=["--cache"] if setting.cache else [],
     )
     async with stage:
         async with asyncio.timeout(30):
@@ -204,11 +208,15 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         left = await leftovers(stage.inspector)
         with redis.Redis.from_url(stage.server.url, decode_responses=True) as client:
             found = await asyncio.to_thread(read_runs, client, NAMESPACE)
+        totals = await run_totals(stage.inspector.store, stage.inspector.keys)
         await stage.dismiss()
+    hits = sum(counts.get("cache_hits", 0) for counts in totals.values())
     judgement = judge(
         tales, found, deeds(setting.folder), read_history(setting.folder), setting.lease, setting.fsync == "everysec"
     )
     judgement.violations += [f"left over: {one}" for one in left] + stage.surprises
+    if setting.cache and not hits:
+        judgement.violations.append("no run continued from the run cache")
     if settled is None:
         judgement.violations.insert(0, f"not everything had ended {setting.patience:g} s after the last fault")
     judgement.lines[:0] = [
@@ -218,6 +226,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
             "the last fault"
         ),
         "faults: " + ", ".join(f"{kind} {count}" for kind, count in sorted(stage.done.items())),
+        f"run cache hits {hits}",
     ]
     return judgement
 
@@ -236,6 +245,7 @@ def main() -> int:
     parser.add_argument("--lease", type=float, default=1.2)
     parser.add_argument("--fsync", choices=["always", "everysec"], default="always")
     parser.add_argument("--only", choices=sorted(faults.KINDS), help="one kind of faults")
+    parser.add_argument("--cache", action="store_true", help="cache every parked run, even if its journal is short")
     parser.add_argument("--keep", action="store_true", help="keep the histories of a run that passed")
     given = vars(parser.parse_args())
     only, keep = given.pop("only"), given.pop("keep")

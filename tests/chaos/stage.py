@@ -13,7 +13,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
@@ -76,6 +76,7 @@ class Seat:
             str(stage.grace),
             "--mutant",
             stage.mutant,
+            *stage.victim_options,
         ]
         with (stage.folder / f"agent-{self.number}.{self.started}.log").open("wb") as log:
             self.process = subprocess.Popen(
@@ -113,6 +114,7 @@ class Stage:
         fsync: str = "everysec",
         mutant: str = "",
         victim: str = "tests.chaos.victim",
+        victim_options: Sequence[str] = (),
     ) -> None:
         self.folder = folder
         self.lease = lease
@@ -122,6 +124,7 @@ class Stage:
         self.mutant = mutant
         #: The module that is the agent.
         self.victim = victim
+        self.victim_options = victim_options
         (folder / "server").mkdir()
         #: None where there is no C compiler: then it never jumps.
         self.clock: Clock | None = None

@@ -41,5 +41,6 @@ def test_every_run_ends_once_with_the_right_result_despite_faults(seed):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("more", range(3))
-def test_five_hundred_runs_survive_forty_faults(seed, more):
-    _passes(seed + more, runs=500, faults=40)
+@pytest.mark.parametrize("cache", [False, True], ids=["replayed", "cached"])
+def test_five_hundred_runs_survive_forty_faults(seed, more, cache):
+    _passes(seed + more, runs=500, faults=40, cache=cache)

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from streammesh import Agent, Run, TaskContext
+from streammesh.agent.runs import execution_cache
 from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.errors import StepFailed, StepInDoubt
 from streammesh.runs.workflow import Workflow
@@ -224,7 +225,10 @@ def main() -> int:
     ):
         parser.add_argument(f"--{name}", type=kind, required=True)
     parser.add_argument("--mutant", default="")
+    parser.add_argument("--cache", action="store_true")
     given = parser.parse_args()
+    if given.cache:
+        execution_cache.MIN_RECORDS = 0
     logging.basicConfig(level=logging.INFO, format="%(asctime)s.%(msecs)03d %(levelname)s %(message)s", datefmt="%T")
     agent = make_agent(
         given.name, slots=given.slots, lease=given.lease, grace=given.grace, notebook=Notebook(given.folder)

@@ -11,9 +11,10 @@ import asyncio
 import contextlib
 import logging
 import random
+import secrets
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -23,6 +24,8 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
+from streammesh.agent.runs.execution_cache import ExecutionCache, ParkedExecution
+from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
 from streammesh.agent.runs.mismatched_runs import Mismatch, MismatchedRuns
@@ -95,6 +98,7 @@ class ActivationServices:
     committer: RunCommitter
     chunks: ChunkWriter
     storage_waits: StorageWaits
+    cache: ExecutionCache
     loop_budget: LoopBudget = field(default_factory=LoopBudget)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     #: The latest errors that were logged.
@@ -162,31 +166,10 @@ class RunActivation:
         self._claim = claim
         self._id = claim.id.removeprefix("run ")
         self._workflow = services.workflows[claim.capability]
-        self._execution = Execution(
-            self._id,
-            partial(services.begin, self._workflow),
-            partial(services.report, self._id),
-            self._workflow.written,
-        )
-        self._execution.cursor.read, self._execution.cursor.idle_point = claim.read, IdlePoint.read(claim.idle_point)
-        self._execution.cursor.headers = claim.fields
-        # Handing over the run would restart its running steps, which an invalid value must not cause.
-        self._execution.commands.defers_invalid_values = lambda: not claim.final and not self._steps.busy
         self._wakeup = TimedEvent()
         #: For each announced record: the journal's length, and the record itself if it is short.
         self._announcements: deque[tuple[int, str | None]] = deque()
-        self._steps = LocalSteps(
-            services.me,
-            self._execution,
-            claim,
-            services.threads,
-            now=services.now_iso,
-            on_outcome=self._wakeup.set,
-            agent_cancelled=services.slots.agent_cancelled,
-            around=services.around,
-            inject=services.inject,
-            chunks=services.chunks,
-        )
+        self._use(self._new_execution())
         # Start at a random number: after data loss, another execution may have the same attempt number.
         self._commit_number = random.getrandbits(40)
         self._last_suffix = self._suffix_at_claim = b""
@@ -204,6 +187,44 @@ class RunActivation:
         self._reserved_bytes = self._announced_bytes = 0
         #: Whether the reservation includes large values, so that it must last until the activation ends.
         self._holds_values = False
+        self._journal_bytes = 0
+        self._inherited: InheritedState | None = None
+        #: The run's cached execution and the records that it has not seen, if it can continue.
+        self._cached: tuple[ParkedExecution, list[str]] | None = None
+        #: If the execution came from the cache: its token, and the commands that it was waiting for.
+        self._former_token = ""
+        self._parked_waits: Container[str] = ()
+        #: For metrics: 'hits', 'misses', or '' if the cache does not cover the run.
+        self._cache_result = ""
+        #: Set once the run has parked, if the cache is to keep the execution.
+        self._parked: ParkedExecution | None = None
+
+    def _new_execution(self) -> Execution:
+        services, workflow = self._services, self._workflow
+        return Execution(
+            self._id, partial(services.begin, workflow), partial(services.report, self._id), workflow.written
+        )
+
+    def _use(self, execution: Execution) -> None:
+        """Make ``execution`` the one that this activation feeds and closes."""
+        services, claim = self._services, self._claim
+        self._execution = execution
+        execution.cursor.read, execution.cursor.idle_point = claim.read, IdlePoint.read(claim.idle_point)
+        execution.cursor.headers = claim.fields or execution.cursor.headers
+        # Handing over the run would restart its running steps, which an invalid value must not cause.
+        execution.commands.defers_invalid_values = lambda: not claim.final and not self._steps.busy
+        self._steps = LocalSteps(
+            services.me,
+            execution,
+            claim,
+            services.threads,
+            now=services.now_iso,
+            on_outcome=self._wakeup.set,
+            agent_cancelled=services.slots.agent_cancelled,
+            around=services.around,
+            inject=services.inject,
+            chunks=services.chunks,
+        )
 
     async def execute(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
@@ -213,7 +234,9 @@ class RunActivation:
         )
         try:
             await self._services.suspects.begin(claim)
-            if claim.length:
+            if (parked := self._services.cache.peek(self._id)) is not None:
+                await self._read_unseen(parked)
+            if claim.length and self._cached is None:
                 await self._reserve_memory()
             elif MARK in "".join(claim.journal):
                 await self._reserve_for_values(claim.journal)
@@ -237,9 +260,11 @@ class RunActivation:
         """Replay the journal. Raises NonDeterminism on a mismatch."""
         # Subscribe only after the memory was reserved, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._on_notification)
+        self._inherited = InheritedState()
         async with self._services.long_replays if self._claim.length else contextlib.nullcontext():
             try:
-                found = await self._replay()
+                resumed = self._cached is not None and await self._catch_up(*self._cached, self._inherited)
+                found = None if resumed else await self._replay()
             except NonDeterminism:
                 # Prefer the more specific error about an update without a handler.
                 await self._check_updates()
@@ -251,6 +276,8 @@ class RunActivation:
             found.handovers += 1
             await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.handovers, 10)))
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
+        if self._services.cache.covers(self._execution):
+            self._cache_result = "hits" if resumed else "misses"
         self._services.suspects.limit(self._claim)
         if self._claim.deaths:
             self._steps.suspect_unfinished()
@@ -274,12 +301,13 @@ class RunActivation:
 
     async def _run_with_middleware(self) -> None:
         """Run `_run_until_idle` inside the middleware, which sees the error of a failed run."""
-        execution, claim = self._execution, self._claim
+        claim = self._claim
         committed: BaseException | None = None
 
         async def inner() -> None:
             nonlocal committed
             await self._run_until_idle()
+            execution = self._execution
             if execution.done and execution.lifecycle.failure is not None and execution.ending()[0] == "failed":
                 committed = execution.lifecycle.failure
                 raise committed
@@ -340,9 +368,7 @@ class RunActivation:
                         # The answer may have just arrived.
                         continue
                     raise self._dead_wait_error(dead_wait)
-                status, _ = await self._commit("park", encode_waits(execution))
-                if status not in ("more", "part"):
-                    self._log_unhandled()
+                if await self._park():
                     return
             if self._announcements:
                 await self._deliver_announced()
@@ -419,19 +445,37 @@ class RunActivation:
             await self._feed_committed(commit, records, tail)
         return True
 
+    async def _park(self) -> bool:
+        """Park the run. Return False if it has to continue, because records have arrived or remain to be committed."""
+        execution, cache = self._execution, self._services.cache
+        parked, notes = None, list[Effect]()
+        if cache.covers(execution) and self._inherited and not self._large_values:
+            token = secrets.token_hex(8)
+            parked = ParkedExecution(execution, token, self._journal_bytes, self._last_suffix, self._inherited)
+            notes += [Effect("cached", "", (token, self._former_token))] if cache.accepts(parked) else []
+        status, _ = await self._commit("park", encode_waits(execution), notes)
+        if status in ("more", "part"):
+            return False
+        self._log_unhandled()
+        self._parked = parked if notes and status == "ok" else None
+        return True
+
     async def _find_dead_wait(self) -> str:
         """Return the path of a command that the code waits for but that an earlier execution cancelled, or ''."""
         execution = self._execution
         waits = (*execution.commands.pending, *execution.commands.timers)
-        former = [path for path in waits if path in execution.cursor.known and path not in execution.outbox.given_up]
+        known, given_up = execution.cursor.known, execution.outbox.given_up
+        former = [path for path in waits if (path in known or path in self._parked_waits) and path not in given_up]
         if not former or execution.cursor.fork:
             return ""
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
     def _dead_wait_error(self, path: str) -> NonDeterminism:
+        # A cached execution does not keep the records of its own commands.
+        record = self._execution.cursor.known.get(path)
         return NonDeterminism(
-            f"the code waits for {named(self._execution.cursor.known[path])} at path {path!r}, but the journal records "
-            "it as cancelled, so the wait would never end; guard the code change with run.patched(…)"
+            f"the code waits for {named(record) if record else 'the command'} at path {path!r}, but the journal "
+            "records it as cancelled, so the wait would never end; guard the code change with run.patched(…)"
         )
 
     def _log_unhandled(self) -> None:
@@ -499,11 +543,49 @@ class RunActivation:
             self._services.journal_memory.release(self._reserved_bytes)
             self._reserved_bytes = 0
 
+    async def _read_unseen(self, parked: ParkedExecution) -> None:
+        """Read the records that the run's cached execution lacks, or evict it if it cannot continue."""
+        services, claim = self._services, self._claim
+        if claim.length:
+            await services.journal_memory.reserve(weight := parked.weight)
+            self._reserved_bytes = weight
+        async with services.long_replays if claim.length else contextlib.nullcontext():
+            texts = await parked.read_unseen(self._mesh.journal, claim)
+        if texts is None:
+            self._release_memory()
+            services.cache.evict(self._id)
+        else:
+            self._cached = parked, texts
+
+    async def _catch_up(self, parked: ParkedExecution, texts: list[str], inherited: InheritedState) -> bool:
+        """Continue the run's cached execution with ``texts``. Return False if the run has to be replayed."""
+        cache, execution, self._cached = self._services.cache, parked.execution, None
+        # The cache may have evicted the execution meanwhile, or an abandoned step may have added its outcome.
+        if cache.peek(self._id) is not parked or not execution.can_catch_up:
+            cache.evict(self._id)
+            return False
+        cache.take(self._id)
+        self._execution.close()
+        self._use(execution)
+        waits = {*execution.commands.pending, *execution.commands.timers}
+        # A replay finds a real mismatch too, and then reports it like any other.
+        with contextlib.suppress(NonDeterminism):
+            if inherited.replace(parked.inherited, execution.loop.unfinished()):
+                await self._services.loop_budget.work(execution.catching_up([*map(read_record, texts)]))
+                self._former_token, self._parked_waits, self._claim.journal = parked.token, waits, []
+                self._journal_bytes = parked.journal_bytes + sum(map(len, texts))
+                self._last_suffix = self._suffix_at_claim = record_suffix(texts[-1]) if texts else parked.last_suffix
+                return True
+        execution.close()
+        self._use(self._new_execution())
+        return False
+
     async def _replay(self) -> Mismatch | None:
         """Replay the journal as of the claim, or return the mismatch if one is already known."""
         claim, execution = self._claim, self._execution
         texts, claim.journal = claim.journal, []
         last = texts[-1] if texts else ""
+        self._journal_bytes = sum(map(len, texts))
         replay = execution.loading(texts)
         records: list[dict[str, Any]] = []
         if MARK in "".join(texts):
@@ -513,6 +595,7 @@ class RunActivation:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             input_is_utf8, since = True, time.monotonic()
             async for page in self._mesh.journal.pages(self._id, claim.length):
+                self._journal_bytes += sum(map(len, page))
                 for last in page:
                     input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
                     records.append(read_record(last))
@@ -531,7 +614,7 @@ class RunActivation:
         await self._services.loop_budget.work(replay)
         return None
 
-    async def _commit(self, then: str, value: Any) -> tuple[str, bool]:
+    async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
@@ -546,6 +629,8 @@ class RunActivation:
             encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
         notes = head_effects(execution, then, alone=bool(effects) and not records, suspected=suspected)
+        if self._cache_result and then != "continue":
+            notes.append(Effect("wake_up", "", (self._cache_result,)))
         self._commit_number += 1
         commit = Commit(
             self._id,
@@ -556,7 +641,7 @@ class RunActivation:
             then,
             value,
             encoded,
-            [*effects, *notes, *self._steps.failures(records)],
+            [*effects, *notes, *more_notes, *self._steps.failures(records)],
             self._workflow.retention,
         )
         if commit.weight > codec.MAX_BYTES:
@@ -596,6 +681,7 @@ class RunActivation:
                 raise
         if records:
             self._last_suffix = record_suffix(commit.records[-1])
+            self._journal_bytes += sum(map(len, commit.records))
             await self._services.loop_budget.work(self._execution.committing(records))
 
     def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
@@ -648,6 +734,7 @@ class RunActivation:
                 await self._reserve_for_values(texts)
                 await self._fetch_large_values(records)
             self._last_suffix = record_suffix(texts[-1])
+            self._journal_bytes += sum(map(len, texts))
             await self._services.loop_budget.work(self._execution.telling(records or texts))
 
     def _next_state(self) -> tuple[str, Any]:
@@ -767,4 +854,9 @@ class RunActivation:
         self._release_memory()
         self._services.suspects.end(self._claim)
         self._steps.close()
-        self._execution.close()
+        if self._parked is None:
+            self._execution.close()
+        else:
+            # That function refers to this activation.
+            self._execution.commands.defers_invalid_values = bool
+            self._services.cache.put(self._parked)

@@ -8,13 +8,14 @@ import logging
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.claiming.outcome import Release
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
+from streammesh.agent.runs.execution_cache import DEFAULT_SIZE_BYTES, ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import ActivationServices, RunActivation
@@ -46,6 +47,13 @@ STORAGE_RETRY_DELAY_S = (1.0, 5.0)
 _log = logging.getLogger("streammesh.agent")
 
 
+class RunMemory(NamedTuple):
+    """The memory options of `Agent`, in bytes. None selects the default."""
+
+    journal_budget: int | None
+    run_cache: int | None
+
+
 class RunExecutor:
     """Executes the runs that the agent ``me`` has claimed. ``threads`` is the number of threads for local steps."""
 
@@ -60,12 +68,15 @@ class RunExecutor:
         wakeup: MaintenanceWakeup,
         around: Around,
         inject: Callable[[Callable[..., Any]], Callable[..., Any]],
-        journal_budget: int | None,
+        memory: RunMemory,
     ) -> None:
         self._me = me
         self._mesh = mesh
         self._settler = settler
         self.slots = settler.slots
+        # Tests replay every wake-up, so that they find code that is not deterministic.
+        in_test = mesh.store.movable or mesh.store.in_test
+        cache_size = DEFAULT_SIZE_BYTES if memory.run_cache is None else memory.run_cache
         self.services = ActivationServices(
             mesh,
             me,
@@ -79,11 +90,12 @@ class RunExecutor:
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
             0.005 if mesh.store.movable else LINGER_S,
             asyncio.Semaphore(MAX_CONCURRENT_READS),
-            JournalMemory(journal_budget or JOURNAL_BUDGET_BYTES),
+            JournalMemory(memory.journal_budget or JOURNAL_BUDGET_BYTES),
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me),
             ChunkWriter(mesh, me),
             settler.storage_waits,
+            ExecutionCache(0 if in_test else cache_size),
         )
         self._claims: dict[str, RunClaim] = {}
         self._activations: dict[RunClaim, RunActivation] = {}
@@ -184,6 +196,7 @@ class RunExecutor:
         self._settler.settle(claim, Release())
 
     async def close(self) -> None:
-        """Shut down the step threads and the chunk writer."""
+        """Free the cached executions, and shut down the step threads and the chunk writer."""
+        self.services.cache.close()
         self.services.threads.close()
         await self.services.chunks.close()

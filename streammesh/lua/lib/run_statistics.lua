@@ -1,4 +1,5 @@
--- Run durations and failed local steps, for metrics. The fields are in `{mesh}:tally:<workflow>`, and only increase.
+-- Run durations, failed local steps and uses of the run cache, for metrics. The fields are in
+-- `{mesh}:tally:<workflow>`, and only increase.
 -- Uses record_index
 
 -- The inverse of `iso`. Returns nil for anything but a timestamp.
@@ -29,7 +30,7 @@ local function count_duration(head, now)
   soft('HINCRBY', tally, 'duration_ms', text(took))
 end
 
-local function count_failed_steps(id, count)
+local function count_for_workflow(id, field, count)
   local run = redis.call('HMGET', TAG .. 'run:' .. id, 'capability', 'version')
-  soft('HINCRBY', TAG .. 'tally:' .. versioned_name(run[1], run[2]), 'failed_steps', count)
+  soft('HINCRBY', TAG .. 'tally:' .. versioned_name(run[1], run[2]), field, count)
 end

@@ -71,6 +71,12 @@ class Execution:
         """Whether the workflow and its cleanup have finished."""
         return self.lifecycle.done
 
+    @property
+    def can_catch_up(self) -> bool:
+        """Whether `catching_up` may be called. Forks and retried runs depend on an index of their whole journal."""
+        cursor, outbox = self.cursor, self.outbox
+        return not (cursor.fork or cursor.retry or outbox.records or outbox.effects or outbox.starts or self.done)
+
     def ending(self) -> tuple[str, Any]:
         """Return how the finished workflow ended. See `Lifecycle.ending`."""
         return self.lifecycle.ending()
@@ -102,13 +108,26 @@ class Execution:
         except (TypeError, PayloadError) as error:
             work = self._reject_input(error)
         # Entering the loop costs as much as feeding a record, so enter it once per slice.
-        next_slice = partial(next, self._feeding_all(work, notifications), False)
+        next_slice = partial(next, self._beginning(work, notifications), False)
         while self.loop.within(next_slice):
             yield
         if self.cursor.fork and (effects := self.cursor.fork.again()) is not None:
             self._reissue("reissued", effects)
         if self.cursor.retry and (effects := self.cursor.retry.unsent(ended=self.done)) is not None:
             self._reissue("resent", effects)
+
+    def catching_up(self, records: list[dict[str, Any]]) -> Iterator[None]:
+        """Continue a parked execution with the records appended since, which may include other executions' commands.
+
+        After NonDeterminism, only a replay from the start shows whether the code matches the journal.
+        """
+        notifications = self.cursor.extend(records)
+        # Their outcomes were recorded before the run parked.
+        self.commands.doubts.clear()
+        self.commands.check_progress()
+        next_slice = partial(next, self._feeding_all(notifications), False)
+        while self.loop.within(next_slice):
+            yield
 
     def telling(self, texts: list[str] | list[dict[str, Any]]) -> Iterator[None]:
         """Feed the records that others have appended since the last read, as JSON or parsed."""
@@ -162,10 +181,13 @@ class Execution:
             effects.append(Effect("status", "status", (self.commands.status.set({}),)))
         outbox.put_back([record], effects)
 
-    def _feeding_all(self, work: Coroutine[Any, Any, Any], records: list[dict[str, Any]]) -> Iterator[bool]:
+    def _beginning(self, work: Coroutine[Any, Any, Any], records: list[dict[str, Any]]) -> Iterator[bool]:
         """Start the workflow and feed the records. Yield True after each slice."""
         for _ in self._settling(partial(self.lifecycle.begin, work)):
             yield True
+        yield from self._feeding_all(records)
+
+    def _feeding_all(self, records: list[dict[str, Any]]) -> Iterator[bool]:
         count, until = 0, time.monotonic() + SLICE_S
         for record in records:
             if count == RECORDS_PER_SLICE or time.monotonic() > until:

@@ -34,6 +34,8 @@ MAX_COMMANDS = 20_000
 COMMANDS = frozenset(
     ("call", "auction", "timer", "child", "begin", "patched", "step", "vote", "collect", "ask", "hold")
 )
+#: The records that reach an open run from outside.
+ANSWERS = frozenset(("done", "failed", "fired", "signal", "cancel"))
 #: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
 OLD_WAY = "unpatched/"
 #: The paths of the marks that keep agents of earlier releases from executing a retried run. 0.3 wrote the first.

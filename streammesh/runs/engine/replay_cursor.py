@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from operator import itemgetter
 from typing import Any, NamedTuple, Self
 
+from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import COMMANDS, OLD_WAY, RETRY_MARKS, is_told, named
+from streammesh.runs.engine.journal_records import ANSWERS, COMMANDS, OLD_WAY, RETRY_MARKS, is_told, named
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 
@@ -99,6 +100,25 @@ class ReplayCursor:
         self.delivered_before = max(inherited, sum(map(is_told, records[1 : self.read])) if self.read else -1)
         notifications = [record for record in records[1:] if is_told(record)]
         self.ended_after = len(notifications) - 1 if records[-1]["what"] == "end" else -1
+        return notifications
+
+    def extend(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Index the records that were appended while this execution was parked, and return their notifications.
+
+        Raises NonDeterminism if only a replay from the start can interpret them.
+        """
+        commands = {record["path"]: record for record in records if record["what"] in COMMANDS}
+        if any(record["after"] <= self.consumed or path in RETRY_MARKS for path, record in commands.items()):
+            raise NonDeterminism("the journal has a new command at a point that this execution has passed")
+        notifications = [record for record in records if is_told(record)]
+        if any(record["what"] not in COMMANDS and record["what"] not in ANSWERS for record in records):
+            raise NonDeterminism("the run has ended or was retried while this execution was parked")
+        self.known |= commands
+        self._expected = deque(sorted(commands.values(), key=itemgetter("after")))
+        if self._expected:
+            self.last_command_after = self._expected[-1]["after"]
+        self.delivered_before = self.consumed + sum(map(is_told, records[: max(0, self.read - self.seen)]))
+        self.seen += len(records)
         return notifications
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Coroutine
+from contextvars import Context, copy_context
 from typing import Any
 from weakref import WeakSet
 
@@ -58,7 +59,9 @@ class RunTask(asyncio.Task[Any]):
     ) -> None:
         self.scope = scope
         self._number = number
-        super().__init__(work, loop=loop, name=name, context=context)
+        #: `Task.get_context` needs Python 3.12.
+        self.context: Context = copy_context() if context is None else context
+        super().__init__(work, loop=loop, name=name, context=self.context)
 
     @property
     def error(self) -> BaseException | None:

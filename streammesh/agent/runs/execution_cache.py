@@ -1,0 +1,120 @@
+"""Keeps the executions of parked runs that have long journals, so that a wake-up feeds only the new records.
+
+Wake-ups are not routed. If other agents have executed the run in between, the cached execution catches up with their
+records. That requires that the journal has only grown. As proof, the commit that parks the run stores a random token in
+the run's record, so the token is lost with any data that Redis loses. See `Journal.has_only_grown`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs.inherited_state import InheritedState
+from streammesh.runs.engine.execution import Execution
+from streammesh.runs.run_store import RECORD_OVERHEAD_BYTES, Journal
+from streammesh.serialization.large_reference import MARK
+
+DEFAULT_SIZE_BYTES = 64 * 1024 * 1024
+#: A shorter journal is cheap to replay, so its run uses no memory while it is parked.
+MIN_RECORDS = 32
+#: An execution is freed after this long, because another agent may have finished its run.
+KEEP_S = 600.0
+#: An execution takes up to this multiple of its journal's weight, plus the objects that the workflow builds.
+MEMORY_FACTOR = 2
+#: More new records than this need a reservation of memory, which a replay makes.
+MAX_UNSEEN_BYTES = 1024 * 1024
+
+_log = logging.getLogger("streammesh.agent")
+
+
+@dataclass(slots=True, eq=False)
+class ParkedExecution:
+    """An idle execution, with the size and the end of the records that it has seen, and the state that it inherited."""
+
+    execution: Execution
+    token: str
+    journal_bytes: int
+    last_suffix: bytes
+    inherited: InheritedState
+
+    @property
+    def weight(self) -> int:
+        """The journal's estimated memory, as in `Journal.weigh`."""
+        return self.journal_bytes + self.execution.cursor.seen * RECORD_OVERHEAD_BYTES
+
+    async def read_unseen(self, journal: Journal, claim: RunClaim) -> list[str] | None:
+        """Return the records that were appended since the run parked, or None if the run has to be replayed."""
+        id, cursor = self.execution.id, self.execution.cursor
+        texts = claim.journal[cursor.seen :]
+        if claim.length:
+            async with aclosing(journal.pages(id, claim.length, start=cursor.seen)) as pages:
+                async for page in pages:
+                    texts += page
+                    if sum(map(len, texts)) > MAX_UNSEEN_BYTES:
+                        return None
+        if cursor.seen + len(texts) != (claim.length or len(claim.journal)) or any(MARK in text for text in texts):
+            return None
+        # Check last, so that the answer covers the records above.
+        return texts if await journal.has_only_grown(id, self.token, cursor.start.generation) else None
+
+
+class ExecutionCache:
+    """Holds an estimated ``size`` bytes of executions, and evicts the one that has been parked longest."""
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._entries: dict[str, tuple[ParkedExecution, int, asyncio.TimerHandle]] = {}
+        self.used = 0
+
+    def covers(self, execution: Execution) -> bool:
+        """Return whether the cache is on, and the execution's journal is long enough to be worth keeping."""
+        return self._size > 0 and execution.cursor.seen >= MIN_RECORDS
+
+    def accepts(self, parked: ParkedExecution) -> bool:
+        """Return whether an execution can continue later, and takes at most a quarter of the cache."""
+        return (
+            parked.weight * MEMORY_FACTOR <= self._size // 4
+            and parked.execution.can_catch_up
+            and not parked.inherited.process_has_changed()
+        )
+
+    def put(self, parked: ParkedExecution) -> None:
+        """Take ownership of an execution."""
+        size, id = parked.weight * MEMORY_FACTOR, parked.execution.id
+        self.evict(id)
+        self._entries[id] = parked, size, asyncio.get_running_loop().call_later(KEEP_S, self.evict, id)
+        self.used += size
+        while self.used > self._size:
+            self.evict(next(iter(self._entries)))
+
+    def peek(self, id: str) -> ParkedExecution | None:
+        """Return the run's execution, which stays in the cache."""
+        entry = self._entries.get(id)
+        return entry[0] if entry else None
+
+    def take(self, id: str) -> ParkedExecution | None:
+        """Remove and return the run's execution. The caller must close it."""
+        if id not in self._entries:
+            return None
+        parked, size, expiry = self._entries.pop(id)
+        expiry.cancel()
+        self.used -= size
+        return parked
+
+    def evict(self, id: str) -> None:
+        """Free the run's execution, if there is one."""
+        if (parked := self.take(id)) is not None:
+            try:
+                parked.execution.close()
+            except Exception:
+                _log.exception("run=%s could not be removed from the run cache", id)
+
+    def close(self) -> None:
+        """Free all executions, and accept no more."""
+        self._size = 0
+        for id in [*self._entries]:
+            self.evict(id)
