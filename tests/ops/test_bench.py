@@ -31,8 +31,8 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str) -> None:
     assert figures
     for figure in figures:
         assert len(figure.values) >= 1
-        # A difference between two looks at the memory of a server.
-        assert figure.value >= 0 or figure.name == "memory after the retention"
+        # Memory figures are differences. At this size, a shrinking client buffer outweighs the tasks.
+        assert figure.value >= 0 or (group == "memory" and figure.unit.startswith("bytes"))
         if figure.name.startswith(("lost", "settled twice", "records after")):
             assert figure.met, figure
 
