@@ -143,6 +143,9 @@ class DirectoryStorage(ExternalStorage):
         file = await self._call(lambda: _opened(path, start), key)
         return None if file is None else blocks(file)
 
+    async def exists(self, key: str) -> bool:
+        return await self._call((self._root / self._path(key)).exists, key)
+
     async def delete(self, key: str) -> None:
         path = self._root / self._path(key)
         await self._call(lambda: path.unlink(missing_ok=True))
