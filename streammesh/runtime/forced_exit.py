@@ -348,6 +348,9 @@ def _leftovers(before: Collection[Joinable]) -> frozenset[Joinable]:
                 # Its child threads, such as a timer that reschedules itself, then inherit the daemon flag.
                 worker._daemonic = True  # type: ignore[attr-defined]
         for worker in found:
+            # A thread that is still starting is listed, but cannot be joined yet.
+            while isinstance(worker, threading.Thread) and not worker.is_alive() and worker in threading.enumerate():
+                time.sleep(0.001)
             worker.join(max(0.0, deadline - time.monotonic()))
     return frozenset(worker for worker in leftovers if worker.is_alive())
 
