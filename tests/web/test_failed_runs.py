@@ -10,6 +10,7 @@ from html import unescape
 import pytest
 
 from streammesh import Mesh
+from streammesh.errors import RunFailed
 from streammesh.web.pages import bulk_acts, failed_runs
 from tests.cli.conftest import Cli
 from tests.support.payment_outage import Outage, outage
@@ -126,10 +127,15 @@ async def test_console_warns_that_retrying_a_child_run_does_not_resume_its_paren
     await outage.reaches("o-1:pay", "succeeded")
 
 
-async def test_console_suggests_forking_a_run_if_a_retry_would_rerun_no_step(browser: Browser, outage: Outage) -> None:
+async def test_console_suggests_forking_a_run_if_a_retry_would_rerun_no_step(
+    mesh: Mesh, browser: Browser, outage: Outage
+) -> None:
     await outage.start("buggy", "b-1")
     preview = await browser.get("/failed/retry")
     report = await browser.submit("/failed/retry", *preview.hidden)
+    # Only a failed run can be retried again.
+    with pytest.raises(RunFailed):
+        await mesh.run("b-1").result(30)
     for page in (preview, report, await browser.submit("/runs/b-1", act="retry")):
         for words in ("step runs again", "fails the same way", "streammesh run fork b-1 --from"):
             assert words in page.words
