@@ -223,7 +223,7 @@ def _count(line: Line) -> None:
 
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
-    helped([sys.executable, "-m", "tests.chaos"], [word for word in line.words[3:] if word[0] == "-"])
+    helped([sys.executable, "-m", line.words[2]], [word for word in line.words[3:] if word[0] == "-"])
 
 
 @held("pip install '.[all]'")
