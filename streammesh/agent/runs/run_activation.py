@@ -471,7 +471,7 @@ class RunActivation:
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
 
     def _dead_wait_error(self, path: str) -> NonDeterminism:
-        # A cached execution does not keep the records of its own commands.
+        # The cursor lacks the commands that a cached execution issued before it parked.
         record = self._execution.cursor.known.get(path)
         return NonDeterminism(
             f"the code waits for {named(record) if record else 'the command'} at path {path!r}, but the journal "
