@@ -201,6 +201,25 @@ def sentinels(tmp_path: Path) -> Iterator[Sentinels]:
         yield found
 
 
+@pytest.mark.parametrize("fault", [killed, frozen])
+@pytest.mark.full
+async def test_work_continues_after_a_sentinel_failover(
+    sentinels: Sentinels, namespace: str, fault: Callable[[Server], Callable[[], None]]
+) -> None:
+    # With the default durability, a failover may lose the tasks that no replica has received.
+    async with working(sentinels.url, namespace, "replica") as work:
+        await work.go_on(0.5)
+        old = sentinels.primary()
+        heal = fault(old)
+        await work.go_on(4.0)
+        assert await work.judged() == (0, 0)
+        assert sentinels.primary() is not old
+        # The old server returns as a second primary, until the sentinels demote it.
+        heal()
+        await work.go_on(1.0)
+        assert await work.judged() == (0, 0)
+
+
 @pytest.mark.full
 async def test_work_continues_when_all_sentinels_are_down(sentinels: Sentinels, namespace: str) -> None:
     async with working(sentinels.url, namespace) as work:

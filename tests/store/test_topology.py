@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from tests.support.closed_port import CLOSED, closed_address
 from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
-from tests.support.steady_work import frozen, killed, working
+from tests.support.steady_work import working
 from tests.support.topologies import Cluster, Sentinels, ask
 
 
@@ -124,26 +124,6 @@ async def test_client_switches_to_the_new_primary_even_if_the_demoted_primary_st
     finally:
         for server in servers:
             server.kill()
-
-
-@pytest.mark.parametrize("fault", [killed, frozen])
-@pytest.mark.full
-async def test_work_continues_after_a_sentinel_failover(
-    sentinels: Sentinels, namespace: str, fault: Callable[[Server], Callable[[], None]]
-) -> None:
-    async with working(sentinels.url, namespace) as work:
-        await work.go_on(0.5)
-        primary = sentinels.primary()
-        heal = fault(primary)
-        await work.go_on(4.0)
-        await eventually(lambda: sentinels.primary() is not primary, 20)
-        # Clients have followed. Before, the old one would still take tasks, and lose them when it becomes a replica.
-        await eventually(lambda: len(work.at[0]) > 1, 20)
-        heal()
-        await work.finished()
-        # Sentinels need a second to notice, and about one more to agree.
-        assert work.gap(0) < 5.0
-        assert set(work.done) == set(work.sent)
 
 
 async def test_stalled_slot_migration_is_named_in_the_error(cluster: Cluster, namespace: str) -> None:

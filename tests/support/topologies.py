@@ -229,7 +229,8 @@ class Sentinels(_ServerGroup):
             node.start()
         for node in others:
             ask(node, "REPLICAOF", "127.0.0.1", first.port)
-        eventually_sync(lambda: ask(first, "INFO", "replication").count("state=online") == len(others), timeout=20)
+        # The primary lists a replica as online while that replica is still loading the snapshot.
+        eventually_sync(lambda: all(ask(node, "ROLE")[3] == "connected" for node in others), timeout=20)
         ids = {port: sha1(str(port).encode()).hexdigest() for port in self.ports}
         for port in self.ports:
             lines = [
