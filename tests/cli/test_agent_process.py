@@ -16,6 +16,7 @@ from streammesh.agent.process import DUPLICATE_SIGNAL_S
 from tests.cli.conftest import APP, ROOT, Cli, Process, Spawner
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually_sync
+from tests.support.servers import free_port
 
 #: This app has no main guard, so it would start its agent on import.
 STARTED = """
@@ -334,11 +335,7 @@ def test_dev_ephemeral_removes_its_data_on_exit(spawn: Spawner, tmp_path: Path) 
 
 
 def test_dev_can_listen_on_a_tcp_port_with_a_password(spawn: Spawner, tmp_path: Path) -> None:
-    import socket
-
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     process = dev(spawn, tmp_path, "--port", str(port), "--agents", "2")
     assert f"server   redis://127.0.0.1:{port}" in process.out
     password = (tmp_path / ".streammesh/password").read_text().strip()

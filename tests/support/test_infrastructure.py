@@ -8,8 +8,12 @@ import pytest
 import redis
 
 from tests.support.eventually import eventually, eventually_sync
-from tests.support.servers import FLAVOURS, Server
+from tests.support.servers import FLAVOURS, Server, free_port
 from tests.support.skips import require_server
+
+
+def test_free_port_is_not_given_out_again_before_its_server_starts() -> None:
+    assert len({free_port() for _ in range(400)}) == 400
 
 
 async def test_eventually_returns_the_first_true_value_of_an_async_or_plain_condition() -> None:
