@@ -124,8 +124,9 @@ def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = No
 
 def _json_digest(value: Any, **options: Any) -> str:
     text = codec.encode(value, sort=True, limit=codec.MAX_VALUE_BYTES)
-    options = {name: option for name, option in options.items() if option}
-    return _digest(text + b"\n" + codec.encode(options, sort=True) if options else text)
+    if any(options.values()):
+        text += b"\n" + codec.encode({name: option for name, option in options.items() if option}, sort=True)
+    return _digest(text)
 
 
 def _split(arguments: list[Any]) -> list[Any]:
@@ -134,7 +135,7 @@ def _split(arguments: list[Any]) -> list[Any]:
         (value,) = arguments
         if type(value) is dict:
             return [*islice(value.values(), _MAX_PARTS)]
-        if (fields := fields_of(type(value))) is not None:
+        if type(value) not in _SCALARS and (fields := fields_of(type(value))) is not None:
             return [getattr(value, name, None) for name in islice(fields, _MAX_PARTS)]
     return arguments[:_MAX_PARTS]
 

@@ -99,9 +99,9 @@ def maker() -> tuple[str, Any]:
     """Identify a task's creator: ('as_completed', awaitables), ('wait_for', None) or ('', None)."""
     frame: FrameType | None = sys._getframe(2)
     for _ in range(5):
-        if frame is None or frame.f_code.co_filename not in _TASK_CREATOR_FILES:
+        if frame is None or (code := frame.f_code).co_filename not in _TASK_CREATOR_FILES:
             break
-        name = frame.f_code.co_name
+        name = code.co_name
         if name in ("wait_for", "waited_for"):
             return "wait_for", None
         if name == "as_completed":

@@ -30,14 +30,17 @@ class Effect:
     verb: str
     path: str
     args: tuple[Any, ...] = ()
+    _size: int = field(default=0, init=False, repr=False, compare=False)
 
     @property
     def size(self) -> int:
-        """The approximate size in bytes."""
-        size = 100
-        for arg in self.args:
-            if isinstance(arg, _STRINGS):
-                size += len(arg)
+        """The approximate size in bytes. It is computed once, because a commit is weighed several times."""
+        if not (size := self._size):
+            size = 100
+            for arg in self.args:
+                if isinstance(arg, _STRINGS):
+                    size += len(arg)
+            self._size = size
         return size
 
 
