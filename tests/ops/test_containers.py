@@ -122,15 +122,14 @@ def test_example_workflow_survives_a_killed_container_and_compose_down_drains_th
     # Its folder is all that the reader reads.
     project.streammesh("call", "read-document", "path=/etc/passwd", good=(1,))
 
-    # Nobody comes in without the password, and nobody gets out.
+    # Redis requires the password, and agents cannot reach other networks.
     server = f"{project.name}-valkey-1"
     assert "NOAUTH" in docker("exec", server, "valkey-cli", "ping")
     ask = "REDISCLI_AUTH=$(cat /run/streammesh/password) valkey-cli --user streammesh"
     assert "NOPERM" in docker("exec", server, "sh", "-c", f"{ask} flushall")
-    _, *routes = project("exec", "-T", "critic", "cat", "/proc/net/route").splitlines()
-    destinations = [route.split()[1] for route in routes]
-    assert destinations
-    assert "00000000" not in destinations, "the container has a default route"
+    # The routing table proves nothing: before Docker 25, an internal network has a default route behind a firewall.
+    networks = json.loads(docker("inspect", f"{project.name}-critic-1"))[0]["NetworkSettings"]["Networks"]
+    assert [network["Internal"] for network in json.loads(docker("network", "inspect", *networks))] == [True]
 
     project("stop", "--timeout", "60")
     ended = project.containers()
