@@ -50,7 +50,8 @@ class Callgrind:
 
 def instructions(profile: bytes) -> int:
     """Return the total of a callgrind profile."""
-    total = re.search(rb"^totals: (\d+)", profile, re.MULTILINE)
+    # The line `totals` can include some instructions from before `zero`.
+    total = re.search(rb"^summary: (\d+)", profile, re.MULTILINE)
     if total is None:
         raise RuntimeError("callgrind wrote a profile without a total; check the free disk space")
     return int(total[1])
