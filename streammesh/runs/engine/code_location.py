@@ -16,6 +16,8 @@ from streammesh.wire.text_checks import utf8_safe
 
 _PACKAGE_DIR, _STDLIB_DIR = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
 _TASK_CREATOR_FILES = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "stdlib_patches.py"))
+#: The packages of the frames between a workflow and the copying of its step's arguments.
+_STEP_PACKAGES = frozenset(f"streammesh.{name}" for name in ("runs", "runs.engine", "runs.step_arguments", "runtime"))
 
 
 def is_ours(code: CodeType) -> bool:
@@ -62,10 +64,13 @@ def inside(frame: FrameType | None) -> str:
 
 def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
     """Yield the frames of workflow code, from ``frame`` outwards."""
-    # Read `f_code` only once, because each read runs the process's audit hooks.
-    while frame is not None and (code := frame.f_code).co_name != "within":
-        if _is_own_file(code.co_filename):
-            yield frame
+    while frame is not None:
+        # Each read of `f_code` runs the process's audit hooks.
+        if frame.f_globals.get("__package__") not in _STEP_PACKAGES:
+            if (code := frame.f_code).co_name == "within":
+                return
+            if _is_own_file(code.co_filename):
+                yield frame
         frame = frame.f_back
 
 
