@@ -116,9 +116,11 @@ end
 -- answers, or '' for signals and cancellations. If that command is no longer open, the run is not told. If `target` is
 -- given, the command must match it, because a restarted run may reuse the path for another command.
 -- Returns 'told', 'woken', 'closed' or 'duplicate'. The first two also return the command's target.
-local function tell_run(id, path, record, now, target)
+-- If the agent `caller` executes the run, the script must notify it in its reply: the journal's length comes third.
+local function tell_run(id, path, record, now, target, caller)
   local key = TAG .. 'run:' .. id
-  local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins')
+  local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins', 'agent',
+    'paused')
   local state = run and run[1]
   if not state or state == 'succeeded' then return 'closed' end
   local closed = state == 'failed' or state == 'cancelled'
@@ -140,8 +142,18 @@ local function tell_run(id, path, record, now, target)
     wake(id, run[2], run[3], now, 'parked')
     return 'woken', run[5]
   end
-  if state == 'running' and run[4] then nudge(run[4], id, count, record) end
+  if state == 'running' and run[4] then
+    -- The record must not overtake the notification of a pause.
+    if caller and run[7] == caller and not run[8] then return 'told', run[5], count end
+    nudge(run[4], id, count, record)
+  end
   return 'told', run[5]
+end
+
+-- Makes the agent that executes a run read the journal, because a reply with a notification may have been lost.
+local function nudge_again(id)
+  local run = soft('HMGET', TAG .. 'run:' .. id, 'state', 'client')
+  if run and run[1] == 'running' and run[2] then nudge(run[2], id, soft('LLEN', TAG .. 'journal:' .. id) or 0) end
 end
 
 -- Records that the timer at `path` fired. Returns the result of `tell_run`.
