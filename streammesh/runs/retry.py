@@ -61,7 +61,9 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             verdict, about = "stopping", str(error)
         if verdict == "missing":
             owner, path = about.split(" ")
-            raise rejection(owner, f"the record of its step {path} has expired, so the step may have succeeded", path)
+            raise rejection(
+                owner, f"the record of its step {path} has expired, so it is unknown whether that step succeeded", path
+            )
         if time.monotonic() > until:
             what = about or "one of its children"
             raise RunConflict(f"run {id} cannot be retried yet: {what} is still running; try again when it has ended")
@@ -156,7 +158,9 @@ async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, 
     try:
         head = await journal.head(id, archive=False)
     except RunNotFound:
-        problem = f"its child {id} is no longer in Redis, and a new child would repeat the steps that have succeeded"
+        problem = (
+            f"its child {id} is no longer in Redis, and starting that child again would repeat its successful steps"
+        )
         raise rejection(parent.head.id, problem, path if is_live else plan.fork_path) from None
     if head.fields.get("parent") != parent.head.id:
         return

@@ -118,7 +118,7 @@ def _check_compensations(id: str, journal: JournalIndex, ending: Record | None, 
     else:
         # Compensations always run in a separate task, and the run waits for their outcomes.
         possible = any(scope_of(path) and (later is None or path in later) for path in journal.outcomes)
-        problem = "an earlier release ended it and did not record whether compensations ran" if possible else ""
+        problem = "an earlier streammesh release did not record whether compensations ran" if possible else ""
     if problem:
         raise rejection(id, problem, next(iter(journal.work), "PATH"))
 
@@ -128,11 +128,21 @@ def _check_repeatable(id: str, journal: JournalIndex, steps: Mapping[str, int]) 
     once = {record["path"] for record in journal.commands.values() if record["what"] == "begin" or "once" in record}
     for path, record in journal.work.items():
         if record["what"] == "begin" or (path in steps and "doubt" in record):
-            raise rejection(id, f"the outcome of its at-most-once step {path} is unknown", path)
+            raise rejection(
+                id,
+                f"the outcome of its at-most-once step {path} is unknown, so a retry could run that step twice",
+                path,
+            )
         if path in steps and path in once and "result" in record:
-            raise rejection(id, f"its at-most-once step {path} has succeeded and would run again", path)
+            raise rejection(
+                id, f"its at-most-once step {path} has already succeeded, and a retry would run that step again", path
+            )
         if path in steps and (record["what"], record["name"]) == ("step", "redis"):
-            raise rejection(id, f"the writes of its step {path} may have been partly applied", path)
+            raise rejection(
+                id,
+                f"its run.redis(…) step {path} may have applied some of its writes, and a retry would repeat them",
+                path,
+            )
 
 
 def _check_later_steps(
@@ -149,21 +159,31 @@ def _check_later_steps(
         if "result" not in outcome:
             continue
         if timeout and command["after"] >= timeout[1] and scope_of(path).startswith(scope_of(timeout[0])):
-            problem = f"after the failure, it handled the timeout {timeout[0]} and ran {path}, and the work that timed "
-            raise rejection(id, f"{problem}out could now succeed as well", fork_path)
+            problem = (
+                f"after the failure, the workflow handled the timeout {timeout[0]} and then ran {path}. "
+                f"In a retry, the work that timed out could succeed, so both that work and {path} would take effect"
+            )
+            raise rejection(id, problem, fork_path)
         # An error handler of the failure may run again.
         in_handler = command.get("handling") == "-" or command.get("handling") in retried
         if is_provable(command) or (in_handler and "once" not in command):
             continue
         reason = (
-            "it has an argument that cannot be compared, such as a client, or it is a library step without a retry_key"
+            "it either has an argument that cannot be compared, such as a client object, or is a library step "
+            "without a retry_key"
             if "args" in command
-            else "an earlier release recorded too little of its arguments"
+            else "an earlier release of streammesh did not record its arguments in full"
         )
-        problem = f"its step {path} succeeded after the failure, and could be confused with another call: {reason}"
+        problem = (
+            f"its step {path} succeeded after the failure and must not run twice. A retry could not recognize that "
+            f"step, because {reason}"
+        )
         raise rejection(id, problem, fork_path)
 
 
 def rejection(id: str, problem: str, path: str) -> RunConflict:
     """Return the error for a retry that is not safe."""
-    return RunConflict(f"run {id} cannot be retried: {problem}; start a fork: streammesh run fork {id} --from {path}")
+    return RunConflict(
+        f"run {id} cannot be retried: {problem}. To continue in a new run, start a fork: streammesh run fork {id} "
+        f"--from {path}"
+    )

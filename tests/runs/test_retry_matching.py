@@ -273,7 +273,7 @@ async def test_retry_stops_instead_of_repeating_a_successful_call_whose_argument
         await each("abcd", process)
 
     run = await bank.fail(mesh, serve, flow)
-    await assert_stopped(run, await bank.retry(run), "an argument that identifies the item")
+    await assert_stopped(run, await bank.retry(run), "they share an identifying argument")
     assert sorted(bank.effects) == list("abcd")
 
 

@@ -112,7 +112,9 @@ class CallMatcher:
                 self._work_moves |= scope != scope_of(call.path)
             self._catching_up.discard(scope)
             if not call.is_fixed_in_place and self._may_belong_elsewhere(call):
-                self.note_change(consumed, f"a result of {call.name[1]!r} that may belong to another equal call")
+                self.note_change(
+                    consumed, f"a result of {call.name[1]!r} that may belong to another call with the same arguments"
+                )
 
     def _at_same_place(self, path: str, name: Name, fields: Record, consumed: int) -> RecordedCall | None:
         call = self._in_place.get(path)
@@ -121,7 +123,7 @@ class CallMatcher:
         if compare(call.record, fields) is not Match.DIFFERENT:
             return call
         if self._is_at_stake(call) and call.record.get("run") not in self._children:
-            raise Ambiguous(call, "the arguments have changed since then, so the recorded result may be wrong")
+            raise Ambiguous(call, "The arguments have changed, so the recorded result may no longer apply")
         if "run" in fields and fields["run"] != call.record["run"]:
             self._changed_names.add(name)
             return None
@@ -149,8 +151,8 @@ class CallMatcher:
             if self._is_at_stake(call):
                 raise Ambiguous(
                     call,
-                    "the arguments of the two calls cannot be compared, or differ only in a default value or a "
-                    "module name",
+                    "The retry cannot tell whether these are the same call: either an argument cannot be compared, "
+                    "or only a default value or a module name differs",
                 )
         # Only the ID depends on this choice. An error handler may run again, and so may a failed call.
         return next((call for call in similar if call.outcome is None and not call.in_handler), None)
@@ -178,8 +180,8 @@ class CallMatcher:
         if following and following.once and following.succeeded and following.name == name:
             raise Ambiguous(
                 following,
-                "the arguments differ, so the recorded result cannot be reused, and an at-most-once step must not "
-                "run again",
+                "This at-most-once step must not run again, but its recorded result cannot be reused, because its "
+                "arguments have changed",
             )
         fixed = name in self._changed_names
         if scope in self._catching_up or not (fixed or self._change):
@@ -193,11 +195,8 @@ class CallMatcher:
         running = others() - {scope} if namesakes and not self._work_moves else set()
         for call in namesakes:
             if scope_of(call.path) not in running:
-                reason = "the arguments of the failed call have changed too" if fixed else self._change
-                raise Ambiguous(
-                    call,
-                    f"the two calls have different arguments, but may still be the same operation, because {reason}",
-                )
+                reason = "a fix to the failed call has changed this call too" if fixed else self._change
+                raise Ambiguous(call, f"The arguments differ, but possibly only because {reason}")
 
     def _check_same_item(self, path: str, name: Name, fields: Record) -> None:
         """Raise Ambiguous if a command shares an argument with the task's next successful call, and with no other.
@@ -228,8 +227,8 @@ class CallMatcher:
             if any(all(part not in others for _, others in made) for part in parts & earlier):
                 raise Ambiguous(
                     call,
-                    "the two calls seem to process the same item, because they share an argument that identifies the "
-                    "item, but another argument has changed",
+                    "Both calls seem to process the same item: they share an identifying argument, and differ in "
+                    "another argument",
                 )
 
     def _following(self, scope: str) -> RecordedCall | None:

@@ -118,21 +118,22 @@ class Commands:
             except Ambiguous as doubt:
                 self._stop_retry(
                     f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
-                    f"{doubt.earlier.path!r} before the retry; {doubt}"
+                    f"{doubt.earlier.path!r} before the retry. {doubt}"
                 )
 
     def _check_not_moved(self, what: str, name: str, path: str, recorded_at: str) -> None:
         if recorded_at:
             self._stop_retry(
-                f"the code issues {what} {name!r} at path {path!r}, but the journal has a call with these arguments at "
-                f"{recorded_at!r}, so results would reach the wrong calls"
+                f"{what} {name!r} is now at path {path!r}, but the call with the same arguments was recorded at path "
+                f"{recorded_at!r}, so recorded results would reach the wrong calls"
             )
 
     def _stop_retry(self, reason: str) -> NoReturn:
         id = self.cursor.id
         self.mismatch(
             f"the retry cannot continue safely: {reason}",
-            f"check what is left to do, then terminate the run and start a fork: streammesh run fork {id} --from STEP",
+            f"check which steps still need to run, then terminate the run and start a fork: streammesh run fork {id} "
+            "--from STEP",
         )
 
     def _unfinished_scopes(self) -> set[str]:
