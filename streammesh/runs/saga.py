@@ -121,7 +121,15 @@ class Saga:
         if isinstance(step, str):
             step = check_name(step, "capability")
             if len(args) > 1:
-                raise ConfigError(f"saga.undo({step!r}, …) takes one payload, or fields; it got {len(args)} payloads")
+                raise ConfigError(
+                    error_message(
+                        "saga-payloads",
+                        "saga.undo({step!r}, …) got {count} positional arguments after the capability name; pass the "
+                        "payload as one dict or as keyword arguments",
+                        step=step,
+                        count=len(args),
+                    )
+                )
             self._check(step, *args, **kwargs)
             compensation = _Compensation(self._with_current_arguments(self._call, step, args, kwargs))
         elif getattr(step, "__streammesh__", ()):

@@ -101,6 +101,10 @@ RELEASED_TEXTS = {
         "function called?)"
     ),
     # declarations/declared.py
+    "auction-option": (
+        "{name}= is an option of an auction, and {capability} has a parameter of that name; "
+        "give the payload as a dict, as in auction(…, {{{name!r}: …}})"
+    ),
     "too-many-arguments": "{name} takes {usage}; {count} positional values are given",
     "option-as-argument": (
         "{name} has no parameter {option}; give the option apart: {function}.with_options({option}=…)"
@@ -163,6 +167,7 @@ RELEASED_TEXTS = {
     "redis-nan": "NaN is no number that run.redis can write; use text, or delete the key",
     "redis-encoding": "{text!r} cannot be sent: UTF-8 cannot carry it; encode it, for example as JSON",
     # runs/saga.py
+    "saga-payloads": "saga.undo({step!r}, …) takes one payload, or fields; it got {count} payloads",
     "saga-finished": (
         "this saga has ended well, and undoes nothing any more: a task goes on after its block; await it inside"
     ),

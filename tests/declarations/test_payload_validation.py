@@ -83,9 +83,9 @@ async def test_auction_rejects_an_option_that_collides_with_a_parameter_name(mes
         await run.auction(average, window=3)
 
     async with working(mesh, agent):
-        with pytest.raises(ConfigError, match="window= is an option of an auction"):
+        with pytest.raises(ConfigError, match="window= is ambiguous, because it is both an option of auction"):
             await mesh.auction(average, window=3)
-        with pytest.raises(RunFailed, match="window= is an option of an auction"):
+        with pytest.raises(RunFailed, match="window= is ambiguous, because it is both an option of auction"):
             await (await mesh.start(ask)).result(10)
         assert await (await mesh.auction(average, {"window": 3}, window=1)).result(10) == 3
 

@@ -21,7 +21,7 @@ from streammesh.wire.released_error_texts import RELEASED_TEXTS
 from tests.runs.released_errors import workflows
 
 JOURNALS = Path(workflows.__file__).parent
-CATCHING_WORKFLOWS = ("caught", "caught-more", "caught-rare")
+CATCHING_WORKFLOWS = ("caught", "caught-more", "caught-rare", "caught-payloads")
 NOT_PROVOKED = {
     # Only an invalid update causes these errors in a workflow, and they go to the update's caller.
     "invalid-field",

@@ -62,6 +62,10 @@ async def count() -> UUID:
 async def ship() -> None: ...
 
 
+@agent.capability("plan")
+async def plan(deadline: int) -> None: ...
+
+
 @agent.votes()
 async def first_option(ballot: Any) -> str:
     return ballot.options[0]
@@ -227,6 +231,15 @@ async def caught_more(run: Run) -> None:
 @agent.workflow("caught-rare")
 async def caught_rare(run: Run) -> None:
     await report_errors(run, rare_mistakes(run))
+
+
+@agent.workflow("caught-payloads")
+async def caught_payloads(run: Run) -> None:
+    async def undo_with_two_payloads() -> None:
+        async with run.saga() as saga:
+            saga.undo("double", 1, 2)
+
+    await report_errors(run, [undo_with_two_payloads, lambda: run.auction(plan, deadline=5)])
 
 
 async def report_errors(run: Run, calls: list[Callable[[], Any]]) -> None:
