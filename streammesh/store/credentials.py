@@ -143,8 +143,8 @@ class Credentials:
             auth: object = provider.get_credentials()
         except NotImplementedError:
             raise ConfigError(
-                f"{expected}; the provider must implement that method, because get_credentials_async() alone is not "
-                "enough"
+                "the credential provider does not implement get_credentials(), and get_credentials_async() alone is "
+                "not enough; add a get_credentials() method that returns (password,) or (username, password)"
             ) from None
         if not isinstance(auth, tuple | list) or len(auth) not in (1, 2) or not all(map(_is_text, auth)):
             raise ConfigError(f"{expected}, and each item must be a string")

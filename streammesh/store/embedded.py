@@ -266,9 +266,8 @@ def _open_private(path: Path, *, create: bool = True) -> IO[str]:
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise ConfigError(
-            f"{path} cannot be used: {error.strerror}; remove the file. The embedded server does not follow symlinks"
-        ) from None
+        cause = "it is a symlink; remove the link" if os.path.islink(path) else error.strerror
+        raise ConfigError(f"{path} cannot be used by the embedded server: {cause}") from None
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode) or status.st_uid != os.geteuid():
         os.close(fd)

@@ -175,7 +175,10 @@ class DirectoryStorage(ExternalStorage):
         def require_mounted() -> None:
             # An unmounted volume leaves an empty mount point. A reader of the marker expects that.
             if self.marked and key != MARKER and not (self._root / self.folder / MARKER).exists():
-                raise self.unavailable(f"its marker {self.folder}/{MARKER} has disappeared; mount the volume again")
+                raise self.unavailable(
+                    f"the marker file {self.folder}/{MARKER}, which identifies the mesh's storage, has disappeared; "
+                    "check that the volume is still mounted"
+                )
 
         try:
             if not self._root.is_dir():

@@ -56,7 +56,9 @@ class GuardedStorage(ExternalStorage):
             await self._check(need)
             # The check may have waited for Redis, while the storage got its volume back and hid the new object.
             if not await self.unguarded.exists(key):
-                raise self.unavailable(f"{key} disappeared after it was written; check that the storage has its volume")
+                raise self.unavailable(
+                    f"{key} disappeared after it was written; check that the storage volume is mounted"
+                )
 
     async def read(self, key: str, start: int = 0) -> AsyncGenerator[bytes, None] | None:
         async def counted(blocks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:

@@ -107,7 +107,10 @@ class StorageOwnership:
         try:
             return None if data is None else Marker.parse(data)
         except MeshError:
-            raise self._storage.unavailable(f"its marker {MARKER} is damaged. To replace it, run {_ADOPT}") from None
+            raise self._storage.unavailable(
+                f"the marker file {self._storage.folder}/{MARKER}, which identifies the mesh's storage, is damaged. "
+                f"To replace the file, run {_ADOPT}"
+            ) from None
 
     async def require_marker(self) -> None:
         """Raise StorageUnavailable if the marker has disappeared. Unlike `check`, this never waits for Redis."""
@@ -157,8 +160,9 @@ class StorageOwnership:
 
     def _no_marker(self) -> StorageUnavailable:
         return self._storage.unavailable(
-            f"it lacks this mesh's marker, {self._storage.folder}/{MARKER}, so it is not mounted or is not the mesh's "
-            f"storage. Mount it, or correct STREAMMESH_STORAGE_URL. After a move or a restore, run {_ADOPT}"
+            f"it lacks this mesh's marker file, {self._storage.folder}/{MARKER}. Either the volume is not mounted, or "
+            "this is the wrong storage. Mount the volume, or correct STREAMMESH_STORAGE_URL. After a move or a "
+            f"restore, run {_ADOPT}"
         )
 
     def _foreign(self, marker: Marker, *, moved: bool) -> StorageUnavailable:
@@ -188,8 +192,8 @@ class StorageOwnership:
             await self.note("claim", f"{server.id} {since}")
         if (left := number(since) + CLAIM_WAIT_S - now) > 0:
             raise ClaimPending(
-                f"Redis has restarted or failed over, so archiving to and deleting from {self._storage.where} are "
-                "paused while streammesh checks that no other Redis server still uses this storage. Try again in "
+                "Redis has restarted or failed over, so streammesh is checking that no other Redis server still uses "
+                f"the storage {self._storage.where}. Archiving and deletion are paused during the check. Try again in "
                 f"{left + 1:.0f} s"
             )
 

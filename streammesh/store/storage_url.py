@@ -18,5 +18,7 @@ def open_storage(url: object, namespace: str) -> ExternalStorage:
     try:
         from streammesh.store.s3_storage import S3Storage
     except ModuleNotFoundError as error:
-        raise ConfigError(f"S3 storage needs {error.name}; install the s3 extra of streammesh") from None
+        raise ConfigError(
+            f"S3 storage needs {error.name}; install the s3 extra: pip install '/path/to/streammesh[s3]'"
+        ) from None
     return S3Storage(url, namespace)

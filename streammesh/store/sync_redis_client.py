@@ -86,8 +86,9 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
         )
     if not plain.startswith(("redis://", "rediss://", "unix://")):
         raise InvalidURL(
-            f"RQ cannot use {redacted(url)}; RQ supports only redis://, rediss://, unix://, and redis+sentinel:// "
-            'without map=. Pass such a URL as agent.rq(url=…), and use isolation="process" instead of "rq"'
+            f"RQ cannot use {redacted(url)}; RQ supports only redis://, rediss://, unix:// and redis+sentinel:// "
+            '(without map=). If you use agent.rq(…), pass a supported URL as url=. If you use isolation="rq", switch '
+            'to isolation="process"'
         )
     return Redis.from_url(plain, **options)
 
@@ -122,6 +123,6 @@ def check_for_rq(url: str, *, workers: bool) -> None:
         except exceptions.NoPermissionError:
             raise Forbidden(
                 f"the user of {redacted(url)} lacks permissions that RQ needs; add the ACL rules {_RQ_ACL_RULES}. "
-                'Alternatively, use isolation="process" instead of "rq", and pass the URL of a permitted user as '
-                "agent.rq(url=…)"
+                'Alternatively, pass a permitted user\'s URL to agent.rq(url=…), or replace isolation="rq" with '
+                'isolation="process"'
             ) from None

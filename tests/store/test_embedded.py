@@ -140,9 +140,15 @@ def test_symlinks_in_the_directory_are_not_followed(tmp_path: Path, name: str) -
     folder.mkdir()
     victim.write_text("precious")
     (folder / name).symlink_to(victim)
-    with pytest.raises(ConfigError, match=rf"{folder}/{name} cannot be used: .* remove the file"):
+    with pytest.raises(ConfigError, match=rf"{folder}/{name} cannot be used .* it is a symlink; remove the link"):
         Embedded(folder, port=free_port()).start()
     assert victim.read_text() == "precious"
+
+
+def test_unopenable_file_that_is_not_a_symlink_is_reported_without_advice_to_remove_it(tmp_path: Path) -> None:
+    (tmp_path / "lock").mkdir()
+    with pytest.raises(ConfigError, match=r"/lock cannot be used by the embedded server: Is a directory$"):
+        Embedded(tmp_path).start()
 
 
 def test_socket_goes_in_a_private_temp_directory_if_the_data_path_is_too_long(
