@@ -446,7 +446,9 @@ class Agent:
 
         Raises `ConfigError` if the function has the wrong form.
         """
-        check_takes("around", function, 1, "one parameter, the Work, as in async def f(work): …; yield", yields=True)
+        check_takes(
+            "around", function, 1, "one parameter of type Work, as in `async def hook(work: Work): yield`", yields=True
+        )
         self.surroundings.append(function)
         return function
 
@@ -530,14 +532,14 @@ class Agent:
         and ``error`` (the text of the `BroadcastGap`).
         """
         check_decorator("on", type)
-        where, takes = f"messages of type {type!r}", "one parameter, the Message, as in async def f(message)"
+        where, takes = f"messages of type {type!r}", "one parameter of type Message, as in async def f(message)"
         check = partial(check_takes, where, count=1, takes=takes)
         return self._registering(self.listeners, check_type(type), where, check)
 
     def on_join(self, function: _Function) -> _Function:
         """Declare a callback that receives a `Membership`, in order, for each agent that joins while this agent
         runs."""
-        check_takes("on_join", function, 1, "one parameter, the Membership, as in async def f(membership)")
+        check_takes("on_join", function, 1, "one parameter of type Membership, as in async def f(membership)")
         self.watching.append((frozenset({"joined"}), function))
         return function
 
@@ -547,7 +549,7 @@ class Agent:
         The reason is ``left`` after a graceful shutdown, and ``expired`` after a missed lease. To read events from a
         time when this agent was not running, pass a cursor to `Mesh.members`.
         """
-        check_takes("on_leave", function, 1, "one parameter, the Membership, as in async def f(membership)")
+        check_takes("on_leave", function, 1, "one parameter of type Membership, as in async def f(membership)")
         self.watching.append((frozenset({"left", "died"}), function))
         return function
 
@@ -559,7 +561,8 @@ class Agent:
         """
         check_decorator("bids", capability)
         capability = check_name(capability, "capability")
-        where, takes = f"bids for capability {capability!r}", "one parameter, the CallForBids, as in async def f(call)"
+        where = f"bids for capability {capability!r}"
+        takes = "one parameter of type CallForBids, as in async def f(call)"
         return self._registering(self.bidders, capability, where, partial(check_takes, where, count=1, takes=takes))
 
     def votes(self, topic: str = "default") -> Callable[[_Function], _Function]:
@@ -570,7 +573,7 @@ class Agent:
         """
         check_decorator("votes", topic)
         topic = check_id(topic, "topic of votes")
-        where, takes = f"votes on topic {topic!r}", "one parameter, the Ballot, as in async def f(ballot)"
+        where, takes = f"votes on topic {topic!r}", "one parameter of type Ballot, as in async def f(ballot)"
         return self._registering(self.voters, topic, where, partial(check_takes, where, count=1, takes=takes))
 
     def include(self, other: Agent) -> None:

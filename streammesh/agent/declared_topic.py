@@ -36,8 +36,9 @@ class DeclaredTopic:
         topic = DeclaredTopic(check_name(name, "topic"), declared_below(function, "topic"))
         if any((other.name, other.target.name) == (topic.name, topic.target.name) for other in others):
             raise ConfigError(
-                f"the topic {topic.name!r} already starts {topic.target.name!r}, and cannot start the same workflow "
-                "or capability twice; put @agent.topic on only one version of a workflow, or rename the capability"
+                f"{topic.target.name!r} is already subscribed to the topic {topic.name!r}; remove the duplicate "
+                "@agent.topic. If a workflow has several versions, subscribe only one version. If a workflow and a "
+                "capability share this name, rename one of them"
             )
         return topic
 

@@ -408,9 +408,9 @@ class AgentRuntime:
             await parts.maintenance.finish_archiving()
             if lost() and await self._find_waiting(lost()):
                 raise MeshError(
-                    f"agent {parts.id} ended its burst with work remaining, because all its slots are occupied by "
-                    "handlers that ignored a cancellation; add a timeout to the blocking calls in those handlers, or "
-                    "use isolation='process'"
+                    f"agent {parts.id} stopped in burst mode with work remaining, because all its slots are occupied "
+                    "by handlers that ignored a cancellation; add a timeout to the blocking calls in those handlers, "
+                    "or use isolation='process'"
                 )
 
         working, stopped = unlisted(done()), unlisted(self._stop.wait())

@@ -276,8 +276,8 @@ def check_start(name: str, ready_file: Path | str | None) -> Path | None:
     """
     if declaring.get() is not None:
         raise ConfigError(
-            f"agent {name!r} cannot start while --app or a worker process imports its module; move the call that "
-            'starts it under `if __name__ == "__main__":`'
+            f"agent {name!r} cannot start while its module is being imported by --app or a worker process; move the "
+            'call that starts the agent under `if __name__ == "__main__":`'
         )
     if not isinstance(ready_file, str | os.PathLike | None):
         raise ConfigError(f"invalid ready_file={ready_file!r:.80}: expected a file path")

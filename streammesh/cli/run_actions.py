@@ -60,7 +60,7 @@ async def apply_action(
 
     if bool(ids) == (everything or any(filters.values())):
         raise click.UsageError(
-            f"select the runs to {action.verb} in one way only: give their IDs, a filter (such as --state, "
+            f"to select the runs to {action.verb}, give exactly one of these: their IDs, a filter (such as --state, "
             "--workflow, --header or --since), or --all"
         )
     selection = _Selection(mesh, out, action, perform, dry_run)

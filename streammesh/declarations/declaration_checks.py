@@ -89,8 +89,8 @@ def check_takes(
     for name in given if count == 1 and not hasattr(_inner(function), "__wrapped__") else ():
         if _is_payload(function, signature.parameters[name].annotation):
             raise ConfigError(
-                f"{where}: the type annotation of the parameter {name!r} suggests that it expects a payload, but this "
-                f"function does not receive one; expected a function that takes {takes}"
+                f"{where}: the parameter {name!r} is annotated as a payload, but the function is not called with a "
+                f"payload; expected a function that takes {takes}"
             )
 
 

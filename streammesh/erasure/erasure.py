@@ -102,7 +102,7 @@ class Erasure:
             for batch in _batches(list(names), 1000):
                 await self._store.command("HDEL", key, *batch)
         if damage := self._damage():
-            raise MeshError(f"the erasure is incomplete: everything else is erased, but {damage}")
+            raise MeshError(f"the erasure is incomplete: {damage}. All other matching data was erased")
         return self.summary(deleted, warnings)
 
     def summary(self, items: Iterable[Item], warnings: Sequence[str] = ()) -> Erased:
@@ -121,8 +121,9 @@ class Erasure:
         if not (self._archive and self._store.external and (damaged := self._archive.unidentified())):
             return ""
         return (
-            f"{len(damaged)} archived runs in {self._store.external.where} are damaged, so their owner is unknown: "
-            f"{', '.join(damaged[:10])}{', …' if len(damaged) > 10 else ''}; inspect them, and delete or restore them"
+            f"{len(damaged)} archived runs in {self._store.external.where} are damaged, so erase cannot tell whether "
+            f"they match: {', '.join(damaged[:10])}{', …' if len(damaged) > 10 else ''}; inspect them, and delete or "
+            "restore them"
         )
 
     async def _check_storage(self) -> None:

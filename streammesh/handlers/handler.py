@@ -384,19 +384,19 @@ def _check_importable(where: str, isolation: str, function: Callable[..., Any]) 
     if name and "<" not in name and (bound is None or isinstance(bound, type)):
         if is_shadowed(function) and not _is_being_imported(function.__module__):
             raise ConfigError(
-                f"{where}: with isolation={isolation!r} another process imports {place(function)}, but {SHADOWED}"
+                f"{where}: isolation={isolation!r} makes a worker process import {place(function)}, but {SHADOWED}"
             )
         main = sys.modules.get("__main__")
         if function.__module__ != "__main__" or getattr(main, "__spec__", None) or hasattr(main, "__file__"):
             return
         raise ConfigError(
-            f"{where}: with isolation={isolation!r} another process imports the function, so the function cannot be "
+            f"{where}: isolation={isolation!r} needs a function that a worker process can import, but {name} was "
             f"defined at an interactive prompt; move {name} into a module"
         )
     target = f"{getattr(function, '__module__', '?')}:{name or type(function).__name__}"
     raise ConfigError(
-        f"{where}: with isolation={isolation!r} another process imports the function, but cannot import "
-        f"{target}; use a def at the top level of a module"
+        f"{where}: isolation={isolation!r} runs the function in a worker process, which cannot import {target}; use a "
+        "def at the top level of a module"
     )
 
 

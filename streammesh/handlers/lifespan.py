@@ -64,9 +64,11 @@ class Lifespan:
                     given[parameter.name] = earlier.of(kind)
                 except LookupError:
                     where = f"lifespan {getattr(self.function, '__name__', self.function)}"
+                    if kind in (Any, parameter.empty):
+                        raise _missing(where, {parameter.name: kind}) from None
                     raise ConfigError(
-                        f"{_missing(where, {parameter.name: kind})} before it; declare the lifespan that yields the "
-                        "resource first"
+                        f"{where} needs {parameter.name} (a {getattr(kind, '__name__', kind)}), which no earlier "
+                        "@agent.lifespan yields; declare the lifespan that yields the resource first"
                     ) from None
             else:
                 given[parameter.name] = mesh

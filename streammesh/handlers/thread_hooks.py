@@ -14,14 +14,17 @@ from streammesh.handlers.handler import is_shadowed
 
 _Result = TypeVar("_Result")
 
-_SIGNATURE = "one parameter, the Work, as in def f(work): …; yield"
+_SIGNATURE = "one parameter of type Work, as in `def hook(work: Work): yield`"
 
 
 def check_hook(function: Callable[..., Any]) -> None:
     """Raise ConfigError unless ``function`` is a plain generator function of one argument."""
     check_takes("around_thread", function, 1, _SIGNATURE, yields=None)
     if not inspect.isgeneratorfunction(function):
-        raise ConfigError(f"around_thread: expected a plain def with one yield and {_SIGNATURE}")
+        raise ConfigError(
+            "around_thread: the hook is async or does not yield; expected a plain def that yields once and takes "
+            f"{_SIGNATURE}"
+        )
 
 
 def check_importable(hooks: Sequence[ThreadHook]) -> None:

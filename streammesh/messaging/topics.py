@@ -113,8 +113,7 @@ class Topics:
         topic, group = check_name(topic, "topic"), None if group is None else check_name(group, "group")
         if start not in ("tail", "head") and not start.replace("-", "", 1).isdecimal():
             raise ConfigError(
-                f"invalid start={start!r}: expected 'tail', 'head', or the entry ID of a message, which is in "
-                "message.entry"
+                f"invalid start={start!r}: expected 'tail', 'head', or a stream entry ID from message.entry"
             )
         lease, prefetch = seconds(lease, "lease"), whole(prefetch, "prefetch")
         if not 0.1 <= lease < 86_400 or not 1 <= prefetch <= 1000:

@@ -164,8 +164,8 @@ class RqWorkers:
         except (TypeError, KeyError, ValueError):
             pass
         raise RqJobFailed(
-            f"the result of job {id} in the RQ queue {self._queue} was rejected, because it is not from a worker of "
-            "this agent; stop any other RQ workers that serve this queue"
+            f"the result of job {id} in the RQ queue {self._queue} was rejected, because it did not come from one of "
+            "this agent's workers; stop any other RQ workers that serve this queue"
         )
 
     def _start_workers(self) -> None:

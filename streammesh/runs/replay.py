@@ -80,8 +80,8 @@ def _checked(records: Any) -> list[dict[str, Any]]:
     valid = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
     if not valid or not records or records[0]["what"] != "start":
         raise InvalidPayload(
-            "the input is not a journal (expected JSON records that each have a 'what' field, the first with the value "
-            "'start'); create a journal with `streammesh run export ID`"
+            "the input is not a journal: every record needs a 'what' field, and the first must be a 'start' record; "
+            "create a journal with `streammesh run export ID`"
         )
     found: list[dict[str, Any]] = records
     return found

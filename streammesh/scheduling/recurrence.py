@@ -73,7 +73,9 @@ class Recurrence:
                     "the day, month and weekday fields"
                 )
         elif self.every < 1000 or self.every % 1000:
-            raise InvalidSchedule(f"every={self.every / 1000:g} is invalid: expected whole seconds, at least 1")
+            raise InvalidSchedule(
+                f"every={self.every / 1000:g} is invalid: expected a whole number of seconds, at least 1"
+            )
         if self.start is not None and self.end is not None and self.end < self.start:
             raise InvalidSchedule("end= is before start=, so the schedule would never fire; pass a later end=")
 

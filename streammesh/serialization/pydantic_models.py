@@ -61,7 +61,7 @@ def check_secret(value: Any) -> None:
             error_message(
                 "secret",
                 "it is a secret and would be serialized as asterisks; pass a reference to the secret, or pass "
-                ".get_secret_value() if Redis may store it in plain text",
+                ".get_secret_value() if you accept that Redis stores the secret in plain text",
             )
         )
 

@@ -78,10 +78,9 @@ class MeshClock:
                 break
             if steps == MAX_ADVANCE_STEPS:
                 raise RuntimeError(
-                    f"advance() stopped at its limit of {MAX_ADVANCE_STEPS:,} due times, with "
-                    f"{timedelta(milliseconds=target - due)} still to advance, because too many timers fire in this "
-                    f"period; the latest timer was {timer!r}. Use jump() to skip most of the period, then call "
-                    "advance() for the rest"
+                    f"too many timers fire in this period: advance() reached its limit of {MAX_ADVANCE_STEPS:,} clock "
+                    f"moves with {timedelta(milliseconds=target - due)} still to advance. The next timer is "
+                    f"{timer!r}. Use jump() to skip most of the period, then call advance() for the rest"
                 )
             steps += 1
             await self._move(max(0, int(due) - await self._move(0)))

@@ -61,8 +61,8 @@ class Collection:
             raise InvalidVote(
                 error_message(
                     "collect-counts",
-                    "cannot collect answers with at_least={at_least} and expected={expected}; use at_least >= 0, "
-                    "expected >= 1 and expected >= at_least",
+                    "cannot collect answers with at_least={at_least} and expected={expected}; expected= must be 1 or "
+                    "more, and at_least= must be from 0 to that number",
                     at_least=at_least,
                     expected=expected,
                 )

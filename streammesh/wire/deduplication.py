@@ -101,7 +101,8 @@ def deduplication(
         )
     if debounce is not None and placed:
         raise ConfigError(
-            "debounce= cannot be combined with id=, delay= or at=, because it decides which call runs and when"
+            "debounce= cannot be combined with id=, delay= or at=, because debouncing decides which call runs and "
+            "when; omit those options, or omit debounce="
         )
     option: Unique | Debounce
     if debounce is not None:

@@ -78,7 +78,10 @@ def check_entry(fields: Mapping[str, str]) -> None:
         return
     for name, value in fields.items():
         if not is_text(name) or not is_text(value):
-            raise InvalidPayload(f"the entry's field {utf8_safe(name)[:80]!r} is not UTF-8 text")
+            raise InvalidPayload(
+                f"the field {utf8_safe(name)[:80]!r} of the Redis stream entry is not UTF-8 text; the client that "
+                "sent this task or message must encode field names and values as UTF-8"
+            )
 
 
 def truncated(text: str, most: int = LONGEST_ERROR) -> str:

@@ -110,7 +110,7 @@ async def test_async_non_generator_or_non_importable_thread_hook_raises_config_e
         yield
 
     for function in (asynchronous, lambda work: None):
-        with pytest.raises(ConfigError, match="plain def with one yield"):
+        with pytest.raises(ConfigError, match="plain def that yields once"):
             agent.around_thread(function)
     agent.around_thread(nested)
     agent.capability("read", isolation="process")(read_work)

@@ -65,8 +65,8 @@ def test_unusable_app_exits_2(cli: Cli, app: str, says: str) -> None:
         (
             STARTED,
             (
-                "cannot start while --app or a worker process imports its module; "
-                "move the call that starts it under `if __name__ == "
+                "cannot start while its module is being imported by --app or a worker process; "
+                "move the call that starts the agent under `if __name__ == "
             ),
         ),
         (

@@ -110,14 +110,14 @@ def test_invalid_line_is_reported_and_the_others_are_enqueued(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin='{"n": 1}\n\n{"n": 2}\n[3]\n{"n": 4}\n')
     assert (outcome.code, len(outcome.lines)) == (2, 3)
     assert "line 4: the payload is a JSON array" in outcome.err
-    assert "not enqueued: line 4 of the input; fix and resubmit only that part" in outcome.err
+    assert "part of the input was not enqueued: line 4; fix and resubmit only that part" in outcome.err
     assert len(cli.ok("task", "ls", "-q").lines) == 3
 
 
 def test_every_invalid_line_number_is_reported(cli: Cli) -> None:
     outcome = cli("enqueue", "greet", "--lines", stdin="[]\n" * 30 + "{}\n[]\n")
     assert outcome.err.count("the payload is a JSON array") == 20
-    assert "not enqueued: line 1-30, 32 of the input; fix and resubmit only that part" in outcome.err
+    assert "part of the input was not enqueued: line 1-30, 32; fix and resubmit only that part" in outcome.err
 
 
 def test_line_with_an_existing_id_and_a_different_payload_exits_6(cli: Cli) -> None:

@@ -256,7 +256,7 @@ def test_pause_cancel_resume_and_terminate_act_on_all_runs_that_match_a_filter(p
     in_state(press, "other", "parked")
     batch = ["--workflow", "dry", "--header", "batch=0"]
     for arguments in ([], ["many-0", "--all"]):
-        assert "select the runs to cancel in one way only" in press("run", "cancel", *arguments).err
+        assert "to select the runs to cancel, give exactly one of these" in press("run", "cancel", *arguments).err
     unasked = press("run", "pause", *batch)
     assert (unasked.code, unasked.out) == (2, "")
     assert "2 runs match; pass --yes to pause them" in unasked.err

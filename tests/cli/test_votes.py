@@ -56,7 +56,7 @@ def test_open_reports_invalid_arguments(cli: Cli) -> None:
         (["?", "tea", "tea"], 2, "twice"),
         (["?", "tea", "milk"], 4, "no live agent votes on topic 'default'"),
         (["?", "tea", "milk", "--voter", "nobody"], 4, "nobody"),
-        (["?", "tea", "milk", "--voter", "x=y"], 2, "must be an integer"),
+        (["?", "tea", "milk", "--voter", "x=y"], 2, "must be a non-negative integer"),
         (["?", "tea", "milk", "--voter", "x", "--capability", "y"], 2, "cannot be combined"),
         (["?", "tea", "milk", "--tie", "coin"], 2, "no_decision"),
     ):

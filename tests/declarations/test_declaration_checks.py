@@ -447,7 +447,7 @@ def test_message_bid_or_vote_handler_annotated_with_a_payload_type_raises_config
 
     getattr(Agent("shop"), decorator)("order")(hear)
     hear.__annotations__["it"] = annotation
-    with pytest.raises(ConfigError, match="'it' suggests that it expects a payload, but this function does not"):
+    with pytest.raises(ConfigError, match="'it' is annotated as a payload, but the function is not called with"):
         getattr(Agent("shop"), decorator)("order")(hear)
 
     @functools.wraps(hear)

@@ -81,7 +81,9 @@ async def test_corrupt_archived_run_is_erased_if_its_id_is_known_and_reported_ot
     (key,) = await eventually(archived)
     for damaged in (key, "runs/unknown/0000000a1-0000.jsonl"):
         await storage.put(damaged, f"cut off {ADA}".encode())
-    with pytest.raises(MeshError, match=r"everything else is erased, but 1 .* runs/unknown/0000000a1-0000\.jsonl;"):
+    with pytest.raises(
+        MeshError, match=r"incomplete: 1 .* runs/unknown/0000000a1-0000\.jsonl;.* All other matching data was erased"
+    ):
         await mesh.erase(header=ada.headers)
     assert len(await traces_of(ADA, mesh)) == 1
     assert (await mesh.erase(runs=["unknown"])).archived == 1

@@ -295,7 +295,7 @@ async def test_agent_card_cannot_redirect_credentials_to_another_origin(gateways
     await gateways.agent()
     other = await gateways.serve(protocols=["a2a"])
     await gateways.agent(calling_agent("a2a", await gateways.serve(protocols=["a2a"], url=other), "add"))
-    with pytest.raises(RunFailed, match="another scheme, host or port"):
+    with pytest.raises(RunFailed, match="scheme, host or port differs from url="):
         await (await relay(mesh, "add", a=1, b=2)).result(30)
     assert await remote_states(gateways) == []
 

@@ -450,9 +450,7 @@ async def test_lifespan_receives_resources_from_earlier_lifespans(mesh: Mesh) ->
     async def too_early(pool: Pool) -> AsyncIterator[int]:
         yield 1
 
-    with pytest.raises(
-        ConfigError, match=r"too_early needs pool \(a Pool\), which no @agent.lifespan yields before it"
-    ):
+    with pytest.raises(ConfigError, match=r"too_early needs pool \(a Pool\), which no earlier @agent.lifespan yields"):
         await early.serve(mesh)
 
 

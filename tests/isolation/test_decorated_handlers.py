@@ -35,7 +35,7 @@ if __name__ == "__main__":
 def test_isolated_handler_raises_config_error_if_its_name_imports_the_undecorated_function(isolation: Any) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
         with pytest.raises(
-            ConfigError, match=r"imports tests\.isolation\.slow_handlers:where, but that name refers to a different"
+            ConfigError, match=r"import tests\.isolation\.slow_handlers:where, but that name refers to a different"
         ):
             Agent("wrapping").capability("where", isolation=isolation)(wrapper)
 

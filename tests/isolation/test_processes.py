@@ -186,7 +186,7 @@ def test_worker_processes_start_if_the_agent_is_a_multiprocessing_child_or_has_n
 def test_script_without_a_main_guard_fails_the_task_with_a_hint(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("ISOLATION = 'process'" + SCRIPT + "\nagent.run()\n")
     with at_work(url, tmp_path, "library.py") as agent:
-        with pytest.raises(TaskDead, match='starts it under `if __name__ == "__main__"'):
+        with pytest.raises(TaskDead, match='starts the agent under `if __name__ == "__main__"'):
             agent.mesh.call("order", {"order": {"item": "book"}, "path": str(tmp_path / "x")}, timeout=30)
         assert len(agent.mesh.agents()) == 1
 

@@ -193,7 +193,7 @@ def test_hanging_finalizer_does_not_block_agent_exit(url: str, namespace: str, t
 @pytest.mark.parametrize("tasks", [1, 2])
 def test_burst_agent_exits_when_threads_hang_in_all_slots(url: str, namespace: str, tmp_path: Path, tasks: int) -> None:
     said = burst(url, namespace, tmp_path, tasks, isolation="thread", deed="time.sleep(600)", grace=0.5)
-    assert ("ended its burst with work remaining" in said) == (tasks == 2)
+    assert ("stopped in burst mode with work remaining" in said) == (tasks == 2)
     assert said.endswith(f"exit code {tasks - 1}")
 
 

@@ -145,5 +145,5 @@ def test_two_functions_with_the_same_name_cannot_subscribe_to_one_topic() -> Non
     agent.topic("orders")(agent.capability("invoice")(bill))
     declared = agent.workflow("invoice")(flow)
     agent.topic("returns")(declared)
-    with pytest.raises(ConfigError, match="already starts 'invoice'"):
+    with pytest.raises(ConfigError, match="'invoice' is already subscribed"):
         agent.topic("orders")(declared)

@@ -117,8 +117,8 @@ def test_newest_missed_occurrences_are_found_after_a_long_outage() -> None:
         (Recurrence("0 0 30 2 *"), "Bad day-of-month"),
         (Recurrence("0 7 * * *", tz="Europe/Atlantis"), "not a known time zone"),
         (Recurrence("0 7 * * *", tz="../../etc/passwd"), "not a known time zone"),
-        (Recurrence(every=500), "whole seconds"),
-        (Recurrence(every=1500), "whole seconds"),
+        (Recurrence(every=500), "a whole number of seconds"),
+        (Recurrence(every=1500), "a whole number of seconds"),
         (Recurrence(every=1000, start=2, end=1), "before"),
     ],
 )

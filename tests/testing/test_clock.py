@@ -218,7 +218,7 @@ async def test_advance_raises_if_a_schedule_fires_too_often(
     monkeypatch.setattr(clock, "MAX_ADVANCE_STEPS", 3)
     await serve(sleeper())
     await mesh.schedule("tick", every=1, task="echo", input={"word": "tick"})
-    with pytest.raises(RuntimeError, match=r"3 due times, with 23:59:5.* was 'schedule tick'.* jump\("):
+    with pytest.raises(RuntimeError, match=r"3 clock moves with 23:59:5.* is 'schedule tick'.* jump\("):
         await mesh_clock.advance(days=1)
     await mesh_clock.advance(seconds=2)
 

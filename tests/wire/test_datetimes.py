@@ -28,7 +28,7 @@ def test_datetime_whose_utc_offset_includes_seconds_round_trips() -> None:
 
 def test_time_of_day_with_a_named_zone_raises_invalid_payload() -> None:
     """It has no offset without a day, so its text would be that of a time without a zone."""
-    with pytest.raises(InvalidPayload, match="depends on the date; use a datetime"):
+    with pytest.raises(InvalidPayload, match="needs a date to determine the UTC offset; use a datetime"):
         codec.encode({"at": time(7, tzinfo=ZoneInfo("Europe/Berlin"))})
 
 

@@ -264,7 +264,10 @@ async def test_entry_with_invalid_utf_8_is_dead_lettered(mesh: Mesh, redis: Redi
     assert await good.result(5) == 2
     (letter,) = [one async for one in mesh.dead.letters()]
     assert letter.reason == "invalid_payload"
-    assert letter.error == f"the entry's field {field!r} is not UTF-8 text"
+    assert letter.error == (
+        f"the field {field!r} of the Redis stream entry is not UTF-8 text; the client that sent this task or "
+        "message must encode field names and values as UTF-8"
+    )
 
 
 async def test_run_with_invalid_utf_8_input_fails(mesh: Mesh, redis: Redis) -> None:

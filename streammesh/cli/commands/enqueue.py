@@ -173,7 +173,9 @@ async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | Non
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} already existed" if known else ""))
     if bad:
-        raise Ended(f"not enqueued: {bad_unit} {_ranges(bad)} of the input; fix and resubmit only that part", 2)
+        raise Ended(
+            f"part of the input was not enqueued: {bad_unit} {_ranges(bad)}; fix and resubmit only that part", 2
+        )
     if conflicts:
         raise WrongState(
             f"{conflicts} IDs already exist with a different payload; those tasks were not changed. Use new IDs for "

@@ -59,7 +59,7 @@ async def erase_command(
     from streammesh.erasure.selection import Selection
 
     if bool(headers) == bool(runs or tasks):
-        raise click.UsageError("select what to erase either with --header NAME=VALUE, or with --run ID and --task ID")
+        raise click.UsageError("select what to erase either with --header NAME=VALUE, or by ID with --run or --task")
     header = header_pairs(headers)
     erasure = Erasure(mesh.store, mesh.keys, Selection.of(header, runs, tasks), expired_events=expired_events)
     with _progress(out, 0) as erasure.on_progress:

@@ -162,7 +162,7 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     from streammesh.runs.replay import replay, replay_every_prefix
 
     if (journal is None and id is None) != any(filters.values()):
-        raise click.UsageError("select runs either by a run ID or --journal, or by a filter such as --state open")
+        raise click.UsageError("give either one run (its ID or --journal), or a filter such as --state open")
     agent = find_agent(app, verbose=bool(session.verbose))
     if any(filters.values()):
         session.run(

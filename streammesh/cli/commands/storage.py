@@ -51,8 +51,8 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
     if not (force or has_marker or await has_objects(storage.unguarded)):
         raise Ended(
             f"{storage.where} has no data in the folder {storage.folder}. Mount the storage, or check the path of "
-            "your copy. To start with an empty storage, pass --force; `streammesh erase` then cannot delete the runs "
-            "in the old storage",
+            "your copy. To start with an empty storage, pass --force. After that, `streammesh erase` cannot delete "
+            "the runs in the old storage",
             1,
         )
     archived = await anext(storage.unguarded.list("runs"), None) is not None

@@ -182,8 +182,8 @@ async def cancel(
     active_filters = {name: value for name, value in filters.items() if value}
     if bool(ids) == bool(active_filters or everything):
         raise click.UsageError(
-            "select the tasks to cancel in one way only: give their IDs, a filter (--state, --capability, --header or "
-            "--since), or --all"
+            "to select the tasks to cancel, give exactly one of these: their IDs, a filter (--state, --capability, "
+            "--header or --since), or --all"
         )
     meaning = {"ok": "cancelled", "running": "is running; asked", "closed": "has already finished"}
     if ids:

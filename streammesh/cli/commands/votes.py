@@ -109,7 +109,7 @@ def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
         name, _, weight = voter.partition("=")
         if weight and not weight.isdigit():
             raise click.UsageError(
-                f"invalid --voter {voter!r}: the weight must be an integer without a sign, as in {name}=2"
+                f"invalid --voter {voter!r}: the weight must be a non-negative integer, as in {name}=2"
             )
         if name in weights:
             raise click.UsageError(f"--voter {name!r} is given twice; list each voter once")

@@ -71,4 +71,6 @@ def declare_a2a_agent(
 
 def _require(extra: str) -> None:
     if find_spec(extra) is None:
-        raise ConfigError(f"outbound {extra.upper()} calls need an extra: pip install '/path/to/streammesh[{extra}]'")
+        raise ConfigError(
+            f"outbound {extra.upper()} calls need optional dependencies: pip install '/path/to/streammesh[{extra}]'"
+        )

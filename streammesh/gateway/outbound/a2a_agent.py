@@ -30,8 +30,8 @@ class RemoteAgent(RemoteServer):
             own = httpx.URL(self.url)
             if (sent.url.scheme, sent.url.netloc) != (own.scheme, own.netloc):
                 raise ConfigError(
-                    "the remote agent's card names another scheme, host or port than the configured url; set url to "
-                    "the address in the card"
+                    "the remote agent's card has an address whose scheme, host or port differs from url=; set url= "
+                    "to the address in the card"
                 )
 
         async with attempt.client(httpx.AsyncClient) as http:

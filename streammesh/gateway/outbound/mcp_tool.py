@@ -131,8 +131,8 @@ def _questions(fields: Json) -> list[Json]:
     for key, request in (fields.get("inputRequests") or {}).items():
         if (form := (request.get("params") or {}).get("requestedSchema")) is None:
             raise ConfigError(
-                "the MCP tool asks the client for sampling, roots or a URL visit, but streammesh can answer only "
-                "requests to fill in a form"
+                "the MCP tool requested a client feature that streammesh does not support (sampling, roots or URL "
+                "elicitation); only form elicitation is supported"
             )
         text, properties = request["params"]["message"], form.get("properties") or {}
         questions.append({"key": key, "text": text, "fields": properties, "required": form.get("required") or []})

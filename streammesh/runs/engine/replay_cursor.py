@@ -109,10 +109,16 @@ class ReplayCursor:
         """
         commands = {record["path"]: record for record in records if record["what"] in COMMANDS}
         if any(record["after"] <= self.consumed or path in RETRY_MARKS for path, record in commands.items()):
-            raise NonDeterminism("the journal has a new command at a point that this execution has passed")
+            raise NonDeterminism(
+                "the cached workflow state is stale, because the run was retried or gained an earlier step while it "
+                "was parked; the run must be replayed from the start"
+            )
         notifications = [record for record in records if is_told(record)]
         if any(record["what"] not in COMMANDS and record["what"] not in ANSWERS for record in records):
-            raise NonDeterminism("the run has ended or was retried while this execution was parked")
+            raise NonDeterminism(
+                "the cached workflow state is stale, because the run ended or was retried while it was parked; the "
+                "run must be replayed from the start"
+            )
         self.known |= commands
         self._expected = deque(sorted(commands.values(), key=itemgetter("after")))
         if self._expected:
