@@ -120,7 +120,9 @@ async def test_other_runs_still_get_a_thread_when_one_run_fills_the_step_thread_
 
 
 @pytest.mark.parametrize(("function", "on_loop"), [(lambda: 1, False), (lambda: asyncio.sleep(0, 1), True)])
-async def test_step_result_is_finished_where_it_was_computed(threads: Threads, function: Any, on_loop: bool) -> None:
+async def test_step_result_callback_runs_in_the_thread_that_computed_the_result(
+    threads: Threads, function: Any, on_loop: bool
+) -> None:
     def finish(answer: int) -> tuple[int, bool]:
         return answer, threading.current_thread() is threading.main_thread()
 

@@ -299,7 +299,9 @@ def two_at_a_time() -> Story:
 
 
 @pytest.mark.parametrize(("rule", "text", "story"), BAD, ids=[f"{rule}-{story.__name__}" for rule, _, story in BAD])
-def test_invalid_history_violates_only_its_expected_rule(rule: int, text: str, story: Callable[[], Story]) -> None:
+def test_checker_reports_exactly_the_rule_that_a_faulty_history_breaks(
+    rule: int, text: str, story: Callable[[], Story]
+) -> None:
     report = story().judge(ordered=rule == 8)
     assert {violation.rule for violation in report.violations} == {rule}, str(report)
     assert any(text in violation.text for violation in report.violations), str(report)

@@ -273,7 +273,7 @@ async def test_question_asked_twice_gets_a_new_key_and_can_be_declined(mesh: Mes
     assert (await reached(mesh, id)).result == ["ada", "not now"]
 
 
-async def test_push_notifications_are_enqueued_for_caller_questions_and_finished_calls(
+async def test_push_notification_is_sent_when_a_subscribed_call_ends_or_asks_its_caller_a_question(
     mesh: Mesh, serve: Serve
 ) -> None:
     calls, agent, delivered = CallRecords(mesh), shop(), []

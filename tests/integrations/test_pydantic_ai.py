@@ -307,7 +307,7 @@ async def test_run_retry_replaces_invalid_model_output_without_repeating_tool_ca
 
 
 @pytest.mark.parametrize("concurrent", [False, True], ids=["loop", "gather"])
-async def test_run_retry_repeats_no_request_or_tool_call_of_concurrent_llm_agents(
+async def test_retried_run_does_not_repeat_requests_or_tool_calls_of_concurrent_llm_agents(
     apps: Any, mesh: Mesh, serve: Serve, concurrent: bool
 ) -> None:
     from pydantic_ai import RunContext

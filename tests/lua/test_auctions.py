@@ -281,7 +281,7 @@ def test_auction_reopens_bidding_only_once_if_no_winner_accepts_the_task(sale: S
     assert [record["id"] for record in sale.shard.entries().values()] == (["a/work"] if state == "queued" else [])
 
 
-def test_auction_without_bidders_ends_when_its_task_completes_from_the_normal_queue(sale: Sale) -> None:
+def test_auction_that_falls_back_to_the_queue_ends_with_the_result_of_its_task(sale: Sale) -> None:
     sale.open(fallback="queue", bidders=(), waiters="c-1")
     held = sale.shard.take("zed.9")
     assert sale.shard.settle("zed.9", complete(held)) == ["ok"]

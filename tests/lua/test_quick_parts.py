@@ -191,7 +191,9 @@ def test_random_operations_give_the_same_replies_and_keys(each_server: Server, n
         ("try('EXISTS', key) == 0 and ", ""),
     ],
 )
-def test_comparison_detects_a_mistake(each_server: Server, namespace: str, mistake: tuple[str, str]) -> None:
+def test_fast_path_equivalence_check_detects_a_bug_injected_into_a_script(
+    each_server: Server, namespace: str, mistake: tuple[str, str]
+) -> None:
     def differs(seed: int) -> bool:
         wrong = run_load(each_server, namespace, seed, quick=True, mistake=mistake)
         return wrong.log != run_load(each_server, namespace, seed, quick=False).log

@@ -38,7 +38,7 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str) -> None:
 
 
 @pytest.mark.slow
-def test_comparison_benchmarks_another_commit_and_reports_the_machine(
+def test_against_option_benchmarks_another_commit_and_reports_the_machine(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     if not has_commit("HEAD"):
@@ -53,7 +53,7 @@ def test_comparison_benchmarks_another_commit_and_reports_the_machine(
 
 
 @pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
-def test_comparison_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
+def test_against_option_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):

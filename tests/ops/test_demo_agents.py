@@ -26,7 +26,7 @@ def demo(*arguments: str | Path, typed: str = "", **environment: str) -> subproc
 
 
 @pytest.mark.full
-def test_demo_repeats_no_journaled_llm_call_after_a_kill_and_lets_the_user_break_a_tied_vote(tmp_path: Path) -> None:
+def test_demo_reuses_journaled_llm_replies_after_a_kill_and_lets_the_user_break_a_tied_vote(tmp_path: Path) -> None:
     write(tmp_path, TIED)
     done = demo(tmp_path, typed="nonsense\nprecise\n")
     assert done.returncode == 0, done.stdout + done.stderr

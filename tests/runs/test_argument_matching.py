@@ -212,7 +212,7 @@ async def _steps(name: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("way", ["lambda", "default", "partial", "inner", "inner of inner", "inner of lambda"])
 @pytest.mark.anyio
-async def test_closure_values_defaults_and_partial_arguments_are_compared(way: str) -> None:
+async def test_replay_detects_a_changed_closure_value_default_or_partial_argument(way: str) -> None:
     known, same, other = [sketched((await _steps(name))[way], (), {}) for name in ("ada", "ada", "bob")]
     assert difference(known, same) == ""
     assert "uses" in difference(known, other)
@@ -230,7 +230,7 @@ async def test_step_still_matches_the_journal_if_a_captured_list_or_dict_changes
     assert known["uses"] == "_price"
 
 
-def test_lambda_steps_are_compared_by_the_names_that_they_reference() -> None:
+def test_replay_detects_a_lambda_step_that_calls_a_different_function() -> None:
     known = sketched(lambda: _price("a"), (), {})
     assert difference(known, sketched(lambda: _cached("a"), (), {}))
     # A release may add something, or leave something out.
@@ -259,7 +259,7 @@ async def inner_functions(name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_defaults_of_inner_and_decorated_functions_are_compared(which: int) -> None:
+def test_replay_detects_a_changed_default_of_an_inner_or_decorated_function(which: int) -> None:
     def record(name: str) -> dict[str, str]:
         with pytest.raises(StopIteration) as made:
             inner_functions(name).send(None)

@@ -201,7 +201,7 @@ def test_changed_default_or_generated_field_compares_as_unknown():
     assert compare(old, new) is Match.UNKNOWN
 
 
-def test_integration_step_is_recognized_as_the_same_call_only_if_it_has_an_identifying_key():
+def test_retry_recognizes_a_library_step_by_its_retry_key():
     blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 

@@ -31,7 +31,7 @@ async def assert_stopped(run, head, reason):
 
 
 @pytest.mark.parametrize("once", [False, True], ids=["ordinary", "at most once"])
-async def test_retry_of_a_loop_repeats_no_successful_call_and_keeps_each_result(mesh, serve, once):
+async def test_retried_loop_reuses_each_successful_result_without_calling_again(mesh, serve, once):
     bank = Bank("a")
 
     async def flow(run: Run):
@@ -501,7 +501,7 @@ agent.run(URL, namespace=SPACE)
 
 @pytest.mark.full
 @pytest.mark.leaves_work
-async def test_retry_repeats_no_effect_although_its_agent_is_killed_twice(mesh, redis, namespace, script):
+async def test_retried_run_pays_each_item_once_even_if_its_agent_is_killed_twice(mesh, redis, namespace, script):
     agent = script(PAYROLL)
     run = await mesh.start("payroll")
     assert (await ended(run)).state == "failed"

@@ -65,7 +65,7 @@ async def homes(mesh: Mesh) -> dict[str, set[str]]:
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.full
-async def test_lost_journal_write_or_reply_loses_and_repeats_no_work_on_any_shard(
+async def test_work_runs_exactly_once_on_every_shard_if_a_journal_write_or_its_reply_is_lost(
     url: str, namespace: str, what: str, pytestconfig: pytest.Config
 ) -> None:
     """Loses the n-th commit for each n (every fourth without --slow). No work is lost or repeated in any shard."""

@@ -65,7 +65,7 @@ def test_daily_cron_does_not_occur_again_during_the_hour_that_dst_repeats() -> N
     assert comes(Recurrence("30 2 * * *", tz=BERLIN), second, 1) == ["10-26T02:30 +01:00"]
 
 
-def test_several_times_in_one_dst_gap_occur_once() -> None:
+def test_cron_times_skipped_by_a_dst_change_fire_without_duplicates() -> None:
     assert comes(Recurrence("0,30 2,3 * * *", tz=BERLIN), "2027-03-28T00:00Z", 3) == [
         "03-28T03:00 +02:00",
         "03-28T03:30 +02:00",

@@ -412,7 +412,7 @@ class Open(pydantic.BaseModel):
 
 
 @pytest.mark.parametrize("value", [{1: "a", "1": "b"}, [{math.nan: 1}], {"sum": Decimal("NaN")}])
-def test_any_field_rejects_values_that_would_lose_data(value: Any) -> None:
+def test_model_field_typed_any_rejects_nan_and_dict_keys_that_collide_in_json(value: Any) -> None:
     for write in (codec.encode, lambda model: written(lambda: None, model)):
         with pytest.raises(InvalidPayload):
             write(Open(it=value))

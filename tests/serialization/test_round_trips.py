@@ -485,7 +485,7 @@ async def test_value_at_the_size_limit_is_delivered(mesh: Mesh, door: str, size:
     assert await asyncio.wait_for(run.result(), 20) == (value if door == "result" else True)
 
 
-def test_dataclass_whose_post_init_would_change_a_field_again_raises_invalid_payload() -> None:
+def test_encoding_rejects_a_dataclass_whose_post_init_is_not_idempotent() -> None:
     @dataclass
     class Price:
         net: float

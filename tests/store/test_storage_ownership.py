@@ -327,7 +327,7 @@ async def test_an_embedded_server_keeps_its_storage_if_the_host_name_changes(dir
             assert await mesh.store.external.get("runs/laptop.home") == b"a"
 
 
-async def test_empty_redis_at_the_same_remote_address_cannot_use_the_storage(start_redis, connect):
+async def test_new_empty_redis_is_denied_the_storage_of_the_previous_redis_at_its_address(start_redis, connect):
     await (await connect(start_redis().url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
 

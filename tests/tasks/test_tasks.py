@@ -29,7 +29,7 @@ async def test_agent_runs_an_enqueued_task(mesh: Mesh) -> None:
     assert await task.result(timeout=5) == "HELLO"
 
 
-async def test_the_payload_is_an_object_and_its_fields_are_the_arguments(mesh: Mesh) -> None:
+async def test_handler_receives_payload_fields_as_keyword_arguments(mesh: Mesh) -> None:
     agent = Agent("librarian")
 
     @agent.capability("repeat")

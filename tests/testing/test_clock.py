@@ -180,7 +180,7 @@ async def test_clock_advances_even_if_a_handler_is_still_running(mesh: Mesh, mes
     await task.result(5)
 
 
-async def test_clock_advances_a_vote_deadline(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_advancing_the_clock_past_the_deadline_closes_a_vote(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
     agent, go = Agent("sleepy", grace=0.1), asyncio.Event()
 
     @agent.votes()
