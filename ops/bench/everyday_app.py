@@ -10,6 +10,7 @@ import asyncio
 import json
 import logging
 import os
+import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -151,18 +152,34 @@ class Client:
         await asyncio.gather(*(one() for _ in range(count)))
 
     async def wake(self, mesh: Mesh, steps: int) -> None:
-        """Time an update to parked runs, which must replay their journals to answer."""
+        """Time an update to parked runs on the agent that parked them, and then on an agent that replaces it."""
         handles = [await mesh.start("session", {"steps": steps}) for _ in range(3)]
+        await self.until_parked(handles)
+        await self.ping(handles, f"waking a run with {steps:,} steps on the same agent")
+        await self.until_parked(handles)
+        os.kill(self.agent_pid, signal.SIGKILL)
+        successor = await asyncio.create_subprocess_exec(sys.executable, "-P", __file__, "agent")
+        try:
+            warm_up = await mesh.start("session", {"steps": 5})
+            await warm_up.update("ping", timeout=TIMEOUT)
+            await self.ping(handles, f"waking a run with {steps:,} steps on a new agent")
+        finally:
+            successor.kill()
+            await successor.wait()
+
+    async def until_parked(self, handles: list[Any]) -> None:
         async with redis.asyncio.from_url(self.url) as server, asyncio.timeout(TIMEOUT):
             for handle in handles:
                 while await server.execute_command("HGET", f"{{mesh}}:run:{handle.id}", "state") != b"parked":  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
+
+    async def ping(self, handles: list[Any], name: str) -> None:
         took = []
         for handle in handles:
             started = time.perf_counter()
             await handle.update("ping", timeout=TIMEOUT)
             took.append((time.perf_counter() - started) * 1000)
-        self.figures.append((f"waking a run with {steps:,} steps", "ms", median(took)))
+        self.figures.append((name, "ms", median(took)))
 
     async def measure(self, tasks: int, turns: int, steps: int) -> None:
         lines = [Line(sku=f"sku-{n}", quantity=n, price=Decimal("12.50")) for n in range(20)]
