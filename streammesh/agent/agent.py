@@ -75,6 +75,8 @@ class Agent:
       Further runs wait. None means 32 MiB.
     - ``run_cache``: how many bytes the agent may use to keep parked runs with long journals in memory, so that they
       wake up without a replay. None means 64 MiB, and 0 turns the cache off.
+    - ``read_only_context``: True if workflow code never modifies the objects that middleware puts in context variables.
+      The run cache then works with such middleware too.
 
     Raises `InvalidName` for an invalid name, and `ConfigError` for an invalid option.
     """
@@ -89,6 +91,7 @@ class Agent:
         gossip: bool | None = None,
         journal_budget: int | None = None,
         run_cache: int | None = None,
+        read_only_context: bool = False,
     ) -> None:
         self.name = check_name(name, "agent name")
         self.slots = option_checks.whole(slots, "slots", least=1)
@@ -99,6 +102,7 @@ class Agent:
             None if journal_budget is None else option_checks.whole(journal_budget, "journal_budget", least=2**20)
         )
         self.run_cache = None if run_cache is None else option_checks.whole(run_cache, "run_cache", least=0)
+        self.read_only_context = option_checks.switch(read_only_context, "read_only_context")
         self.handlers: dict[str, Handler] = {}
         self.listeners: dict[str, Callable[..., Any]] = {}
         self.workflows: dict[str, Workflow] = {}
@@ -668,6 +672,7 @@ class Agent:
             recycling=self.recycling,
             journal_budget=self.journal_budget,
             run_cache=self.run_cache,
+            read_only_context=self.read_only_context,
             schedules=self.schedules,
             topics=self.topics,
             limits=self.limits,

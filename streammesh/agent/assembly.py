@@ -81,6 +81,7 @@ class Declared:
     recycling: Recycling = field(default_factory=Recycling)
     journal_budget: int | None = None
     run_cache: int | None = None
+    read_only_context: bool = False
     #: Filled in once the lifespans are open.
     resources: Resources = field(default_factory=Resources)
 
@@ -246,7 +247,7 @@ def _runs(
         wakeup,
         declared.around,
         declared.resources.inject,
-        RunMemory(declared.journal_budget, declared.run_cache),
+        RunMemory(declared.journal_budget, declared.run_cache, declared.read_only_context),
     )
     wakes = RunStreams(mesh.keys, mesh.replies.client, tuple(declared.workflows))
     return executor, Claimer(mesh, id, wakes, runs, readers, links, declared.lease, executor.start)

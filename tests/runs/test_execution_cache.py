@@ -292,10 +292,44 @@ async def test_cached_run_and_its_steps_see_the_context_of_the_current_middlewar
         await lengthen(run)
         return await asyncio.gather(watch(run, "first"), watch(run, "say"))
 
-    await fleet.add("a", body, open_session)
+    await fleet.add("a", body, open_session, read_only_context=True)
     await fleet.start("a")
     await fleet.wake("a", fleet.mesh.run("r").signal("first"))
     assert await fleet.result() == [[True, True], [True, True]]
+    assert fleet.replays == {"a": 1}
+
+
+async def read_session():
+    return session.get()
+
+
+async def test_step_sees_what_the_workflow_wrote_to_a_middleware_object_before_it_parked(fleet):
+    async def body(run):
+        session.get()["tenant"] = "acme"
+        await lengthen(run)
+        await run.signal("say")
+        return await run.step(read_session)
+
+    await fleet.add("a", body, open_session)
+    await fleet.start("a")
+    assert await fleet.result() == {"open": True, "tenant": "acme"}
+    assert await fleet.hits_and_misses() == [0, 1]
+
+
+async def test_run_stays_cached_by_default_if_middleware_sets_a_string(fleet):
+    async def name_activation(work):
+        if work.kind == "run":
+            session.set(f"activation {work.attempt}")
+        yield
+
+    async def body(run):
+        await lengthen(run)
+        await run.signal("say")
+        return await run.step(read_session)
+
+    await fleet.add("a", body, name_activation)
+    await fleet.start("a")
+    assert await fleet.result() == "activation 2"
     assert fleet.replays == {"a": 1}
 
 
@@ -306,7 +340,7 @@ async def test_cached_run_keeps_its_decimal_precision_under_middleware(fleet):
         await run.signal("say")
         return str(decimal.Decimal(1) / 3)
 
-    await fleet.add("a", body, open_session)
+    await fleet.add("a", body, open_session, read_only_context=True)
     await fleet.start("a")
     assert await fleet.result() == "0.333"
     assert fleet.replays == {"a": 1}
@@ -321,7 +355,7 @@ async def test_run_that_overrides_a_middleware_variable_while_parked_gets_the_cu
         session.reset(token)
         return [mine, await run.step(is_session_open)]
 
-    await fleet.add("a", body, open_session)
+    await fleet.add("a", body, open_session, read_only_context=True)
     await fleet.start("a")
     assert await fleet.result() == ["mine", True]
     assert await fleet.hits_and_misses() == [0, 1]

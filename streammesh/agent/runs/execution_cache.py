@@ -65,8 +65,9 @@ class ParkedExecution:
 class ExecutionCache:
     """Holds an estimated ``size`` bytes of executions, and evicts the one that has been parked longest."""
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, *, read_only_context: bool) -> None:
         self._size = size
+        self.read_only_context = read_only_context
         self._entries: dict[str, tuple[ParkedExecution, int, asyncio.TimerHandle]] = {}
         self.used = 0
 

@@ -570,7 +570,7 @@ class RunActivation:
         waits = {*execution.commands.pending, *execution.commands.timers}
         # A replay finds a real mismatch too, and then reports it like any other.
         with contextlib.suppress(NonDeterminism):
-            if inherited.replace(parked.inherited, execution.loop.unfinished()):
+            if inherited.replace(parked.inherited, execution.loop.unfinished(), read_only=cache.read_only_context):
                 await self._services.loop_budget.work(execution.catching_up([*map(read_record, texts)]))
                 self._former_token, self._parked_waits, self._claim.journal = parked.token, waits, []
                 self._journal_bytes = parked.journal_bytes + sum(map(len, texts))

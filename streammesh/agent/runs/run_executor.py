@@ -48,10 +48,11 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class RunMemory(NamedTuple):
-    """The memory options of `Agent`, in bytes. None selects the default."""
+    """The options of `Agent` for runs in memory. Sizes are in bytes, and None selects the default."""
 
     journal_budget: int | None
     run_cache: int | None
+    read_only_context: bool
 
 
 class RunExecutor:
@@ -95,7 +96,7 @@ class RunExecutor:
             RunCommitter(mesh.journal, me),
             ChunkWriter(mesh, me),
             settler.storage_waits,
-            ExecutionCache(0 if in_test else cache_size),
+            ExecutionCache(0 if in_test else cache_size, read_only_context=memory.read_only_context),
         )
         self._claims: dict[str, RunClaim] = {}
         self._activations: dict[RunClaim, RunActivation] = {}

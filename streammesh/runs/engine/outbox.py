@@ -17,7 +17,7 @@ from streammesh.wire.rewording import error_message
 _MAX_EMIT_ARGS = 100
 _STRINGS = (str, bytes)
 #: The name of the context variable that holds OpenTelemetry's current span.
-_OTEL_CONTEXT = "current_context"
+OTEL_CONTEXT = "current_context"
 
 #: Inside a local step: the ID of its run, and the function that emits a chunk for it.
 step_emitter: ContextVar[tuple[str, Callable[[bytes], None]] | None] = ContextVar("streammesh_emitter", default=None)
@@ -78,7 +78,7 @@ class StepStart:
         """Copy the workflow's context variables, except those of streammesh, into the current context."""
         inherits = self.library is None or self.library.inherit_context
         for variable, value in self.context.items():
-            if not variable.name.startswith("streammesh_") and (inherits or variable.name == _OTEL_CONTEXT):
+            if not variable.name.startswith("streammesh_") and (inherits or variable.name == OTEL_CONTEXT):
                 variable.set(value)
 
 
