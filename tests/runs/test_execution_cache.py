@@ -15,6 +15,7 @@ from collections import Counter
 from contextvars import ContextVar
 
 import pytest
+from pydantic import BaseModel
 
 from streammesh import Agent, Run
 from streammesh.agent.runs import execution_cache, run_executor
@@ -393,11 +394,36 @@ async def test_evicted_run_is_replayed_and_its_finally_block_runs_only_at_its_en
     assert await fleet.hits_and_misses() == [0, 1]
 
 
-async def test_cached_runs_use_no_more_memory_than_the_limit(fleet):
-    limit, count = 1_000_000, 24
+class Row(BaseModel):
+    id: int
+    sku: str
+    tags: list[str]
 
-    async def reply(turn):
-        return f"{turn} " * 500
+
+async def text(turn):
+    return f"{turn} " * 1000
+
+
+async def emoji(turn):
+    return f"{turn} " * 1000 + "🙂"
+
+
+async def numbers(turn):
+    return [turn + 0.5] * 200
+
+
+async def rows(turn):
+    return [{"id": 1000 + n, "sku": f"sku-{turn}", "tags": ["new"]} for n in range(15)]
+
+
+async def models(turn) -> list[Row]:
+    return [Row(**row) for row in await rows(turn)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("reply", [text, emoji, numbers, rows, models])
+async def test_cached_runs_use_no_more_memory_than_the_limit(fleet, reply):
+    limit, count = 3_000_000, 16
 
     async def chat(run):
         history = [await run.step(reply, turn) for turn in range(execution_cache.MIN_RECORDS)]

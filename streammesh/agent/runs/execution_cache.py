@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterable
 from contextlib import aclosing
 from dataclasses import dataclass
 
@@ -27,13 +28,32 @@ KEEP_S = 600.0
 MEMORY_FACTOR = 2
 #: More new records than this need a reservation of memory, which a replay makes.
 MAX_UNSEEN_BYTES = 1024 * 1024
+#: The weights of a JSON object, array and item. With MEMORY_FACTOR, an object has the size of a Pydantic model.
+OBJECT_BYTES, ARRAY_BYTES, ITEM_BYTES = 200, 40, 25
+#: RECORD_OVERHEAD_BYTES covers the objects of a record with up to this many characters.
+SHORT_RECORD_CHARS = 300
 
 _log = logging.getLogger("streammesh.agent")
 
 
+def parsed_size(records: Iterable[str | bytes]) -> int:
+    """Estimate the weight of parsed records. A list of small rows takes about ten times the size of its JSON."""
+    size = 0
+    for record in records:
+        size += (length := len(record))
+        if length > SHORT_RECORD_CHARS:
+            text = record.encode(errors="replace") if isinstance(record, str) else record
+            for mark, weight in ((b"{", OBJECT_BYTES), (b"[", ARRAY_BYTES), (b",", ITEM_BYTES)):
+                # This is faster than `count` for a rare byte.
+                size += weight * (len(text) - len(text.replace(mark, b"")))
+            # One emoji makes a string take four bytes for each character.
+            size += 0 if text.isascii() else 2 * length
+    return size
+
+
 @dataclass(slots=True, eq=False)
 class ParkedExecution:
-    """An idle execution, with the size and the end of the records that it has seen, and the state that it inherited."""
+    """An idle execution with the weight and the end of the records that it has seen, and its inherited state."""
 
     execution: Execution
     token: str
@@ -43,7 +63,7 @@ class ParkedExecution:
 
     @property
     def weight(self) -> int:
-        """The journal's estimated memory, as in `Journal.weigh`."""
+        """The journal's estimated memory."""
         return self.journal_bytes + self.execution.cursor.seen * RECORD_OVERHEAD_BYTES
 
     async def read_unseen(self, journal: Journal, claim: RunClaim) -> list[str] | None:

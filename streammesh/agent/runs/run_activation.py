@@ -24,7 +24,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
-from streammesh.agent.runs.execution_cache import ExecutionCache, ParkedExecution
+from streammesh.agent.runs.execution_cache import ExecutionCache, ParkedExecution, parsed_size
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import LocalSteps, Threads
@@ -573,7 +573,7 @@ class RunActivation:
             if inherited.replace(parked.inherited, execution.loop.unfinished(), read_only=cache.read_only_context):
                 await self._services.loop_budget.work(execution.catching_up([*map(read_record, texts)]))
                 self._former_token, self._parked_waits, self._claim.journal = parked.token, waits, []
-                self._journal_bytes = parked.journal_bytes + sum(map(len, texts))
+                self._journal_bytes = parked.journal_bytes + parsed_size(texts)
                 self._last_suffix = self._suffix_at_claim = record_suffix(texts[-1]) if texts else parked.last_suffix
                 return True
         execution.close()
@@ -585,7 +585,7 @@ class RunActivation:
         claim, execution = self._claim, self._execution
         texts, claim.journal = claim.journal, []
         last = texts[-1] if texts else ""
-        self._journal_bytes = sum(map(len, texts))
+        self._journal_bytes = parsed_size(texts)
         replay = execution.loading(texts)
         records: list[dict[str, Any]] = []
         if MARK in "".join(texts):
@@ -595,7 +595,7 @@ class RunActivation:
             # Parse the records as they arrive. Keeping their JSON as well would double the memory.
             input_is_utf8, since = True, time.monotonic()
             async for page in self._mesh.journal.pages(self._id, claim.length):
-                self._journal_bytes += sum(map(len, page))
+                self._journal_bytes += parsed_size(page)
                 for last in page:
                     input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
                     records.append(read_record(last))
@@ -681,7 +681,7 @@ class RunActivation:
                 raise
         if records:
             self._last_suffix = record_suffix(commit.records[-1])
-            self._journal_bytes += sum(map(len, commit.records))
+            self._journal_bytes += parsed_size(commit.records)
             await self._services.loop_budget.work(self._execution.committing(records))
 
     def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
@@ -734,7 +734,7 @@ class RunActivation:
                 await self._reserve_for_values(texts)
                 await self._fetch_large_values(records)
             self._last_suffix = record_suffix(texts[-1])
-            self._journal_bytes += sum(map(len, texts))
+            self._journal_bytes += parsed_size(texts)
             await self._services.loop_budget.work(self._execution.telling(records or texts))
 
     def _next_state(self) -> tuple[str, Any]:
