@@ -81,7 +81,13 @@ async def test_application_can_stop_its_agent_by_cancelling_all_asyncio_tasks(ur
 
     @agent.capability("find")
     async def find() -> list[str]:
-        return sorted(task.get_name() for task in asyncio.all_tasks())
+        # Watch whole sweeps, because the tasks of the agent's periodic reads are short.
+        counters, names = agent.serving.parts.counters, set()
+        last = counters.sweeps + 2
+        while counters.sweeps < last:
+            names.update(task.get_name() for task in asyncio.all_tasks())
+            await asyncio.sleep(0)
+        return sorted(names)
 
     before = asyncio.all_tasks()
     async with Mesh.connect(url, namespace=namespace) as mesh:

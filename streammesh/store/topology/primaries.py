@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
-from streammesh.runtime.protected_tasks import background_task, listed, unlist
+from streammesh.runtime.protected_tasks import background_task, listed, unlist, unlisted
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.server_errors import translate_error
 from streammesh.store.topology.topology_url import Address, TopologyURL
@@ -195,7 +195,8 @@ class Primaries:
     async def _query_all(self, servers: Sequence[Address]) -> dict[Address, View | BaseException]:
         """Return each server's view or error. Once one has answered, a frozen server must not delay a failover."""
         started_at = time.monotonic()
-        tasks = [background_task(self._query(server)) for server in servers]
+        start = unlisted if self._agent_running else background_task
+        tasks = [start(self._query(server)) for server in servers]
         try:
             pending = set(tasks)
             while pending:
