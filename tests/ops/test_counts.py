@@ -45,7 +45,7 @@ def test_invalid_arguments_exit_with_code_2_and_a_fix(words: list[str], message:
 @pytest.mark.slow
 def test_commit_costs_about_the_same_as_itself(tmp_path: Path) -> None:
     if not shutil.which("valgrind") or not has_commit("HEAD"):
-        pytest.skip("not applicable: needs valgrind and a Git checkout")
+        pytest.skip("needs valgrind (apt-get install valgrind) and a Git checkout")
     assert main(["bulk", "--against", "HEAD", "--json", str(tmp_path / "counts.json")]) == 0
     ratios = json.loads((tmp_path / "counts.json").read_text())["workloads"]["bulk"]["ratios"]
     assert ratios["total"] == pytest.approx(1, abs=0.1)
