@@ -400,8 +400,8 @@ class Services:
                 else "use another namespace, or delete this namespace's keys"
             )
             raise MeshMismatch(
-                f"mesh {self.namespace!r} has layout {layout!r} (in {keys.meta}), but this version "
-                f"uses layout {LAYOUT}; {hint}"
+                f"mesh {self.namespace!r} stores its data in key layout {layout!r} (recorded in {keys.meta}), but this "
+                f"version of streammesh needs layout {LAYOUT}; {hint}"
             )
         if not 1 <= whole(shards) <= MAX_SHARDS:
             raise MeshMismatch(
@@ -415,9 +415,8 @@ class Services:
             )
         if int(shards) > 1 and tags != " ".join(shard_tags(self.namespace, int(shards))):
             raise MeshMismatch(
-                f"mesh {self.namespace!r} was created by an earlier version of streammesh, and this version cannot "
-                f"find the keys of its {shards} shards: {keys.meta} lists the hash tags {tags or None!r}. Finish the "
-                "mesh's work with the earlier version, or use another namespace"
+                f"mesh {self.namespace!r} was created by an earlier version of streammesh, which used other Redis "
+                f"key names for its {shards} shards. Finish the mesh's work with that version, or use another namespace"
             )
         return Keys(self.namespace, int(shards)), clock == "movable"
 

@@ -939,9 +939,8 @@ class TaskCalls(NamedTuple):
             raise InvalidPayload(
                 error_message(
                     "unique-shard",
-                    "the workflow cannot enqueue a task with the unique key {key!r}, because Redis stores that key in "
-                    "a different shard than this run; move the call into a function that uses mesh.call(…, unique=…), "
-                    "and run that function with run.step(…)",
+                    "cannot use unique={key!r} in workflow code, because the key and this run are on different shards. "
+                    "Call mesh.call(…, unique=…) inside a step instead",
                     key=once.key,
                 )
             )

@@ -230,7 +230,7 @@ class LargeValues:
         if pieces is not None:
             async with aclosing(pieces):
                 async for piece in pieces:
-                    problem = "does not match its size and SHA-256 in"
+                    problem = "is damaged: it has the wrong size or SHA-256 checksum in"
                     if on_progress is not None:
                         on_progress()
                     if not await in_own_thread(partial(unpacker.add, piece)):

@@ -176,4 +176,4 @@ async def test_run_gets_stuck_if_it_emits_too_many_bytes_between_two_awaits(
     await (await mesh.start("read", waits=True)).result(10)
     run = await mesh.start("read", waits=False)
     await reaches(run, "stuck")
-    assert "wait in between" in (await run.head()).fields["error"]
+    assert "emit smaller batches" in (await run.head()).fields["error"]

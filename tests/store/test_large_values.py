@@ -187,7 +187,7 @@ async def test_user_json_that_looks_like_a_large_value_reference_is_passed_uncha
 
 @pytest.mark.parametrize(
     ("piece", "cause"),
-    [(None, "is missing"), (b"junk", "does not match"), (gzip.compress(bytes(2**24)), "does not match")],
+    [(None, "is missing"), (b"junk", "is damaged"), (gzip.compress(bytes(2**24)), "is damaged")],
     ids=["missing", "corrupt", "larger"],
 )
 async def test_missing_or_corrupt_large_value_makes_the_task_dead_and_the_run_stuck(

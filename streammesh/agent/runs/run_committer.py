@@ -49,7 +49,7 @@ def check_size(commit: Commit) -> None:
         what, fix = (
             (f"continues as new with {commit.weight} bytes of unread signals", "read them first")
             if commit.then == "again"
-            else (f"emits {commit.weight} bytes without waiting", "wait in between, such as with run.sleep(0.001)")
+            else (f"emits {commit.weight} bytes at once", "emit smaller batches, and await run.sleep(0.001) after each")
         )
         raise HistoryFull(f"the workflow {what}, but the limit is {MAX_COMMIT_BYTES}; {fix}")
 
