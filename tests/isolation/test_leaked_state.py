@@ -67,7 +67,7 @@ USUAL = list(worker_process._USUAL_HEADS.values())
         {"do": "begin", "argv": ["\udcff"], "grace": float("inf"), "memory": 2**70},
     ],
 )
-def test_frame_has_the_json_that_earlier_releases_read_and_write(head: dict[str, object]) -> None:
+def test_worker_process_message_format_is_compatible_with_earlier_releases(head: dict[str, object]) -> None:
     frame = packed(head, b"body")
     assert frame[SIZES.size :] == json.dumps(head).encode() + b"body"
     for _ in range(2):

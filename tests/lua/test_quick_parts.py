@@ -201,7 +201,7 @@ def test_fast_path_equivalence_check_detects_a_bug_injected_into_a_script(
     assert any(map(differs, range(10)))
 
 
-def test_only_the_first_attempt_of_a_task_without_options_is_plain(shard: Shard) -> None:
+def test_fast_path_applies_only_to_the_first_attempt_of_a_task_without_options(shard: Shard) -> None:
     shard.open()
     first = shard.running("a")
     assert first.plain

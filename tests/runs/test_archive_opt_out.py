@@ -75,9 +75,7 @@ async def test_runs_that_ended_before_their_workflow_set_archive_false_are_not_a
     assert await ttl(mesh, "queued") > 0
 
 
-async def test_workflow_is_archived_again_only_after_no_agent_has_declared_archive_false_for_a_while(
-    mesh: Mesh, archive: Archive
-) -> None:
+async def test_archiving_resumes_only_after_the_workflow_opt_out_expires(mesh: Mesh, archive: Archive) -> None:
     for archived in (False, True):
         await make_agent(archived=archived).serve(mesh, burst=True)
     await (await mesh.start("private", id="during")).terminate()

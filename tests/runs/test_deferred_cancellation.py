@@ -56,7 +56,7 @@ async def in_a_group(work: Work) -> None:
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("where", [itself, in_a_task, in_a_task_of_a_task, in_a_gather, in_a_group])
 @pytest.mark.parametrize("work", [writes, undoes])
-async def test_cancellation_deferred_by_a_redis_write_or_compensation_still_cancels_the_run(
+async def test_run_cancelled_during_a_redis_write_or_compensation_is_cancelled_afterwards(
     mesh: Mesh,
     serve: Serve,
     work: Callable[[Run], Awaitable[None]],

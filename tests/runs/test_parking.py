@@ -171,7 +171,7 @@ def test_sample_workflows_unload_without_errors_at_any_point_in_their_journals()
     gc.collect()
 
 
-def test_parking_runs_finally_blocks_if_python_cannot_discard_coroutines_without_closing_them(
+def test_finally_blocks_execute_on_parking_if_discarding_coroutines_is_unsupported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert coroutine_drop._works()

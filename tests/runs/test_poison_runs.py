@@ -80,7 +80,7 @@ async def test_one_agent_crash_does_not_force_its_runs_to_resume_one_at_a_time(
 
 
 @pytest.mark.parametrize(("seconds", "deaths"), [(600, "1"), (0, None)])
-async def test_crash_count_of_a_run_is_not_reset_by_other_progress_while_a_recent_step_still_runs(
+async def test_crash_count_is_kept_while_a_step_suspected_of_the_crash_is_running(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seconds: int, deaths: str | None
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.SUSPECTED_S", seconds)

@@ -258,7 +258,7 @@ def replaced():
 original, replaced = replaced, None  # type: ignore[assignment]
 
 
-def test_only_functions_whose_facts_cannot_differ_between_calls_are_plain() -> None:
+def test_step_fast_path_accepts_only_simple_module_level_functions() -> None:
     def nested():
         pass
 

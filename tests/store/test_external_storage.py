@@ -76,7 +76,9 @@ async def test_streamed_upload_is_stored_completely_and_can_be_read_from_any_off
 
 
 @pytest.mark.parametrize("size", [10, 2 * PART_BYTES])
-async def test_a_stream_that_fails_keeps_the_old_object(storage_url: str, size: int, tmp_path: Path) -> None:
+async def test_failed_streaming_upload_leaves_the_existing_object_unchanged(
+    storage_url: str, size: int, tmp_path: Path
+) -> None:
     storage = open_storage(storage_url, "shop")
     await storage.put("runs/a", b"old")
     with pytest.raises(ValueError, match="the source failed"):

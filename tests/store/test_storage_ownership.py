@@ -332,7 +332,9 @@ async def test_new_empty_redis_is_denied_the_storage_of_the_previous_redis_at_it
     await assert_unavailable(await connect(start_redis().url, known_as=SERVICE), "belongs to another mesh")
 
 
-async def test_storage_marker_does_not_record_the_redis_address_of_a_later_client(connect, url, tmp_path, namespace):
+async def test_ownership_marker_records_redis_addresses_only_on_creation_and_maintenance(
+    connect, url, tmp_path, namespace
+):
     await (await connect(url, known_as=SERVICE)).store.external.put("values/a", b"a")
     await (await connect(url, known_as="redis://:secret@localhost:7000")).store.external.delete("values/a")
     await (await connect(url, known_as="redis://user:secret@internal:6379?password=secret")).store.external.maintain()

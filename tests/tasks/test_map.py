@@ -133,7 +133,7 @@ async def _finished(mesh: Mesh, capability: str) -> None:
     await eventually(finished)
 
 
-async def test_map_and_start_many_accept_ids_and_mesh_results_waits_for_both_tasks_and_runs(
+async def test_results_can_be_collected_from_tasks_and_runs_started_in_bulk_with_custom_ids(
     mesh: Mesh, serve: Serve
 ) -> None:
     agent = squarer()

@@ -330,7 +330,7 @@ async def test_message_id_is_deduplicated_within_its_topic(mesh: Mesh) -> None:
     assert await mesh.store.command("XLEN", mesh.keys.topic("paid")) == 1
 
 
-async def test_reusing_a_run_fork_id_or_vote_id_with_different_input_raises_a_conflict(mesh: Mesh) -> None:
+async def test_reusing_a_fork_id_or_vote_id_with_different_input_raises_a_conflict(mesh: Mesh) -> None:
     agent = Agent("judge")
     agent.votes("taste")(lambda ballot: "yes")
 
