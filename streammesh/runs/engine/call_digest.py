@@ -215,6 +215,7 @@ def _detail_of(function: FunctionType) -> str:
     return _detail_digest(_joined_details([_by_name(function)])) if is_importable(function) else ""
 
 
+@lru_cache(256)
 def _detail_digest(detail: str) -> str:
     return OPAQUE if _UNKNOWN in detail else _text_digest(detail)[:11]
 

@@ -106,7 +106,8 @@ def maker() -> tuple[str, Any]:
     for _ in range(5):
         if frame is None or (code := frame.f_code).co_filename not in _TASK_CREATOR_FILES:
             break
-        name = code.co_name
+        if (name := code.co_name) == "gather":
+            break
         if name in ("wait_for", "waited_for"):
             return "wait_for", None
         if name == "as_completed":
