@@ -26,6 +26,11 @@ RETENTIONS = (900_000, 90_000_000)
 CLIENTS = ("c0ffee", "beef", "watched abc", "c0ffee beef")
 #: The time at which the scripts' clock stands still, in 2100.
 NOW_S = 4_102_444_800
+#: A full limit checks whether a random holder of its slots still exists. Both sides must check the same holder.
+FIRST_HOLDER = (
+    "local holder = redis.call('SRANDMEMBER', TAG .. 'slots:' .. bucket)",
+    "local holders = redis.call('SMEMBERS', TAG .. 'slots:' .. bucket) table.sort(holders) local holder = holders[1]",
+)
 
 
 class Frozen(Shard):
@@ -41,6 +46,7 @@ class Frozen(Shard):
     def run(self, name: str, *args: Any, streams: Sequence[str] = ()) -> Any:
         if name not in self._digests:
             text = load_script(name).text.replace("redis.call('TIME')", f"{{{NOW_S}, 0}}").replace(*self.mistake)
+            text = text.replace(*FIRST_HOLDER)
             if not self._quick:
                 text = text.replace("local carried\nif ", "local carried\nif false and ")
             self._digests[name] = self.redis.script_load(text)

@@ -12,6 +12,7 @@ from ops.bench.commits import has_commit
 from ops.bench.figures import Figure, as_json, table
 from ops.bench.peers import PEERS
 from ops.bench.workload_size import TINY
+from ops.lanes import TOOLS
 from tests.support.skips import NO_BENCHMARK_PEER
 
 #: The groups that are tried each time; the others with --slow.
@@ -22,11 +23,14 @@ FIRST = frozenset(("throughput", "latency", "runs"))
     "group", [pytest.param(group, marks=() if group in FIRST else pytest.mark.slow) for group in GROUPS]
 )
 @pytest.mark.full
-def test_every_benchmark_group_runs_and_loses_no_tasks(group: str) -> None:
+def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if group == "dbos":
         pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
     if group == "peers" and not any(peer.python.exists() for peer in PEERS):
         pytest.skip(NO_BENCHMARK_PEER)
+    if group == "peers":
+        # ChasquiMQ does not run on Valkey, which comes first on the PATH.
+        monkeypatch.setattr("ops.bench.process.find_server", lambda: str(TOOLS / "redis8" / "bin" / "redis-server"))
     figures = GROUPS[group](TINY, lambda line: None)
     assert figures
     for figure in figures:

@@ -180,6 +180,8 @@ async def program(run: Run, seed: int, ending: str) -> list[Any]:
                 async with asyncio.timeout(600):
                     await call(echo)
         if place == 20 and ending in INTERRUPTIONS:
+            # A step runs while the earlier effects are committed, so an interruption would race with that commit.
+            await run.step(echo_async)
             await run.step(INTERRUPTIONS[ending])
     return await run.step(rejects) if ending == "failed" else outcomes
 
