@@ -11,14 +11,17 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
-from streammesh import Agent, Mesh, testing
+from streammesh import Agent, Mesh, Task, testing
 from streammesh.errors import StoreUnavailable
 from streammesh.store.store import Store
+from streammesh.tasks.limited_capabilities import REFRESH_TIMEOUT_S
 from streammesh.wire.hash_slots import SLOTS, slot_of
 from streammesh.wire.keys import Keys
+from tests.support.closed_port import CLOSED
 from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.server_faults import FAULTS, lost
@@ -63,7 +66,9 @@ async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[f
     back = await asyncio.to_thread(FAULTS[name], cluster, server, slots[shard])
     await steady
     await work.finished()
-    return max(work.after(one, back) for one in hit), max(work.gap(one) for one in set(slots) - hit)
+    # A task may wait this long for the first shard, which knows whether its capability has limits.
+    lookup = REFRESH_TIMEOUT_S if 0 in hit else 0.0
+    return max(work.after(one, back) for one in hit), max(work.gap(one) for one in set(slots) - hit) - lookup
 
 
 @pytest.mark.parametrize(("name", "seed"), CASES)
@@ -141,6 +146,49 @@ async def test_leases_in_other_shards_are_renewed_while_one_server_is_down(clust
             for one in heal:
                 one()
             over.set()
+
+
+@pytest.mark.full
+async def test_claim_on_an_unavailable_shard_does_not_keep_the_slots_from_other_shards(
+    cluster: Cluster, namespace: str
+) -> None:
+    cluster.settled()
+    agent, started, finish = Agent("one", slots=2), list[str](), asyncio.Event()
+
+    @agent.capability("work")
+    async def work(id: str) -> None:
+        started.append(id)
+        await finish.wait()
+
+    async def enqueue(shard: int) -> list[Task[None]]:
+        return [await mesh.enqueue("work", {"id": id}, id=id) for id in map(mesh.keys.new_id, (shard, shard))]
+
+    async with Mesh.connect(cluster.url, namespace=namespace) as mesh:
+        owners = [cluster.owner(slot_of(mesh.keys.prefix(shard))) for shard in range(mesh.keys.shards)]
+        far = next(shard for shard, owner in enumerate(owners) if owner is not owners[0])
+        async with Line(owners[far].port) as line:
+            url = f"{cluster.url}?map=127.0.0.1:{owners[far].port}>{urlsplit(line.url).netloc}"
+            async with Mesh.connect(url, namespace=namespace, patience=None) as own, testing.working(own, agent):
+                claimer = agent.serving.parts.tasks
+                try:
+                    await eventually(lambda: all(shard.reading for shard in claimer.shards))
+                    # The connection that carries the next claim is cut, and no new one can be opened.
+                    line.tear(own.store.script("task_claim").digest)
+                    line.redirect(int(CLOSED.rpartition(":")[2]))
+                    delayed = await enqueue(far)
+                    await eventually(lambda: line.cuts)
+                    others = await enqueue(0)
+                    await eventually(lambda: len(started) == 2, timeout=30)
+                    line.redirect(owners[far].port)
+                    # The late claim finds no free slot, and hands its tasks back.
+                    await eventually(lambda: claimer.settler.settled, timeout=30)
+                    assert sorted(started) == sorted(task.id for task in others)
+                finally:
+                    line.redirect(owners[far].port)
+                    finish.set()
+                await mesh.results([*delayed, *others], timeout=60)
+                assert sorted(started) == sorted(task.id for task in (*delayed, *others))
+                await eventually(lambda: claimer.slots.free == 2)
 
 
 @pytest.mark.full
