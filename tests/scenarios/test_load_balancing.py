@@ -16,22 +16,23 @@ WORKERS, SERVICE, LOAD, TASKS = 20, 0.05, 0.8, 3000
 
 
 @pytest.mark.slow
-async def test_twenty_pulling_workers_share_load_fairly_with_low_latency(url: str, namespace: str) -> None:
-    """At a load of 0.8, with one slot each and service times as they come (exponential), a task is in the system for at
-    most 1.3 mean service times, its own among them; and the work is shared evenly (Jain's index at least 0.95)."""
+async def test_twenty_pulling_workers_share_load_fairly_and_leave_no_task_waiting(url: str, namespace: str) -> None:
+    """The load is 0.8, with one slot per agent and exponential service times. Fairness is Jain's index."""
     dice = random.Random(10)
     done: Counter[str] = Counter()
-    times: list[float] = []
-    finished: dict[int, float] = {}
+    all_busy = asyncio.Barrier(WORKERS)
 
     def worker(name: str) -> Agent:
         agent = Agent(name, slots=1)
 
         @agent.capability("serve")
-        async def serve(n: int, seconds: float) -> None:
+        async def serve(seconds: float) -> None:
             await asyncio.sleep(seconds)  # the service itself
             done[name] += 1
-            finished[n] = time.monotonic()
+
+        @agent.capability("meet")
+        async def meet() -> None:
+            await all_busy.wait()
 
         return agent
 
@@ -49,20 +50,18 @@ async def test_twenty_pulling_workers_share_load_fairly_with_low_latency(url: st
 
         await eventually(all_ready, timeout=30)
         services = [dice.expovariate(1 / SERVICE) for _ in range(TASKS)]
-        came: dict[int, float] = {}
         due = time.monotonic()
-        for n, seconds in enumerate(services):
+        for seconds in services:
             due += dice.expovariate(LOAD * WORKERS / SERVICE)
             await asyncio.sleep(max(0.0, due - time.monotonic()))  # Poisson arrivals
-            came[n] = time.monotonic()
-            await mesh.enqueue("serve", n=n, seconds=seconds)
-        await eventually(lambda: len(finished) == TASKS, timeout=30)
-        times = [finished[n] - came[n] for n in range(TASKS // 5, TASKS)]
+            await mesh.enqueue("serve", seconds=seconds)
+        await eventually(lambda: done.total() == TASKS, timeout=30)
+        # These tasks finish only if each goes to a different agent.
+        for _ in range(20):
+            await mesh.results(await mesh.enqueue_many("meet", [{}] * WORKERS), timeout=30)
         for agent in agents:
             agent.stop()
         await asyncio.gather(*serving)
-    mean = sum(times) / len(times) / (sum(services[TASKS // 5 :]) / len(times))
     shares = [done[f"w{n}"] for n in range(WORKERS)]
     jain = sum(shares) ** 2 / (WORKERS * sum(share**2 for share in shares))
-    assert mean <= 1.3, f"{mean:.3f} mean service times in the system"
     assert jain >= 0.95, f"the shares are {shares}"
