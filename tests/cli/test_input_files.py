@@ -83,7 +83,7 @@ def test_lines_option_accepts_a_json_array(cli: Cli, tmp_path: Path, indent: int
     outcome = cli("enqueue", "greet", "--lines", "-p", f"@{path}")
     assert enqueued_payloads(cli, outcome.lines) == PEOPLE
     assert outcome.code == 2
-    assert "not enqueued: item 2 of the input;" in outcome.err
+    assert "part of the input was not enqueued: item 2;" in outcome.err
 
 
 @pytest.mark.parametrize(
