@@ -37,8 +37,8 @@ async def test_an_invalid_filter_is_rejected(filter: dict[str, Any], error: type
             await mesh.erase(**filter)
 
 
-def test_sync_client_erases_only_tasks_and_runs_that_match_every_given_header() -> None:
-    with sync.Mesh.connect("memory://") as mesh:
+def test_sync_client_erases_only_tasks_and_runs_that_match_every_given_header(namespace: str) -> None:
+    with sync.Mesh.connect(f"memory://{namespace}") as mesh:
         mesh.enqueue("echo", id="both", headers={"customer": "ada", "shop": "1"})
         mesh.enqueue("echo", id="one", headers={"customer": "ada"})
         mesh.start("order", id="other", headers={"customer": "ada", "shop": "2"})
