@@ -31,7 +31,7 @@ LANES = [
     Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
     Lane("newest/fast", newest_dependencies("--parallel --quick")),
     Lane("newest/long", newest_dependencies("--long")),
-    Lane("variants", ["ops/test --parallel -m 'not slow and not docker'"]),
+    Lane("variants", ["ops/test --parallel --variants"]),
     *slow_lanes(),
 ]
 

@@ -48,6 +48,11 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     )
     parser.addoption("--long", action="store_true", help="run only the tests that --quick leaves out")
     parser.addoption(
+        "--variants",
+        action="store_true",
+        help="run only the tests that have a variant for each server or shard count, and run all of their variants",
+    )
+    parser.addoption(
         "--docker", action="store_true", help="run the tests that need a Docker engine (DOCKER_HOST) as well"
     )
     parser.addoption(
@@ -108,7 +113,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     kinds = [kind for kind in ("slow", "docker") if not config.getoption(f"--{kind}")]
     deselected = {item for item in items if any(item.get_closest_marker(kind) for kind in kinds)}
-    if not (config.option.slow or config.option.cluster):
+    if config.option.variants:
+        deselected |= {item for item in items if _parameters(item).keys().isdisjoint(VARIANT_FIXTURES)}
+    elif not (config.option.slow or config.option.cluster):
         deselected |= _unselected_variants([item for item in items if item not in deselected])
     if config.option.quick or config.option.long:
         long = {item for item in items if item.get_closest_marker("full")}
@@ -132,11 +139,15 @@ def _cases_outside_sample(items: list[pytest.Item]) -> set[pytest.Item]:
     return {item for cases in functions.values() for item in cases[CASES:]}
 
 
+def _parameters(item: pytest.Item) -> dict[str, object]:
+    return dict(item.callspec.params) if isinstance(item, pytest.Function) and hasattr(item, "callspec") else {}
+
+
 def _unselected_variants(items: list[pytest.Item]) -> set[pytest.Item]:
     """All but one variant of each test case. The seed picks the variant, so each gets a turn over several commits."""
     functions: dict[str, dict[tuple[tuple[str, int], ...], list[pytest.Item]]] = {}
     for item in items:
-        given = dict(item.callspec.params) if isinstance(item, pytest.Function) and hasattr(item, "callspec") else {}
+        given = _parameters(item)
         variant = [given.pop(name) for name in VARIANT_FIXTURES if name in given]
         if variant and not item.get_closest_marker("everywhere"):
             # Compare by identity, because some parameters are not hashable.

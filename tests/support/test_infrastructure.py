@@ -125,3 +125,20 @@ def test_seed_environment_variable_selects_one_shard_count_for_each_test(
     variants = [chosen(seed) for seed in "abcdef"]
     assert set(variants) == {"test_shards[1]", "test_shards[3]"}
     assert chosen("a") == variants[0]
+
+
+def test_variants_option_runs_every_shard_count_and_omits_other_tests(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
+    pytester.makepyfile("""
+        import pytest
+
+        @pytest.mark.parametrize("mesh", [1, 3])
+        def test_shards(mesh): pass
+
+        @pytest.mark.parametrize("size", [1, 3])
+        def test_sizes(size): pass
+
+        def test_plain(): pass
+    """)
+    passed, _, _ = pytester.inline_run("--variants").listoutcomes()
+    assert [report.head_line for report in passed] == ["test_shards[1]", "test_shards[3]"]
