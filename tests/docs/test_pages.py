@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from importlib.metadata import entry_points
+from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -218,7 +219,8 @@ def _bench(line: Line) -> None:
 @held("./ops/bench/count")
 def _count(line: Line) -> None:
     assert os.access(ROOT / "ops" / "bench" / "count", os.X_OK)
-    helped([sys.executable, "-m", "ops.bench.counts"], [word for word in line.words[1:] if "." not in word])
+    names = [word for previous, word in pairwise(line.words) if previous not in ("--against", "--json")]
+    helped([sys.executable, "-m", "ops.bench.counts"], names)
 
 
 @held("python -m tests.chaos")
