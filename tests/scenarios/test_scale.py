@@ -67,7 +67,9 @@ async def test_two_hundred_agents_discover_each_other_and_send_few_commands_whil
                     assert len(await mesh.peers("work")) == AGENTS
             assert reads.call_count <= 10, "peers() does not use its cache"
             assert idle <= 5.0
-            assert not {"keys", "scan"} & {name for name in after if after[name] != before.get(name, 0)}
+            assert after.get("keys") == before.get("keys")
+            # The index sweep and the run audit each scan at most one page per second, for any number of agents.
+            assert after.get("scan", 0) - before.get("scan", 0) <= 2 * (took + 1)
         finally:
             for process in processes:
                 process.kill()
