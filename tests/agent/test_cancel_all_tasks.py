@@ -55,7 +55,7 @@ raise SystemExit(agent.run(URL, namespace=SPACE))
 
 
 @pytest.mark.full
-def test_cancelling_all_asyncio_tasks_harms_neither_other_work_nor_the_agent(
+def test_handler_that_cancels_all_asyncio_tasks_does_not_stop_other_handlers_or_the_agent(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     program = script(HOSTILE)

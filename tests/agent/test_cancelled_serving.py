@@ -63,7 +63,7 @@ async def test_agent_cancelled_during_a_drain_finishes_the_drain(url: str, names
         assert (await mesh.agents(), tasks_of_agents()) == ([], [])
 
 
-async def test_topic_message_goes_to_the_next_subscriber_immediately_if_its_subscriber_is_cancelled(
+async def test_topic_message_held_by_a_cancelled_subscriber_is_redelivered_before_the_lease_ends(
     url: str, namespace: str
 ) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:

@@ -100,7 +100,9 @@ async def long_ago(mesh: Mesh) -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 @pytest.mark.full
-async def test_agent_started_after_a_crash_takes_over_promptly(url: str, namespace: str, late: bool) -> None:
+async def test_new_agent_promptly_takes_over_the_task_of_an_agent_that_crashed_earlier(
+    url: str, namespace: str, late: bool
+) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, victim(url, namespace) as process:
         id = await held_by_the_victim(mesh)
         await noted(mesh)
@@ -158,7 +160,9 @@ async def test_agent_paused_by_sigstop_is_not_declared_dead_while_its_connection
 
 @pytest.mark.parametrize("whole", [True, False])
 @pytest.mark.full
-async def test_agent_that_lost_its_connections_is_not_declared_dead(url: str, namespace: str, whole: bool) -> None:
+async def test_live_agent_is_not_declared_dead_when_redis_closes_its_connections(
+    url: str, namespace: str, whole: bool
+) -> None:
     """All of them, or all of one agent whose slots are full, so that it asks the server nothing: over and over."""
     async with (
         Mesh.connect(url, namespace=namespace) as mesh,

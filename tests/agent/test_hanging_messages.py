@@ -42,7 +42,9 @@ class Hanging:
 @pytest.mark.parametrize("mode", ["async", "thread"])
 @pytest.mark.parametrize("kind", ["request", "vote", "collection"])
 @pytest.mark.full
-async def test_hanging_handler_is_abandoned_when_the_sender_stops_waiting(mesh: Mesh, mode: str, kind: str) -> None:
+async def test_hanging_message_handler_releases_its_slot_when_the_sender_times_out(
+    mesh: Mesh, mode: str, kind: str
+) -> None:
     """Else as many as there are slots would make the agent deaf."""
     hanging = Hanging(mode)
 

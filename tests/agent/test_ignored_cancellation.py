@@ -278,7 +278,9 @@ async def test_value_returned_after_cancellation_by_a_drain_is_discarded(mesh: M
     assert (other.begun, (await task.record()).fields.get("failures", "0")) == ([2], "0")
 
 
-async def test_handler_can_raise_retry_during_a_drain(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_raised_during_a_drain_records_its_reason_and_does_not_count_as_a_failure(
+    mesh: Mesh, serve: Serve
+) -> None:
     def saving(name: str) -> tuple[Agent, list[int]]:
         agent, begun = Agent(name, lease=1.0, grace=0.1), []
 
@@ -489,7 +491,7 @@ async def test_thread_that_outlives_the_event_loop_prints_no_traceback(
 
 
 @pytest.mark.full
-async def test_no_handler_type_blocks_shutdown_by_ignoring_cancellation(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_shuts_down_even_if_its_callbacks_ignore_cancellation(mesh: Mesh, serve: Serve) -> None:
     agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
 
     def swallowing(name: str) -> Callable[..., Any]:

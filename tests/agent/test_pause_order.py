@@ -34,7 +34,9 @@ async def next_reply(parts: Parts, held: SimpleQueue[Any]) -> Any:
 
 
 @pytest.mark.parametrize(("first", "then"), [("resume", "pause"), ("pause", "resume")])
-async def test_late_heartbeat_reply_does_not_undo_a_command(mesh: Mesh, serve: Serve, first: str, then: str) -> None:
+async def test_stale_heartbeat_reply_does_not_undo_a_capability_pause_or_resume(
+    mesh: Mesh, serve: Serve, first: str, then: str
+) -> None:
     agent = Agent("clerk", lease=60)
     agent.capability("file")(file)
     await getattr(mesh, first)("file")
@@ -48,7 +50,9 @@ async def test_late_heartbeat_reply_does_not_undo_a_command(mesh: Mesh, serve: S
     assert parts.tasks.lanes.paused == expected
 
 
-async def test_heartbeat_reports_a_pause_whose_command_was_lost(mesh: Mesh, serve: Serve) -> None:
+async def test_agent_that_missed_a_pause_command_pauses_the_capability_after_a_heartbeat(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("clerk", lease=1)
     agent.capability("file")(file)
     await serve(agent)
@@ -58,7 +62,7 @@ async def test_heartbeat_reports_a_pause_whose_command_was_lost(mesh: Mesh, serv
     await eventually(lambda: lanes.paused == {"file"})
 
 
-async def test_announced_capability_that_is_paused_stays_paused(mesh: Mesh, serve: Serve) -> None:
+async def test_capability_paused_before_an_agent_announces_it_stays_paused(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("clerk", lease=60)
     agent.capability("sign")(file)
     await mesh.pause("file")

@@ -21,7 +21,7 @@ def lost(id: str, deaths: int) -> Any:
     return cast(Any, SimpleNamespace(id=id, deaths=deaths, attempt=1))
 
 
-async def test_tasks_that_may_have_crashed_agents_run_one_at_a_time_fewest_crashes_first(
+async def test_suspected_poison_tasks_run_one_at_a_time_in_ascending_order_of_crash_count(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(suspects, "SOLO_TURN_S", 0.01)
@@ -47,7 +47,7 @@ async def test_tasks_that_may_have_crashed_agents_run_one_at_a_time_fewest_crash
     assert said == [f"{id} {turn}" for id in ("first", "second", "bad", "worst") for turn in ("now", "over")]
 
 
-async def test_attempt_is_recorded_before_it_starts_if_two_agents_died_running_the_task(mesh: Mesh) -> None:
+async def test_attempt_of_a_task_that_crashed_two_agents_is_recorded_before_the_handler_starts(mesh: Mesh) -> None:
     agent, seen = Agent("careful"), dict[str, Any]()
 
     @agent.capability("look")

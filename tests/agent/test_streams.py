@@ -25,7 +25,7 @@ def test_claim_order_rotates_so_that_no_capability_starves(names: list[str]) -> 
         assert order.about[::2] == order.capabilities
 
 
-def test_queue_read_orders_are_built_on_demand_instead_of_all_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queue_polling_order_is_computed_on_demand_instead_of_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     """All orders of a round are as many names as the square of the capabilities: nobody waits for them."""
     made = 0
 

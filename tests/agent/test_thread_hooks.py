@@ -63,7 +63,7 @@ async def test_thread_hooks_run_before_and_after_sync_handlers_batches_and_steps
     assert threading.get_ident() not in threads
 
 
-async def test_hook_cannot_swallow_an_error_and_its_own_error_fails_the_task(mesh: Mesh) -> None:
+async def test_task_is_dead_lettered_if_a_thread_hook_raises_or_swallows_the_handler_error(mesh: Mesh) -> None:
     agent, seen = Agent("shop"), []
 
     @agent.around_thread
@@ -100,7 +100,7 @@ async def test_hook_runs_in_the_worker_process(mesh: Mesh, isolation: Any) -> No
     assert pid != os.getpid()
 
 
-async def test_async_non_generator_or_non_importable_thread_hook_raises_config_error(mesh: Mesh) -> None:
+async def test_thread_hook_that_is_not_an_importable_sync_generator_raises_config_error(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     async def asynchronous(work: Work) -> Any:

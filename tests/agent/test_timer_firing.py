@@ -21,7 +21,7 @@ from streammesh.agent.liveness.maintenance import BUSY_ROUND_TRIP_S, MAX_SHARD_W
         (MAX_SHARD_WAIT_S / 4, None, 1),
     ],
 )
-async def test_timer_loop_stops_firing_a_busy_shard_at_its_time_limit(
+async def test_timer_loop_limits_the_time_spent_firing_the_timers_of_one_shard(
     monkeypatch: pytest.MonkeyPatch, round_trip: float, next_in: float | None, calls: int
 ) -> None:
     shards: list[int] = []

@@ -120,7 +120,7 @@ def test_missing_opentelemetry_raises_config_error_with_the_extra_to_install(mon
 
 
 @pytest.mark.usefixtures("spans")
-async def test_step_of_a_cached_run_belongs_to_the_span_of_its_own_activation(url: str, namespace: str) -> None:
+async def test_step_of_a_run_resumed_from_the_cache_does_not_reuse_the_previous_span(url: str, namespace: str) -> None:
     agent, replays = Agent("chat"), []
 
     @agent.workflow("chat")

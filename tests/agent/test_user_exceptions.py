@@ -259,7 +259,9 @@ async def letters(mesh: Mesh, id: str) -> list[dict[str, str]]:
 
 
 @pytest.mark.full
-async def test_any_exception_in_a_subscription_dead_letters_its_task(mesh: Mesh, serve: Serve) -> None:
+async def test_task_is_dead_lettered_if_its_handler_raises_any_exception_while_reading_a_topic(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("odd", slots=2)
 
     @agent.capability("listen")
@@ -501,7 +503,7 @@ async def test_awaitable_returned_by_a_sync_function_is_awaited() -> None:
     assert isinstance(raised.value.error, SystemExit)
 
 
-def test_closing_the_call_function_coroutine_also_closes_the_user_coroutine() -> None:
+def test_user_coroutine_is_closed_when_its_wrapper_coroutine_is_closed() -> None:
     waits: list[str] = []
 
     async def wait() -> None:

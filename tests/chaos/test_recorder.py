@@ -53,7 +53,7 @@ def test_truncated_line_is_ignored_only_at_the_end_of_a_file(tmp_path: Path) -> 
         read_history(tmp_path)
 
 
-def test_recorder_logs_successful_failed_and_interrupted_calls_as_ok_fail_and_info(tmp_path: Path) -> None:
+def test_recorder_distinguishes_successful_failed_and_interrupted_calls(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "client")
     with recorder.call("enqueue", "good", due=17) as call:
         call.ok(created=True)
@@ -73,7 +73,7 @@ def test_recorder_logs_successful_failed_and_interrupted_calls_as_ok_fail_and_in
     assert read_history(tmp_path)[0].data == {"due": 17}
 
 
-def test_recorder_logs_accepted_stale_and_unknown_settles_as_ok_fail_and_info(tmp_path: Path) -> None:
+def test_recorder_distinguishes_accepted_stale_and_unknown_settle_outcomes(tmp_path: Path) -> None:
     recorder = Recorder(tmp_path, "a")
     for word in ("ok", "stale", ""):
         recorder.settling("t", 1, "a.1", "complete", "17")

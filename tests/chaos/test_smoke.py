@@ -41,7 +41,7 @@ def run(seed: int, **setting: object) -> Outcome:
 
 
 @pytest.mark.timeout(400)
-def test_nothing_is_lost_and_nothing_is_settled_twice(seed):
+def test_no_task_is_lost_or_settled_twice_when_agents_and_redis_are_killed(seed):
     # The fewest faults among which each kind is.
     outcome = run(seed, tasks=1800, faults=24, fsync="always")
     faults = outcome.played.faults

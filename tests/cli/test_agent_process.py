@@ -124,7 +124,7 @@ def test_threads_started_by_the_app_do_not_prevent_exit(spawn: Spawner, tmp_path
     assert "abandoned: metrics" in process.err
 
 
-def test_agent_warns_about_gevent_patching_and_runs_only_tasks_without_process_isolation(
+def test_gevent_patching_logs_a_warning_and_dead_letters_tasks_that_need_process_isolation(
     cli: Cli, spawn: Spawner, tmp_path: Path
 ) -> None:
     patched = STARTED.replace("agent.run()", "@agent.capability('y', isolation='process')\ndef y(): return 1")
@@ -207,7 +207,7 @@ def test_children_drain_when_their_parent_is_killed(cli: Cli, spawn: Spawner) ->
     assert kinds == {"left"}
 
 
-def test_configuration_error_does_not_restart_the_child(spawn: Spawner) -> None:
+def test_supervisor_exits_2_instead_of_restarting_a_misconfigured_agent_process(spawn: Spawner) -> None:
     parent = spawn("agent", "--app", "tests.cli.task_app:silent", "--processes", "2")
     assert parent.ends() == 2
     assert "restarting in" not in parent.err

@@ -18,7 +18,7 @@ def test_enqueue_prints_only_the_task_id(cli: Cli) -> None:
     assert (record["state"], record["payload"]) == ("queued", {"name": "Ada", "times": 2})
 
 
-def test_enqueue_with_an_existing_id_exits_0_for_the_same_payload_and_6_for_another(cli: Cli) -> None:
+def test_enqueue_deduplicates_by_id_and_exits_6_if_the_payload_differs(cli: Cli) -> None:
     assert cli.ok("enqueue", "greet", "name=Ada", "--id", "a").out == "a\n"
     again = cli("enqueue", "greet", "name=Ada", "--id", "a")
     assert (again.code, again.out) == (0, "a\n")

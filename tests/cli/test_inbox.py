@@ -80,7 +80,7 @@ def test_answer_given_while_no_agent_is_running_is_accepted(cli: Cli, spawn: Spa
     assert cli.ok("run", "wait", "r7", "--timeout", "20s").json == ["refuse"]
 
 
-def test_answer_exits_2_if_invalid_4_if_the_question_is_unknown_and_6_if_it_is_closed(cli: Cli, spawn: Spawner) -> None:
+def test_invalid_answer_unknown_question_and_closed_question_have_distinct_exit_codes(cli: Cli, spawn: Spawner) -> None:
     missing = cli("inbox", "answer", "nowhere/ask.0", "yes")
     assert (missing.code, missing.out) == (4, "")
     assert "there is no question nowhere/ask.0" in missing.err

@@ -53,7 +53,7 @@ async def mesh(url: str, namespace: str) -> AsyncIterator[Mesh]:
         yield mesh
 
 
-async def test_status_reads_only_one_page_of_capabilities_and_includes_those_with_live_agents(mesh: Mesh) -> None:
+async def test_status_reads_one_page_of_capabilities_and_prefers_capabilities_with_live_agents(mesh: Mesh) -> None:
     agent = Agent("bob")
 
     @agent.capability("zoom")

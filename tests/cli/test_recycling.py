@@ -88,7 +88,7 @@ def test_tasks_in_worker_processes_do_not_count_toward_agent_recycling(cli: Cli,
 @pytest.mark.full
 @pytest.mark.every_case
 @pytest.mark.parametrize("terminated", [False, True])
-def test_max_tasks_restart_waits_for_a_retried_task_unless_the_agent_is_terminated(
+def test_agent_recycling_waits_for_a_running_retry_attempt_unless_sigterm_arrives(
     cli: Cli, spawn: Spawner, app: Path, terminated: bool
 ) -> None:
     agent = spawn("agent", "--app", "leaky", "--max-tasks", "4", "--slots", "2", "--grace", "0s", cwd=app)

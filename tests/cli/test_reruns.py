@@ -123,7 +123,7 @@ def test_graph_prints_sequential_steps_unindented_and_escapes_labels() -> None:
     assert '"a\\nfailed · say \\"no\\"\\\\ <b>#"' in "\n".join(dot("t", [odd]))
 
 
-def test_run_show_includes_child_runs_with_depth_and_explains_unfinished_steps(press: Cli) -> None:
+def test_run_show_expands_child_runs_to_the_given_depth_and_explains_unfinished_steps(press: Cli) -> None:
     press.ok("run", "start", "book", 'pages:=["a"]', "--id", "bound")
     in_state(press, "bound:p0", "parked")
     in_state(press, "bound", "parked")

@@ -93,7 +93,7 @@ def test_help_version_and_completion_import_no_heavy_dependencies(arguments: lis
         ("from streammesh.sync import Mesh", "streammesh.voting"),
     ],
 )
-def test_cli_help_and_importing_agent_do_not_load_the_execution_modules(code: str, later: str) -> None:
+def test_execution_modules_are_not_loaded_by_cli_help_or_by_importing_agent(code: str, later: str) -> None:
     # Isolated: no process that has imported the package stands in for this one.
     program = f"import sys; {code}; sys.exit({later!r} in sys.modules)"
     assert subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, cwd=ROOT).returncode == 0
@@ -273,7 +273,7 @@ def test_environment_variables_supply_defaults(cli: Cli, monkeypatch: pytest.Mon
 
 
 @pytest.mark.full
-def test_missing_redis_url_starts_the_embedded_server_or_exits_2_if_that_is_disabled(tmp_path: Path) -> None:
+def test_cli_without_a_redis_url_starts_the_embedded_server_unless_embedded_mode_is_off(tmp_path: Path) -> None:
     def streammesh(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
         environ = {name: value for name, value in os.environ.items() if "REDIS_URL" not in name}
         return subprocess.run(

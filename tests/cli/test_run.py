@@ -62,7 +62,7 @@ def test_start_can_send_a_signal_and_wait_for_the_result(press: Cli) -> None:
     assert done.json == "X (ink, {'by': 'ada'})"
 
 
-def test_start_with_an_existing_id_reuses_rejects_or_replaces_the_run_per_on_conflict(press: Cli) -> None:
+def test_run_start_with_an_existing_id_follows_the_on_conflict_option(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice")
     again = press.ok("run", "start", "page", 'words:=["a"]', "--id", "twice", "--signal", "approved")
     assert again.out == "twice\n"
@@ -417,7 +417,7 @@ def test_keys_command_prints_redis_cli_examples_for_runs_without_placeholders(pr
     assert not any("<" in line for line in lines)
 
 
-def test_ls_filters_by_since_and_top_counts_runs(press: Cli) -> None:
+def test_run_ls_applies_the_since_option_and_the_top_command_counts_parked_runs(press: Cli) -> None:
     press.ok("run", "start", "page", 'words:=["a"]', "--id", "seen-by-top")
     in_state(press, "seen-by-top", "parked")
     assert "seen-by-top" in press.ok("run", "ls", "--since", "2026-01-01", "-q").out.split()

@@ -154,7 +154,7 @@ async def test_info_and_doctor_count_failed_runs_until_they_are_retried(cli: Cli
     assert "failed runs" not in (await output("doctor")).out
 
 
-def test_info_and_doctor_mark_the_failed_run_count_as_incomplete_for_older_release_data(cli: Cli) -> None:
+def test_failed_run_count_is_shown_as_incomplete_if_an_older_release_recorded_failures(cli: Cli) -> None:
     cli.ok("run", "start", "order")
     # An earlier release counts the failure, but does not index the run.
     cli.redis("HINCRBY", f"{{{cli.namespace}}}:tally:order", "failed", 1)

@@ -70,7 +70,7 @@ def test_ls_and_explain_list_awaited_questions_then_signals_then_timers(desk: Cl
     desk.ok("run", "terminate", "both", child["id"])
 
 
-def test_ls_shows_a_delayed_start_and_reports_a_run_whose_waits_field_is_corrupt(desk: Cli) -> None:
+def test_run_ls_shows_delayed_start_times_and_flags_unreadable_wait_data(desk: Cli) -> None:
     parked(desk, "soon", "--in", "1h")
     assert "starts " in listed(desk, "soon")
     parked(desk, "spoilt")

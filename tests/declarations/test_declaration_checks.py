@@ -331,7 +331,7 @@ async def test_awaitable_returned_by_a_handler_is_awaited(mesh: Mesh, way: str) 
     assert await task.result() == (4 if way == "a method" else 8)
 
 
-async def test_timeout_cancels_the_awaitable_returned_by_a_wrapper(mesh: Mesh) -> None:
+async def test_task_timeout_cancels_an_async_handler_wrapped_in_a_sync_decorator(mesh: Mesh) -> None:
     agent, ended = Agent("odd"), []
 
     async def dream() -> None:
@@ -440,7 +440,7 @@ class Order:
 
 @pytest.mark.parametrize("decorator", ["on", "bids", "votes"])
 @pytest.mark.parametrize("annotation", [Order, "Order", dict[str, int], str])
-def test_message_bid_or_vote_handler_annotated_with_a_payload_type_raises_config_error(
+def test_annotating_a_message_bid_or_vote_parameter_as_a_payload_raises_config_error(
     decorator: str, annotation: Any
 ) -> None:
     async def hear(it: Message) -> None: ...

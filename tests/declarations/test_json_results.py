@@ -57,7 +57,9 @@ def outcome(annotation: Any, result: Any, *, strict: bool) -> bytes | str:
 
 
 @pytest.mark.parametrize("strict", [False, True])
-def test_shortcut_gives_the_same_json_or_error(monkeypatch: pytest.MonkeyPatch, strict: bool) -> None:
+def test_result_serialization_fast_path_gives_the_same_json_or_error_as_the_slow_path(
+    monkeypatch: pytest.MonkeyPatch, strict: bool
+) -> None:
     chance = random.Random(51)
     deep: list[Any] = []
     for _ in range(70):

@@ -151,7 +151,7 @@ German = Annotated[
 ]
 
 
-async def test_custom_serializer_encodes_results_and_arguments_that_do_not_round_trip_are_rejected(mesh: Mesh) -> None:
+async def test_custom_serializer_is_applied_to_results_and_lossy_round_trips_are_rejected(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("pay")
@@ -354,7 +354,7 @@ async def test_invalid_workflow_or_can_handle_declaration_raises_config_error(me
         await agent.serve(mesh)
 
 
-async def test_replay_does_not_repeat_workflow_log_lines_or_update_error_logs(
+async def test_workflow_log_lines_and_update_handler_errors_are_not_logged_again_on_replay(
     mesh: Mesh, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, prices = Agent("shop"), dict[str, int]()
@@ -506,7 +506,7 @@ def highest(bids: list[Decimal]) -> Money:
     return Money(int(max(bids)))
 
 
-async def test_generator_handler_result_is_built_from_yielded_values_with_their_declared_types(mesh: Mesh) -> None:
+async def test_values_yielded_by_a_generator_handler_keep_their_declared_types_in_the_result(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.capability("highest", result=highest)

@@ -98,7 +98,7 @@ async def test_enqueue_for_a_batch_handler_rejects_a_payload_of_the_wrong_class(
         await mesh.enqueue(charge, Refund(5))  # type: ignore[call-overload]
 
 
-async def test_workflow_input_names_do_not_collide_with_internal_arguments_of_start(mesh: Mesh) -> None:
+async def test_mesh_start_accepts_workflow_inputs_named_built_and_call(mesh: Mesh) -> None:
     agent = Agent("estate")
 
     @agent.workflow("house")
@@ -137,7 +137,7 @@ def test_invalid_declaration_raises_config_error_immediately(said: str) -> None:
         REFUSED[said](Agent("bank"))
 
 
-async def test_failed_child_error_includes_its_traceback(mesh: Mesh) -> None:
+async def test_step_failed_error_includes_the_traceback_of_the_failed_child_workflow(mesh: Mesh) -> None:
     agent = Agent("family")
 
     @agent.workflow("child")
@@ -237,7 +237,7 @@ async def test_map_sends_every_task_to_the_agent_named_in_the_to_option(mesh: Me
             await anext(mesh.map("who", [{}], to="gpu 1"))
 
 
-async def test_run_agents_and_mesh_request_accept_a_declared_function_as_the_capability(mesh: Mesh) -> None:
+async def test_agent_lookup_and_mesh_request_accept_a_handler_function_instead_of_a_capability_name(mesh: Mesh) -> None:
     agent = Agent("shop")
     render = agent.capability("render")(lambda: None)
     agent.on("hello")(lambda _: "hi")
@@ -302,7 +302,7 @@ def give_back(amount: int, retries: int = 0) -> None: ...
 @pytest.mark.parametrize(
     ("given", "said"), [({"amout": 1}, "could not call give_back"), ({"amount": 1, "retries": 3}, "is an option of")]
 )
-async def test_saga_undo_fails_the_run_if_its_arguments_do_not_match_the_function_signature(
+async def test_run_fails_if_saga_undo_gets_arguments_that_do_not_match_the_compensation_signature(
     mesh: Mesh, serve: Serve, given: dict[str, int], said: str
 ) -> None:
     agent = Agent("ann")

@@ -518,7 +518,7 @@ def test_page_checker_reports_every_error_in_a_deliberately_wrong_page(folder: P
     assert [line.number for line in typed(flawed) if line.number not in found] == good, found
 
 
-def test_output_comparison_ignores_only_variable_parts() -> None:
+def test_output_comparison_ignores_ids_and_durations_but_not_words_or_counts() -> None:
     """The parts that vary may differ; the words may not."""
     same = markdown.looks_like
     assert same("on librarian.2 after 0.3s, 1.5s ago", "on librarian.1 after 12s, 3m04s ago")

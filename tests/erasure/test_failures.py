@@ -67,7 +67,7 @@ async def test_erase_deletes_the_temporary_file_left_by_a_crashed_archive_write(
 
 
 @pytest.mark.usefixtures("served")
-async def test_corrupt_archived_run_is_erased_if_its_id_is_known_and_reported_otherwise(
+async def test_erase_deletes_corrupt_archives_of_matching_runs_and_raises_for_corrupt_ones_of_unknown_runs(
     mesh: Mesh, ada: Customer
 ) -> None:
     storage = mesh.store.external
@@ -153,7 +153,7 @@ async def test_run_erased_while_it_is_being_archived_is_also_deleted_from_the_ar
     await eventually(is_deleted)
 
 
-async def test_erase_deletes_unreferenced_large_values_and_a_pending_enqueue_uploads_its_value_again(
+async def test_enqueue_uploads_a_large_payload_again_if_erase_deleted_the_upload_as_unreferenced(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.erasure.unheld_values.PATIENCE_S", 1.0)
@@ -242,7 +242,7 @@ asyncio.run(main())
 
 
 @pytest.mark.usefixtures("served")
-async def test_repeated_erase_finds_descendants_whose_parents_an_interrupted_erase_deleted(
+async def test_rerunning_an_interrupted_erase_deletes_the_descendants_of_already_deleted_runs(
     mesh: Mesh, directory_url: str, script: Callable[..., subprocess.Popen[str]]
 ) -> None:
     run = await mesh.start("order", {"text": ADA, "does": ["detach detach call fail"]}, id=ADA)

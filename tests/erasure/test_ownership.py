@@ -85,7 +85,7 @@ async def _is_parked(mesh: Mesh, id: str) -> bool:
 
 
 @pytest.mark.usefixtures("served")
-async def test_erasing_a_run_keeps_its_parent_or_child_running_if_another_customer_owns_it(
+async def test_erasing_a_run_does_not_stop_a_parent_or_child_run_owned_by_another_customer(
     mesh: Mesh, ada: Customer, bob: Customer
 ) -> None:
     parent = await mesh.start("order", {"text": BOB, "does": [f"for {ADA}"]}, id="b", headers=bob.headers)

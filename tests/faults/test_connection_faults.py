@@ -127,7 +127,7 @@ async def test_unresponsive_connection_raises_store_unavailable(
         assert (await far.enqueue("count", n=1)).created
 
 
-async def test_call_that_gets_no_reply_from_redis_times_out_and_suggests_passing_a_task_id(
+async def test_mesh_call_timeout_error_suggests_passing_a_task_id_if_redis_does_not_reply(
     mesh: Mesh, line: Line
 ) -> None:
     async with client(line, mesh) as far:

@@ -127,7 +127,9 @@ async def test_log_reports_only_the_stream_with_the_wrong_type(
 
 
 @pytest.mark.full
-async def test_run_resumes_once_its_wrong_type_timer_key_is_fixed(mesh: Mesh, redis: Redis) -> None:
+async def test_sleeping_run_resumes_after_a_timer_key_of_the_wrong_redis_type_is_deleted(
+    mesh: Mesh, redis: Redis
+) -> None:
     agent = worker()
 
     @agent.workflow("sleeper")

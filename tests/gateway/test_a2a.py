@@ -224,7 +224,7 @@ async def test_stream_sends_all_chunks_before_the_question_that_follows_them(gat
         assert events[-1]["statusUpdate"]["status"]["state"] == "TASK_STATE_INPUT_REQUIRED"
 
 
-async def test_large_result_is_pushed_once_an_agent_that_sends_push_notifications_starts(
+async def test_push_notification_with_a_large_result_is_delivered_even_if_the_push_agent_starts_late(
     gateways: Gateways, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent, report = Agent("reports"), "x" * 2**21

@@ -19,7 +19,7 @@ from tests.support.eventually import eventually
 from tests.support.servers import Server
 
 
-def test_a_tokens_file_may_have_comments_after_tabs_and_commas_between_patterns():
+def test_tokens_file_parser_accepts_trailing_comments_and_comma_separated_patterns():
     text = f"# callers\nada {ADA}\t# ops\nbob {ADA}#2 add*, echo # sales\n"
     assert parse_tokens(text) == {ADA: Caller("ada"), f"{ADA}#2": Caller("bob", ("add*", "echo"))}
 

@@ -253,7 +253,7 @@ async def test_agent_killed_before_the_remote_server_replies_does_not_start_a_se
     assert len(await remote_states(gateways)) == 1
 
 
-async def test_call_to_a_plain_mcp_server_survives_an_outage(gateways, mesh):
+async def test_call_to_a_third_party_mcp_server_is_retried_after_503_responses(gateways, mesh):
     server, outage, lookups = MCPServer("plain"), [503, 503, 503], []
 
     @server.tool()
@@ -300,7 +300,7 @@ async def test_agent_card_cannot_redirect_credentials_to_another_origin(gateways
     assert await remote_states(gateways) == []
 
 
-async def test_outbound_call_is_exposed_by_its_exact_name_but_not_by_a_wildcard(gateways):
+async def test_gateway_exposes_an_outbound_call_only_if_listed_by_exact_name_instead_of_a_wildcard(gateways):
     url = await gateways.serve(protocols=["http"], expose=["*", "outbound.*", "outbound.echo", "streammesh.poll.add"])
     await gateways.agent(calling_agent("mcp", url, "add", "echo"))
     offers = await gateways.last.calls.offers(Caller("ada"))

@@ -60,7 +60,9 @@ async def test_public_ipv4_address_embedded_in_ipv6_is_allowed(receiver: Receive
     assert len(await receiver.targets().check(URL)) == 3
 
 
-async def test_host_name_is_checked_again_at_each_delivery(receiver: Receiver) -> None:
+async def test_push_delivery_is_rejected_if_an_accepted_host_later_resolves_to_a_private_address(
+    receiver: Receiver,
+) -> None:
     targets = receiver.targets()
     await targets.check(URL)
     receiver.names["hooks.example.test"] = ["10.1.2.3"]
@@ -69,7 +71,9 @@ async def test_host_name_is_checked_again_at_each_delivery(receiver: Receiver) -
     assert receiver.addressed == []
 
 
-async def test_private_address_is_allowed_only_if_it_or_its_network_is_listed(receiver: Receiver) -> None:
+async def test_push_to_a_private_ip_is_allowed_only_if_the_ip_or_its_network_is_on_the_allowlist(
+    receiver: Receiver,
+) -> None:
     own = f"http://127.0.0.1:{receiver.port}"
     assert await receiver.targets(own).post(f"{own}/events", {}, b"{}") == 204
     receiver.names["billing"] = ["10.1.2.3"]

@@ -226,7 +226,7 @@ async def test_caller_sees_validation_errors_but_not_the_details_of_a_validator_
     assert caplog.text.count("coupons.db") == 1
 
 
-async def test_watching_a_call_yields_each_state_status_and_question_change_of_its_run(
+async def test_watching_a_workflow_call_yields_changes_to_run_state_custom_status_and_open_questions(
     mesh: Mesh, serve: Serve
 ) -> None:
     id = await submit(mesh, "run", "order")

@@ -98,7 +98,7 @@ def test_node_that_missed_a_deletion_and_its_tombstone_still_drops_the_key() -> 
     assert network.nodes["a.9"].counters.resets == 1
 
 
-def test_state_of_a_departed_node_is_dropped_and_not_restored_by_a_peer_that_still_has_it() -> None:
+def test_stale_peer_cannot_restore_the_expired_state_of_a_departed_node() -> None:
     quick, slow = Gossip("a.1", 1, owner_grace=10.0), Gossip("a.2", 1, owner_grace=1e9)
     gone = Gossip("a.3", 1)
     gone.set("card", 1)

@@ -102,7 +102,9 @@ async def test_handler_error_or_wrong_result_count_fails_the_whole_batch(mesh: M
         assert all(isinstance(one, TaskDead) and why in str(one) for one in found), found
 
 
-async def test_batch_with_results_fails_if_the_handler_reorders_its_input_list(mesh: Mesh, serve: Serve) -> None:
+async def test_batch_is_dead_lettered_if_the_handler_returns_results_after_reordering_the_input_list(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("ann", lease=1.0)
 
     @agent.batch("sorts", size=3, wait=20)
@@ -285,7 +287,7 @@ while code == 1:
 
 
 @pytest.mark.full
-async def test_only_the_task_that_crashes_its_agent_is_dead_lettered(mesh: Mesh, tmp_path: Path) -> None:
+async def test_poison_task_in_a_batch_is_dead_lettered_and_the_other_tasks_succeed(mesh: Mesh, tmp_path: Path) -> None:
     """After the death of the first agent each task goes alone."""
     ledger = tmp_path / "ledger"
     ledger.touch()

@@ -90,7 +90,9 @@ async def test_a_timeout_cancels_an_async_handler(mesh: Mesh) -> None:
     assert ended == [True]
 
 
-async def test_timeout_fails_a_thread_task_but_its_slot_stays_taken(mesh: Mesh, serve: Serve) -> None:
+async def test_timed_out_sync_task_fails_but_holds_its_slot_until_the_handler_thread_exits(
+    mesh: Mesh, serve: Serve
+) -> None:
     """The outcome is recorded in time; the slot is free again only when the thread has ended."""
     agent, go_on, ended = Agent("middling", slots=1, lease=1.0), threading.Event(), threading.Event()
 

@@ -157,9 +157,7 @@ async def test_error_keeps_its_cause_through_middleware(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("hangs", ["before", "after"])
-async def test_task_whose_middleware_hangs_times_out_without_failing_the_rest_of_its_batch(
-    mesh: Mesh, hangs: str
-) -> None:
+async def test_hanging_middleware_times_out_only_the_affected_task_of_a_batch(mesh: Mesh, hangs: str) -> None:
     agent = Agent("shop")
 
     @agent.around
@@ -290,7 +288,7 @@ async def test_resources_are_injected_into_listeners_voters_and_steps_but_not_wo
         await agent.serve(mesh)
 
 
-async def test_run_is_retried_if_middleware_setup_fails_and_middleware_sees_the_workflow_error(mesh: Mesh) -> None:
+async def test_middleware_is_retried_after_a_setup_error_and_then_receives_the_workflow_exception(mesh: Mesh) -> None:
     agent, seen, away = Agent("shop"), [], [True]
 
     @agent.around
@@ -340,9 +338,7 @@ async def test_background_task_failure_in_middleware_does_not_fail_the_run(
         assert await run.result(20) == "a pen"
 
 
-async def test_run_gets_stuck_if_its_middleware_keeps_failing_before_the_start(
-    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_run_gets_stuck_if_middleware_setup_keeps_failing(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run_executor, "MAX_MIDDLEWARE_FAILURES", 1)
     agent, away = Agent("shop"), [True]
 

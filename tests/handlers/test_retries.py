@@ -150,7 +150,9 @@ async def test_tenacity_stop_after_delay_counts_from_the_first_attempt_and_not_f
 
 
 @pytest.mark.parametrize("wait", [timedelta(minutes=1), -5.0], ids=["timedelta", "in-the-past"])
-async def test_policy_wait_may_be_a_timedelta_or_negative(mesh: Mesh, wait: Any) -> None:
+async def test_task_is_retried_even_if_the_retry_policy_returns_a_timedelta_or_negative_backoff(
+    mesh: Mesh, wait: Any
+) -> None:
     agent = Agent("fetcher")
     policy = tenacity.Retrying(stop=tenacity.stop_after_attempt(3), wait=lambda _: wait)
     agent.capability("fetch", retry=policy)(unreachable)

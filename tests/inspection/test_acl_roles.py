@@ -55,7 +55,7 @@ def reached(script: str) -> str:
 
 
 @pytest.mark.parametrize("role", [name for name, one in ROLES.items() if one.scripts])
-def test_role_allows_the_commands_and_keys_of_its_scripts(role: str) -> None:
+def test_each_acl_role_allows_every_command_and_key_used_by_its_lua_scripts(role: str) -> None:
     text = "".join(map(reached, ROLES[role].scripts))
     commands = {
         f"{name}|{second}".lower() if name in CONTAINERS else name.lower()

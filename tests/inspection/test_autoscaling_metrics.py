@@ -121,7 +121,7 @@ async def test_throttled_tasks_are_not_runnable(mesh: Mesh, each: str | None, op
     assert await metric(mesh, "tasks_runnable", "report") == 0
 
 
-async def test_task_awaiting_a_retry_under_strict_ordering_counts_as_runnable(mesh: Mesh) -> None:
+async def test_runnable_metric_includes_a_retrying_task_that_blocks_its_ordering_key(mesh: Mesh) -> None:
     """It holds its key's only slot while it waits. Counted as blocked, it would never get an agent."""
     await limit(mesh, each="key", strict=True)
     first, _ = await mesh.enqueue_many("report", [{}] * 2, key="acme")
@@ -150,7 +150,7 @@ async def test_oldest_task_age_metric_includes_tasks_blocked_by_a_concurrency_li
     assert await metric(mesh, "task_oldest_age_seconds", "report") == 0
 
 
-async def test_a_delay_does_not_count_toward_the_oldest_age(mesh: Mesh) -> None:
+async def test_oldest_task_age_metric_excludes_the_enqueue_delay(mesh: Mesh) -> None:
     await limit(mesh, concurrency=1)
     task = await mesh.enqueue("report", delay=3600)
     await mesh.store.command("HSET", mesh.keys.task(task.id), "enqueued_at", "2020-01-01T00:00:00.000Z")
@@ -210,7 +210,7 @@ async def test_counters_never_decrease(mesh: Mesh) -> None:
     assert before["streammesh_entries_added_total", "report"] > 30
 
 
-async def test_counter_metrics_keep_their_labels_and_values_when_a_different_capability_gets_busy(mesh: Mesh) -> None:
+async def test_counter_labels_and_values_do_not_depend_on_which_capability_has_waiting_tasks(mesh: Mesh) -> None:
     await mesh.enqueue("first")
     seen = await mesh.status.overview()
     names = [*(f"c{n:03}" for n in range(LISTED + 5)), "other"]

@@ -125,7 +125,7 @@ async def test_run_list_returns_exactly_the_matching_runs_for_every_filter_combi
 
 
 @pytest.mark.usefixtures("no_scan")
-async def test_run_list_finds_a_match_beyond_the_runs_that_one_lua_script_call_reads(mesh: Mesh) -> None:
+async def test_filtered_run_list_finds_a_match_beyond_the_first_scan_batch(mesh: Mesh) -> None:
     await mesh.start("order", id="oldest", delay=3600)
     await asyncio.gather(*(mesh.start("order", id=f"queued-{n}") for n in range(40)))
     listed = await mesh.runlist.runs({"parked"}, looked_at=3)
@@ -206,7 +206,7 @@ async def test_tasks_are_found_by_header(mesh: Mesh) -> None:
 
 
 @pytest.mark.sharded
-async def test_paging_reaches_every_task_without_headers_once(mesh: Mesh) -> None:
+async def test_paginated_task_list_returns_each_task_once_even_if_tasks_have_no_headers(mesh: Mesh) -> None:
     tasks = [await mesh.enqueue("mail", id=f"t{n:03}") for n in range(420)]
     # The newest tasks finish first, so they are the ones that drop out of the recent history.
     for task in reversed(tasks):

@@ -72,7 +72,7 @@ async def test_doctor_reads_a_bounded_number_of_events_from_the_last_hour(mesh: 
     assert ": ms 11999 -> " in line
 
 
-async def test_timer_that_is_never_due_is_not_reported_as_late(mesh: Mesh) -> None:
+async def test_doctor_does_not_report_a_timer_with_an_infinite_due_time_as_late(mesh: Mesh) -> None:
     for score, late in (("inf", 0), ("-inf", 0), ("1", 1)):
         await mesh.store.command("ZADD", mesh.keys.due(), score, "strange")
         assert len(await told(mesh, "delayed work")) == late

@@ -105,7 +105,7 @@ def host(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Server | Cl
             yield cluster
 
 
-async def test_listing_100000_runs_is_correct_and_a_page_costs_at_most_twice_as_much_as_with_11000(
+async def test_run_list_stays_correct_and_page_cost_at_most_doubles_from_11000_to_101000_runs(
     host: Server | Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Query, "batches", lambda *_: pytest.fail("the list scanned the records"))

@@ -71,7 +71,7 @@ async def test_retrying_a_run_decreases_no_counter(mesh: Mesh, serve: Serve) -> 
     assert (await scraped(mesh))["streammesh_local_steps_failed_total", "ticket"] == 2
 
 
-async def test_handled_step_failures_count_once_despite_replays(mesh: Mesh, serve: Serve) -> None:
+async def test_failed_step_metric_counts_each_caught_failure_once_despite_replays(mesh: Mesh, serve: Serve) -> None:
     await serve(support({1, 2, 3}))
     run = await mesh.start("tolerant")
     await reaches(run, "parked")

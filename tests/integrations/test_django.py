@@ -101,7 +101,7 @@ async def test_results_errors_and_signals_match_the_immediate_backend(shop: Simp
     assert "in fail\n" in results[-1].errors[0].traceback
 
 
-async def test_task_finished_is_sent_after_the_last_retry(shop: SimpleNamespace, serve: Serve) -> None:
+async def test_task_finished_signal_is_sent_only_after_the_last_attempt(shop: SimpleNamespace, serve: Serve) -> None:
     recovers = await shop.tasks.fail_once.using(backend="retrying").aenqueue()
     fails = await shop.tasks.fail.using(backend="retrying").aenqueue("own")
     await serve(shop.adapter.create_agent())
@@ -163,7 +163,7 @@ async def test_run_after_option_delays_a_task_which_can_still_be_cancelled(
         assert (await finished(result)).errors[0].exception_class.__name__ == "TaskCancelled"
 
 
-async def test_higher_priority_task_starts_first_and_task_in_a_queue_without_an_agent_stays_ready(
+async def test_agent_starts_the_highest_priority_task_first_and_serves_only_the_configured_queues(
     shop: SimpleNamespace, serve: Serve
 ) -> None:
     mail = await shop.tasks.add.using(queue_name="mail").aenqueue(1)

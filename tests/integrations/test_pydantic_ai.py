@@ -150,7 +150,7 @@ async def test_the_model_gets_the_same_requests_as_without_the_adapter(apps: Any
     assert requests[:3] == requests[3:6] == requests[6:]
 
 
-async def test_model_output_streams_immediately_and_restarts_once_after_the_agent_is_killed(
+async def test_model_output_is_streamed_live_and_an_agent_kill_causes_exactly_one_stream_restart(
     apps: Any, mesh: Mesh, serve: Serve, script: Script
 ) -> None:
     process = script(f"{IMPORTS}apps.serve_forever(apps.writer(asyncio.Event().wait), URL, SPACE)")

@@ -57,7 +57,7 @@ def test_worker_exits_with_its_agent_even_if_the_agent_has_forked(agent: AtWork,
 
 @pytest.mark.parametrize("forks", [False, True])
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_killing_the_agent_stops_a_handler_before_it_can_react_to_its_subprocess_dying(
+def test_killing_an_agent_does_not_make_an_isolated_handler_report_a_subprocess_failure(
     agent: AtWork, tmp_path: Path, isolation: str, forks: bool
 ) -> None:
     agent.mesh.enqueue(f"checks-{isolation}")

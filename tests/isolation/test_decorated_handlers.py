@@ -32,7 +32,9 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("isolation", ["process", "rq"])
-def test_isolated_handler_raises_config_error_if_its_name_imports_the_undecorated_function(isolation: Any) -> None:
+def test_isolating_a_wrapper_raises_config_error_if_its_import_path_resolves_to_the_wrapped_function(
+    isolation: Any,
+) -> None:
     for wrapper in (functools.wraps(where)(lambda: 0), functools.update_wrapper(functools.partial(where), where)):
         with pytest.raises(
             ConfigError, match=r"import tests\.isolation\.slow_handlers:where, but that name refers to a different"

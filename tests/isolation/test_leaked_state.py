@@ -15,7 +15,7 @@ from streammesh.isolation.leaked_state import SETTING_NAMES, InterpreterState, p
 from streammesh.isolation.worker_process import SIZES, packed, receive
 
 
-def test_private_signal_functions_agree_with_the_signal_module() -> None:
+def test_process_settings_reports_the_same_signal_handler_and_mask_as_the_signal_module() -> None:
     def settings() -> tuple[object, object]:
         found = dict(zip(SETTING_NAMES, process_settings(), strict=True))
         return found["the handler of SIGUSR1"], found["the mask of signals"]
@@ -32,13 +32,15 @@ def test_private_signal_functions_agree_with_the_signal_module() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def test_os_environ_keeps_its_variables_under_the_expected_private_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_os_environ_still_lists_every_variable_in_the_private_data_attribute(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LEAKED_STATE_TEST", "1")
     assert set(map(os.fsdecode, vars(os.environ)["_data"])) == set(os.environ)
 
 
 @pytest.mark.parametrize("replaced", ["never", "before the snapshot", "by the task"])
-def test_removed_variables_and_paths_are_restored_and_additions_are_kept(monkeypatch, replaced: str) -> None:
+def test_state_restore_brings_back_removed_environ_and_sys_path_entries_and_keeps_added_entries(
+    monkeypatch, replaced: str
+) -> None:
     monkeypatch.setenv("LEAKED_STATE_REMOVED", "kept")
     monkeypatch.setenv("LEAKED_STATE_ADDED", "")
     monkeypatch.delenv("LEAKED_STATE_ADDED")

@@ -322,7 +322,9 @@ async def test_dead_idle_worker_is_not_given_a_task(mesh: Mesh) -> None:
             assert await mesh.call("where", timeout=30) != pid
 
 
-async def test_task_succeeds_if_a_thread_of_an_earlier_task_kills_its_worker(mesh: Mesh, tmp_path: Path) -> None:
+async def test_task_succeeds_even_if_a_thread_left_by_an_earlier_task_kills_the_worker_process(
+    mesh: Mesh, tmp_path: Path
+) -> None:
     agent = Agent("warm", slots=1)
     agent.capability("leaves", isolation="process")(leaves_an_end)
     agent.capability("innocent", isolation="process")(done_the_second_time)
@@ -345,7 +347,7 @@ async def test_process_settings_changed_by_a_task_are_restored(mesh: Mesh) -> No
     assert [await task.result() for task in tasks] == [[None, True, True]] * 2
 
 
-async def test_retry_policy_that_a_worker_process_cannot_import_still_applies_to_its_errors(
+async def test_retry_policy_applies_to_worker_process_errors_even_if_the_policy_is_not_importable(
     mesh: Mesh, tmp_path: Path
 ) -> None:
     """It is declared in this test alone; the error that it sees has the class, the text and the attributes."""

@@ -129,13 +129,13 @@ def test_leftover_timer_does_not_fail_the_next_task(agent: AtWork, deed: str) ->
     assert ("is restarting" in agent.log) == (deed == "die")
 
 
-def test_task_restarted_after_a_leftover_timer_stopped_its_worker_gets_its_full_timeout(agent: AtWork) -> None:
+def test_task_timeout_is_reset_when_a_timer_left_by_an_earlier_task_forces_a_restart(agent: AtWork) -> None:
     agent.mesh.call("timer", deed="stop", timeout=30)
     assert agent.mesh.call("next-in-time", timeout=30) == "done"
     assert "is restarting" in agent.log
 
 
-def test_event_loop_that_a_sync_handler_leaves_running_is_still_set_for_its_next_task(agent: AtWork) -> None:
+def test_sync_handler_keeps_its_running_event_loop_across_tasks_in_one_worker_process(agent: AtWork) -> None:
     first = agent.mesh.call("browses", timeout=30)
     assert agent.mesh.call("runs-a-loop", timeout=30) == "done"
     assert agent.mesh.call("client", timeout=30)[1]

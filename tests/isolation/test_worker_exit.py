@@ -104,7 +104,9 @@ def test_slow_atexit_function_finishes_even_if_a_handler_left_a_thread_or_proces
 
 
 @pytest.mark.full
-def test_hanging_agent_atexit_function_is_cut_off_and_logged(url: str, namespace: str, tmp_path: Path) -> None:
+def test_agent_logs_a_hanging_atexit_function_and_still_exits_with_code_0(
+    url: str, namespace: str, tmp_path: Path
+) -> None:
     said = burst(url, namespace, tmp_path, isolation="thread", takes=600, grace=0.5, deed="hang()")
     assert (said.count("atexit function is still running"), said[-11:]) == (1, "exit code 0"), said
 

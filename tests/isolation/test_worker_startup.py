@@ -108,7 +108,7 @@ async def test_worker_processes_can_still_be_started_by_their_old_streammesh_han
     subprocess.run(command_for("streammesh.handlers.orphan_killer", f"unused-{mesh.namespace}"), check=True)
 
 
-async def test_timeout_covers_the_middleware_of_an_isolated_handler(mesh: Mesh) -> None:
+async def test_isolated_task_times_out_if_middleware_hangs(mesh: Mesh) -> None:
     agent = Agent("mailer")
     agent.capability("where", isolation="process", timeout=0.05)(where)
 

@@ -161,7 +161,7 @@ async def test_doctor_reports_a_long_running_task_that_blocks_others_on_a_concur
         await mesh.results([first, second])
 
 
-async def test_doctor_reports_keys_waiting_behind_the_backlog_of_another_key(mesh: Mesh) -> None:
+async def test_doctor_suggests_fair_scheduling_if_the_backlog_of_one_limit_key_starves_other_keys(mesh: Mesh) -> None:
     agent, go_on = Agent("ann"), asyncio.Event()
     agent.limit("api", concurrency=1)
 
@@ -285,7 +285,7 @@ async def test_integers_and_uuids_are_accepted_as_limit_keys(mesh: Mesh) -> None
             await mesh.enqueue("whose", key=bad)
 
 
-async def test_changing_a_limit_unblocks_every_waiting_key(mesh: Mesh) -> None:
+async def test_raising_a_per_key_limit_unblocks_the_waiting_tasks_of_every_key(mesh: Mesh) -> None:
     await mesh.limits.declare([Limit.make("tenant", concurrency=1, each="key")], {"sync": "line tenant"})
     await asyncio.gather(*(mesh.enqueue("sync", key=n) for n in range(600)))
     turns = mesh.keys.turns("sync")
@@ -309,7 +309,7 @@ async def test_low_priority_tasks_do_not_starve_under_a_limit(mesh: Mesh) -> Non
     assert 3 <= started[:60].count("low") < started[:60].count("high")
 
 
-async def test_explain_says_that_a_task_waits_for_a_throttled_limit_or_an_earlier_debounced_task(mesh: Mesh) -> None:
+async def test_explain_names_the_throttled_limit_or_earlier_debounced_task_that_blocks_a_task(mesh: Mesh) -> None:
     await mesh.limits.declare([Limit.make("api", rate=(10, 1))], {"ask": "line api"})
     await mesh.limits.close("api", 60)
     first = await mesh.enqueue("ask", debounce=0.001)

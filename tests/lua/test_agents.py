@@ -190,7 +190,7 @@ def test_agent_expiry_with_a_batch_size_of_zero_changes_nothing(shard: Shard) ->
     assert expire(shard) == (["ann.1"], 1, 0)
 
 
-def test_expiry_waits_one_more_lease_if_most_agents_miss_their_heartbeats(shard: Shard) -> None:
+def test_agents_get_one_extra_lease_before_expiry_if_most_agents_miss_their_heartbeats(shard: Shard) -> None:
     for _ in range(5):
         shard.join("ann", "x")
     silence(shard, "ann.1", "ann.2", "ann.3", ago=LEASE + 1)
@@ -274,7 +274,7 @@ def test_agent_removed_as_disconnected_rejoins_with_its_next_heartbeat(shard: Sh
     assert shard.vanished == []
 
 
-def test_disconnected_agent_is_remembered_only_until_its_lease_would_have_ended(shard: Shard) -> None:
+def test_disconnected_agent_marker_expires_when_the_agent_lease_would_have_ended(shard: Shard) -> None:
     shard.join("ann", "x")
     vanish(shard, ann_1=beat_of(shard, "ann.1"))
     left = shard.redis.zscore(shard.key("vanished"), "ann.1") - shard.now()

@@ -79,7 +79,7 @@ def test_bids_from_uninvited_agents_or_earlier_instances_of_a_bidder_are_rejecte
     assert sale.bids() == {}
 
 
-def test_last_bid_before_closing_counts_and_later_bids_are_ignored(sale: Sale) -> None:
+def test_bidder_can_change_its_bid_only_until_the_auction_closes(sale: Sale) -> None:
     sale.open()
     sale.bid("b1.1", eta=9)
     sale.bid("b1.1", eta=1)
@@ -105,9 +105,7 @@ def test_auction_closes_as_soon_as_all_bidders_have_answered(sale: Sale) -> None
 
 
 @pytest.mark.parametrize(("fallback", "state"), [("none", "all_refused"), ("queue", "queued")])
-def test_auction_ends_or_queues_its_task_as_configured_if_all_bidders_decline(
-    sale: Sale, fallback: str, state: str
-) -> None:
+def test_auction_applies_its_configured_fallback_if_all_bidders_decline(sale: Sale, fallback: str, state: str) -> None:
     sale.open(fallback=fallback, waiters="c-1")
     for bidder in THREE:
         sale.refuse(bidder)
@@ -196,7 +194,7 @@ def test_bidder_with_a_past_failure_ranks_below_bidders_without_any_history(sale
         assert '"b1.1":-0.33' in sale.record(id)["scores"]
 
 
-def test_client_supplied_scores_pick_the_winner_and_bid_weights_apply_if_none_arrive_in_time(sale: Sale) -> None:
+def test_auction_ranks_bids_by_client_scores_and_falls_back_to_weights_after_a_timeout(sale: Sale) -> None:
     sale.open(scorer="c-1")
     sale.all_bid()
     assert sale.state() == "deciding"

@@ -155,7 +155,7 @@ def test_bid_requests_sent_to_dead_agents_create_no_dead_letters(sale: Sale) -> 
     assert sale.shard.entries("dead:inbox") == {}
 
 
-def test_expired_auction_timer_is_returned_by_due_fire_and_removed_once_the_auction_advances(sale: Sale) -> None:
+def test_timer_script_reports_a_due_auction_and_advancing_the_auction_removes_the_timer(sale: Sale) -> None:
     sale.open()
     sale.pass_time()
     sale.shard.redis.zadd(sale.shard.key("due"), {"auction a": 1})

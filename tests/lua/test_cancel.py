@@ -37,7 +37,7 @@ def test_cancel_removes_a_task_from_a_priority_queue_or_an_agent_inbox(shard: Sh
     assert shard.entries(task.stream) == {}
 
 
-def test_cancel_marks_a_running_task_and_leaves_it_running(shard: Shard) -> None:
+def test_cancelling_a_running_task_only_records_the_cancel_request(shard: Shard) -> None:
     one = shard.running("a")
     before = shard.record("a")
     assert shard.cancel("a", by="joe") == ["running ann.1"]

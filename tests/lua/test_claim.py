@@ -91,7 +91,7 @@ def test_claim_ignores_prefetched_entries_that_are_already_settled_or_cancelled(
     assert shard.dump() == before
 
 
-def test_prefetched_entries_of_a_deleted_stream_do_not_fail_the_claim(shard: Shard) -> None:
+def test_claim_succeeds_if_the_task_stream_is_deleted_after_its_entries_were_read(shard: Shard) -> None:
     entry = shard.new("a")
     shard.open()
     shard.read()
@@ -316,7 +316,7 @@ def test_task_inbox_entry_with_a_type_field_is_claimed_as_a_message_and_not_as_a
     assert (one.id, one.fields["type"]) == ("", "hello")
 
 
-def test_task_addressed_to_an_agent_is_claimed_only_by_it_and_includes_the_capability_name(shard: Shard) -> None:
+def test_addressed_task_is_delivered_with_its_capability_name_only_to_the_target_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     assert shard.claim("bob.2") == []
     one = shard.take("ann.1")
@@ -333,7 +333,7 @@ def test_equal_entry_ids_in_two_inboxes_create_two_tasks(shard: Shard) -> None:
 # -- settled before
 
 
-def test_released_task_gets_a_new_stream_entry_and_is_not_claimed_again_once_it_is_dead(shard: Shard) -> None:
+def test_task_is_claimable_again_after_release_but_not_after_dead_lettering(shard: Shard) -> None:
     one = shard.running("a")
     shard.settle("ann.1", release(one))
     two = shard.take("bob.2")

@@ -53,7 +53,7 @@ def test_agent_whose_heartbeat_has_a_future_timestamp_still_expires(shard: Shard
     assert shard.bury_agents()[0] == [id]
 
 
-def test_cleanup_finds_the_inbox_of_a_dead_agent_even_if_its_timestamp_is_in_the_future(shard: Shard) -> None:
+def test_sweep_reports_the_inbox_of_a_dead_agent_even_if_the_inbox_timestamp_is_in_the_future(shard: Shard) -> None:
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": shard.now() + DAY, "bob.2": shard.now() + DAY})
     assert shard.sweep("bob.2")[1] == ["ann.1"]
 

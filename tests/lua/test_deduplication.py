@@ -119,7 +119,7 @@ def test_debounce_merges_list_fields_without_duplicates(shard: Shard) -> None:
     assert json.loads(shard.record("a")["payload"]) == {"docs": ["x", "y", "]}", "z"]}
 
 
-def test_debounce_starts_the_pending_task_and_creates_another_if_merged_payloads_are_too_large(shard: Shard) -> None:
+def test_debounced_call_too_large_to_merge_flushes_the_pending_task_and_creates_a_new_task(shard: Shard) -> None:
     large = json.dumps({"docs": ["x" * 700_000]}, separators=(",", ":"))
     assert shard.deduplicate("a", "50000 0 1 k", "debounce", payload=large) == "ok"
     assert shard.deduplicate("b", "50000 0 1 k", "debounce", payload=large) == "ok"
@@ -203,7 +203,7 @@ def test_debounced_task_stops_waiting_if_the_record_of_the_previous_task_is_dele
     assert [one.id for one in started(shard, 10_000)] == ["b"]
 
 
-def test_debounced_task_waits_for_a_task_enqueued_by_an_earlier_release(shard: Shard) -> None:
+def test_debounced_task_waits_for_a_running_task_enqueued_by_an_older_streammesh_version(shard: Shard) -> None:
     first = shard.running("a")
     shard.redis.set(shard.key("debounce:x:k"), f"a {shard.now()}", px=60_000)
     debounce(shard, "b")

@@ -36,7 +36,7 @@ def test_clock_correction_resets_delay_and_retry_timers_to_their_requested_durat
     assert check(shard) == 0
 
 
-def test_clock_correction_keeps_the_delay_of_a_delayed_run(shard: Shard) -> None:
+def test_clock_correction_resets_the_start_timer_of_a_run_to_the_requested_delay(shard: Shard) -> None:
     runs = Runs(shard)
     runs.start("soon", begins="+5000")
     set_ahead(shard)

@@ -124,7 +124,7 @@ def test_record_of_the_wrong_type_does_not_affect_the_rest_of_the_batch(shard: S
     shard.redis.delete(shard.key("task:b"))
 
 
-def test_stream_of_the_wrong_type_rejects_only_its_own_tasks(shard: Shard) -> None:
+def test_queue_key_of_the_wrong_redis_type_does_not_block_enqueues_to_other_queues(shard: Shard) -> None:
     shard.redis.set(shard.key("tasks:y"), "mine")
     assert shard.enqueue(New("b", capability="y")) == [f"unusable {shard.key('tasks:y')}"]
     assert set(shard.dump()) == {"tasks:y"}

@@ -77,7 +77,9 @@ def outcome(server: Server, namespace: str, trouble: str, seed: int, *, together
 
 @pytest.mark.parametrize("trouble", TROUBLES)
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
-def test_batch_is_enqueued_like_single_tasks(each_server: Server, namespace: str, trouble: str, seed: int) -> None:
+def test_batch_enqueue_has_the_same_effect_as_enqueueing_the_tasks_one_by_one(
+    each_server: Server, namespace: str, trouble: str, seed: int
+) -> None:
     together, singly = (outcome(each_server, namespace, trouble, seed, together=way) for way in (True, False))
     assert together == singly
 

@@ -67,9 +67,7 @@ def test_task_that_needs_many_rate_tokens_is_not_starved_by_tasks_that_need_few(
 
 
 @pytest.mark.parametrize("reason", ["cancelled", "paused", "no agent"])
-def test_cancelled_paused_or_unserved_task_does_not_block_other_tasks_under_a_shared_rate_limit(
-    shard: Shard, reason: str
-) -> None:
+def test_task_that_cannot_run_does_not_block_other_tasks_under_a_shared_rate_limit(shard: Shard, reason: str) -> None:
     share_tokens(shard)
     assert run_minutes(shard, 3) == ["c0"]
     if reason == "cancelled":
@@ -89,7 +87,7 @@ def test_task_blocked_by_a_concurrency_limit_does_not_reserve_rate_limit_tokens(
     assert len(run_minutes(shard, 6)) == 5
 
 
-def test_task_under_two_concurrency_limits_starts_even_if_both_are_always_in_demand(shard: Shard) -> None:
+def test_task_under_two_concurrency_limits_is_not_starved_by_tasks_under_only_one(shard: Shard) -> None:
     declare(shard, Limit.make("a", concurrency=1), Limit.make("b", concurrency=1), x="a b", a="a", b="b")
     shard.enqueue(*(New(f"{name}{n}", capability=name) for name in "ab" for n in range(30)))
     streams = ["tasks:a", "tasks:b", "tasks:x"]

@@ -45,7 +45,7 @@ def test_task_without_limits_is_claimed_directly_and_creates_no_limit_wait_queue
     assert shard.redis.exists(shard.key("wait:x")) == 0
 
 
-def test_each_key_has_a_separate_limit(shard: Shard) -> None:
+def test_per_key_concurrency_limit_is_enforced_separately_for_each_key(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"))
     shard.enqueue(*(New(f"{key}{n}", extra={"key": key}) for key in "ab" for n in range(3)))
     running = shard.claim("ann.1")
@@ -69,7 +69,7 @@ def test_rate_limit_allows_a_burst_and_then_one_task_at_a_time(shard: Shard) -> 
     assert ids(shard.claim("bob.2")) == ["t3"]
 
 
-def test_task_costing_more_than_the_burst_starts_when_the_bucket_is_full(shard: Shard) -> None:
+def test_task_whose_cost_exceeds_the_rate_limit_burst_starts_when_the_token_bucket_is_full(shard: Shard) -> None:
     declare(shard, Limit.make("api", rate=(10, 10), burst=2))
     shard.enqueue(New("big", extra={"cost": "5"}), New("small"))
     assert ids(shard.claim("ann.1")) == ["big"]
@@ -159,7 +159,7 @@ def test_raw_xadd_entries_obey_limits(shard: Shard) -> None:
     assert flaws(shard) == []
 
 
-def test_limits_reject_new_tasks_addressed_to_one_agent_and_also_apply_to_those_already_sent(shard: Shard) -> None:
+def test_adding_a_limit_rejects_new_agent_addressed_tasks_and_reroutes_existing_ones(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     declare(shard, Limit.make("api", concurrency=1))
     assert shard.enqueue(New("b", to="ann.1")) == ["refused limits"]
@@ -217,7 +217,7 @@ def test_cancelled_or_expired_task_leaves_the_wait_queue(shard: Shard) -> None:
     assert shard.redis.exists(shard.key("wait:x"), shard.key("turns:x")) == 0
 
 
-def test_expired_task_frees_its_slot_within_the_same_claim(shard: Shard) -> None:
+def test_claim_gives_the_limit_slot_of_an_expired_task_to_the_next_task_immediately(shard: Shard) -> None:
     declare(shard, Limit.make("tenant", concurrency=1, each="key"), Limit.make("api", concurrency=1))
     shard.enqueue(New("late", extra={"deadline": str(shard.now() - 1)}), New("b"), New("c"))
     assert ids(shard.claim(count=5)) == ["b"]

@@ -44,7 +44,7 @@ def test_tasks_are_not_taken_over_during_the_grace_period_after_a_redis_outage(s
     assert shard.take("bob.2", orphans=[("tasks:x", "ann.1")]).id == "a"
 
 
-def test_task_is_dead_lettered_after_four_agent_crashes_if_it_was_the_only_task_in_two_of_them(shard: Shard) -> None:
+def test_task_is_dead_lettered_after_four_agent_crashes_including_two_while_running_in_isolation(shard: Shard) -> None:
     shard.new("a", payload='{"n":1}', extra={"waiters": "cli"})
     last = shard.take("a.1")
     for number in (1, 2, 3):
@@ -112,7 +112,7 @@ def test_task_of_a_crashed_agent_expires_instead_of_running_again_if_its_deadlin
     assert shard.state("b") == "expired"
 
 
-def test_claim_emits_entry_lost_if_the_stream_entry_of_a_crashed_agent_was_deleted(shard: Shard) -> None:
+def test_takeover_emits_an_entry_lost_event_if_the_stream_entry_of_the_task_was_deleted(shard: Shard) -> None:
     one = shard.running("a", "ann.1")
     shard.crash("ann.1")
     shard.redis.xdel(shard.key("tasks:x"), one.entry)

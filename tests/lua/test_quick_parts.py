@@ -175,7 +175,9 @@ def run_load(server: Server, namespace: str, seed: int, *, quick: bool, mistake:
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, 40))])
-def test_random_operations_give_the_same_replies_and_keys(each_server: Server, namespace: str, seed: int) -> None:
+def test_fast_path_and_general_path_give_the_same_replies_and_keys_for_random_operations(
+    each_server: Server, namespace: str, seed: int
+) -> None:
     quick, general = (run_load(each_server, namespace, seed, quick=quick) for quick in (True, False))
     for ours, theirs in zip(quick.log, general.log, strict=True):
         assert ours == theirs
@@ -207,7 +209,9 @@ def test_fast_path_equivalence_check_detects_a_bug_injected_into_a_script(
     assert any(map(differs, range(10)))
 
 
-def test_fast_path_applies_only_to_the_first_attempt_of_a_task_without_options(shard: Shard) -> None:
+def test_claim_marks_a_task_for_the_fast_path_only_on_its_first_attempt_with_no_deadline_or_headers(
+    shard: Shard,
+) -> None:
     shard.open()
     first = shard.running("a")
     assert first.plain
@@ -227,7 +231,7 @@ def test_claims_recreate_a_lost_inbox(shard: Shard, lost: str) -> None:
     assert [event["stream"] for event in shard.events("stream.group_recreated")] == [inbox]
 
 
-def test_plain_task_frees_the_slot_of_a_removed_limit(shard: Shard) -> None:
+def test_settling_a_fast_path_task_frees_its_limit_slot_even_if_the_limit_was_removed(shard: Shard) -> None:
     shard.open()
     shard.new("a")
     # The limit admitted the task, but the task did not fit in that claim's reply.

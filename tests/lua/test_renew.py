@@ -30,7 +30,7 @@ def test_renew_does_not_requeue_a_recently_delivered_entry(shard: Shard) -> None
     assert shard.dump() == before
 
 
-def test_renew_does_not_requeue_an_entry_claimed_after_the_agent_listed_its_tasks(shard: Shard) -> None:
+def test_renew_does_not_requeue_a_task_claimed_after_the_renew_request_was_built(shard: Shard) -> None:
     """A claim and then a beat reach a server that stands still in between: the beat knows nothing of that claim."""
     shard.running("a")
     shard.age("ann.1")
@@ -78,7 +78,7 @@ def test_task_is_requeued_if_the_claim_reply_was_lost(shard: Shard) -> None:
     assert len(shard.events("task.strays_handed_back")) == 1
 
 
-def test_task_is_requeued_if_the_read_reply_was_lost(shard: Shard) -> None:
+def test_renew_requeues_a_prefetched_task_if_the_prefetch_reply_was_lost(shard: Shard) -> None:
     shard.new("a")
     shard.open()
     shard.read("ann.1")
@@ -137,7 +137,7 @@ def test_renew_deletes_a_duplicate_stream_entry_of_a_queued_task_without_requeue
     assert (shard.record("a")["entry"], shard.entries()) == ("9-9", {})
 
 
-def test_message_is_redelivered_after_a_lost_delivery(shard: Shard) -> None:
+def test_renew_requeues_a_message_if_the_claim_reply_was_lost(shard: Shard) -> None:
     ann = shard.join("ann")
     shard.send(ann, id="m", type="tell", payload="1")
     shard.take(ann)

@@ -99,7 +99,7 @@ def test_dead_letter_can_be_replayed_after_its_task_record_has_expired(shard: Sh
     assert shard.record("a")["enqueued_at"]
 
 
-def test_dead_letter_is_kept_if_its_task_is_already_queued_again(shard: Shard) -> None:
+def test_replay_keeps_the_dead_letter_if_a_task_with_the_same_id_is_already_queued(shard: Shard) -> None:
     shard.settle("ann.1", dead(shard.running("a")))
     (place,) = shard.entries("dead:x")
     shard.redis.delete(shard.key("task:a"))

@@ -209,7 +209,7 @@ def test_a_timer_fires_once_and_not_early(runs: Runs) -> None:
     assert runs.shard.fire(ahead=99_999) == (0, "")
 
 
-def test_relative_timer_starts_at_commit_and_absolute_timer_is_unchanged(runs: Runs) -> None:
+def test_relative_timer_counts_from_the_commit_and_absolute_timer_keeps_its_due_time(runs: Runs) -> None:
     """The run's own time is that of its last event: an hour ago, or of a clock that was an hour ahead."""
     one = runs.running()
     now = runs.shard.now()
@@ -223,7 +223,7 @@ def test_relative_timer_starts_at_commit_and_absolute_timer_is_unchanged(runs: R
     assert runs.told() == [("fired", "timer.4")]
 
 
-def test_equal_timers_fire_in_the_order_in_which_they_were_set(runs: Runs) -> None:
+def test_timers_with_the_same_due_time_fire_in_creation_order(runs: Runs) -> None:
     paths = [f"{n}:timer.0" for n in range(12)]
     runs.parked("r", *(("timer", path, 1, 60_000) for path in paths))
     runs.shard.fire(ahead=99_999)

@@ -38,7 +38,7 @@ def test_fork_creates_a_queued_run_with_the_copied_journal_records_and_its_own_s
     assert runs.take().id == "f"
 
 
-def test_repeating_a_fork_changes_nothing_and_reusing_its_id_for_another_fork_is_a_conflict(runs: Runs) -> None:
+def test_fork_is_idempotent_and_reports_a_conflict_if_a_different_run_has_the_target_id(runs: Runs) -> None:
     assert fork(runs) == "ok"
     before = runs.shard.dump()
     assert fork(runs) == "attached queued"
@@ -78,7 +78,7 @@ def test_skip_records_a_result_cancels_the_step_and_wakes_the_run(
     assert runs.shard.dump() == before
 
 
-def test_skip_leaves_a_stuck_run_stuck_and_rejects_a_finished_run(runs: Runs) -> None:
+def test_skipping_a_step_does_not_resume_a_stuck_run_and_is_rejected_for_a_finished_run(runs: Runs) -> None:
     assert skip(runs) == "missing"
     one = runs.running()
     runs.do(one, effects=[task()], number="1")

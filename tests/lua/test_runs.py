@@ -202,7 +202,7 @@ def test_a_signal_wakes_a_parked_run_once(runs: Runs) -> None:
     assert runs.told() == [("signal", "go"), ("signal", "go")]
 
 
-def test_signal_is_journaled_after_overdue_timers(runs: Runs) -> None:
+def test_signal_delivery_fires_overdue_timers_before_journaling_the_signal(runs: Runs) -> None:
     now = runs.shard.now()
     times = {"later": now + 60_000, "second": now - 2000, "first": now - 5000}
     runs.parked("r", *(("timer", path, due, "") for path, due in times.items()))
@@ -406,7 +406,7 @@ def test_rejected_commit_of_one_run_does_not_affect_other_runs_in_the_same_batch
 # -- run_give_up
 
 
-def test_failed_activation_with_a_backoff_parks_the_run_until_it_is_due(runs: Runs) -> None:
+def test_failed_activation_parks_the_run_until_the_backoff_ends(runs: Runs) -> None:
     one, began = runs.running(), runs.shard.now()
     assert runs.shard.run("run_give_up", "ann.1", "r", one.attempt, "it failed", "failed", 3, 30_000) == "parked"
     assert runs.state() == "parked"
@@ -451,7 +451,7 @@ def test_only_the_agent_that_executes_a_run_can_report_its_activation_as_failed(
 # -- signals with a start, and the bound of a journal
 
 
-def test_signals_sent_with_a_start_reach_an_existing_run_once(runs: Runs) -> None:
+def test_repeated_signal_with_start_delivers_each_signal_once(runs: Runs) -> None:
     assert runs.start(signals=["a"], mark="one") == "ok"
     # Its reply was lost.
     assert runs.start(signals=["a"], mark="one") == "attached queued"
@@ -487,7 +487,7 @@ def test_run_that_blocked_the_event_loop_of_its_agent_becomes_stuck_instead_of_b
     assert "wedged" not in runs.head()
 
 
-def test_run_that_once_blocked_the_event_loop_can_be_taken_over_if_it_has_committed_since(runs: Runs) -> None:
+def test_run_that_committed_after_blocking_the_event_loop_is_taken_over_instead_of_becoming_stuck(runs: Runs) -> None:
     one = runs.running()
     runs.shard.run("run_note_blocking", "ann.1", "r", "w.py:3")
     assert runs.do(one, records=[{"what": "patched", "path": "patched.0", "name": "p", "after": 0}]) == "ok"

@@ -191,7 +191,7 @@ def test_firing_a_schedule_changes_nothing_if_its_queue_key_has_the_wrong_redis_
     shard.redis.delete(shard.key("tasks:x"))
 
 
-def test_timer_script_reports_a_due_schedule_and_resets_its_timer_in_case_no_agent_fires_it(shard: Shard) -> None:
+def test_timer_script_reports_a_due_schedule_and_sets_a_retry_timer(shard: Shard) -> None:
     put(shard, RUN)
     now = shard.now()
     assert shard.run("due_fire", 10, 0)[2:] == ["schedule s"]

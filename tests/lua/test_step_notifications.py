@@ -46,7 +46,9 @@ def settle_random_steps(shard, seed):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_notifications_and_keys_are_the_same_through_the_reply_and_through_the_stream(each_server, namespace, seed):
+def test_step_notifications_in_the_settle_reply_are_equivalent_to_those_sent_through_the_stream(
+    each_server, namespace, seed
+):
     results = []
     for change in (("", ""), NEVER_IN_THE_REPLY):
         with contextlib.closing(Frozen(each_server.scratch, namespace, quick=True)) as shard:

@@ -21,7 +21,7 @@ def test_sweep_reports_dead_agents_that_still_hold_tasks(shard: Shard) -> None:
     assert shard.sweep("ann.1", "bob.2") == ([], [])
 
 
-def test_sweep_changes_only_its_own_timestamp(shard: Shard) -> None:
+def test_dead_agent_sweep_writes_nothing_except_the_last_sweep_time(shard: Shard) -> None:
     orphaned(shard)
     before = shard.dump()
     shard.sweep("bob.2")
@@ -30,7 +30,7 @@ def test_sweep_changes_only_its_own_timestamp(shard: Shard) -> None:
     assert after == before
 
 
-def test_sweep_reports_no_dead_agent_tasks_for_one_lease_after_an_outage(shard: Shard) -> None:
+def test_sweep_waits_one_lease_after_an_outage_before_reporting_tasks_of_dead_agents(shard: Shard) -> None:
     """The server stood still, or nobody was there: live agents had no chance to beat either."""
     orphaned(shard)
     tick(shard, LEASE)
@@ -112,7 +112,7 @@ def test_sweep_reports_the_inbox_of_an_agent_that_has_been_gone_for_a_lease(shar
     assert shard.sweep("bob.2")[1] == ["ann.1"]
 
 
-def test_sweep_returns_when_the_next_delayed_task_is_due_and_which_queues_are_new(shard: Shard) -> None:
+def test_sweep_reports_new_queues_and_the_time_until_the_next_delayed_task(shard: Shard) -> None:
     streams = ["tasks:x", "tasks:x:high", "tasks:x:low"]
     assert shard.run("task_find_orphans", LEASE, LEASE, 1, FAR, streams=streams)[2:4] == ["", []]
     shard.new("late", when="+60000")

@@ -42,7 +42,7 @@ def test_statistics_snapshots_are_stored_in_hourly_hashes_that_expire(shard: Sha
     assert 25 * 3_600_000 < shard.redis.pttl(key) <= 26 * 3_600_000
 
 
-def test_tasks_that_end_without_an_agent_are_counted_by_the_script_that_ends_them(shard: Shard) -> None:
+def test_statistics_count_tasks_that_are_cancelled_or_expire_before_starting(shard: Shard) -> None:
     shard.new("a")
     shard.cancel("a", "a")
     shard.new("b", extra={"deadline": str(shard.now() - 1)})

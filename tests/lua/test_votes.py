@@ -269,7 +269,7 @@ def test_tie_triggers_one_runoff_between_the_leaders(shard: Shard) -> None:
     assert (vote.head["state"], vote.result["round"], vote.result["tally"]) == ("tie", 2, [1, 1, None])
 
 
-def test_collect_stores_valid_answers_and_ends_when_it_has_enough_or_no_more_can_arrive(shard: Shard) -> None:
+def test_collect_request_keeps_only_valid_answers_and_closes_on_each_stop_condition(shard: Shard) -> None:
     def collect(id: str, **limits: Any) -> Vote:
         vote = Vote.__new__(Vote)
         vote.shard, vote.id, vote.voters = shard, id, VOTERS

@@ -57,7 +57,7 @@ async def _groups(mesh: Mesh, count: int) -> bool:
         return False
 
 
-async def test_messages_wait_until_an_agent_starts(mesh: Mesh) -> None:
+async def test_topic_message_published_while_no_agent_is_running_is_handled_once_an_agent_starts(mesh: Mesh) -> None:
     done: list[str] = []
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))

@@ -202,7 +202,7 @@ async def test_reserved_message_types_raise_invalid_name(mesh: Mesh, type: str) 
     await mesh.publish(type, {"a": "topic may have that name"})
 
 
-async def test_request_still_gets_a_slow_answer_while_the_client_polls_for_task_results(
+async def test_polling_for_task_results_does_not_abort_a_request_that_is_waiting_for_a_reply(
     mesh: Mesh, serve: Serve, monkeypatch
 ) -> None:
     monkeypatch.setattr(reply_listener, "FIRST_POLL_DELAY_S", 0.01)

@@ -276,7 +276,7 @@ async def test_message_published_in_a_subscriber_loop_inherits_the_correlation_i
         await mesh.publish("news")
 
 
-async def test_stop_ends_the_loop_after_the_current_message(mesh: Mesh) -> None:
+async def test_stopping_a_subscription_ends_iteration_after_the_current_message(mesh: Mesh) -> None:
     for n in range(3):
         await mesh.publish("news", n)
     found = []

@@ -200,7 +200,7 @@ def test_other_meshes_are_not_touched(cli: Cli, ask: Any) -> None:
     assert ask("EXISTS", *others) == len(others)
 
 
-def test_migrate_changes_nothing_if_another_mesh_uses_a_shard_key_prefix(cli: Cli, ask: Any) -> None:
+def test_migrate_changes_nothing_if_a_shard_key_prefix_collides_with_another_mesh(cli: Cli, ask: Any) -> None:
     ask("HSET", "{shop.2}:meta", "layout", 1, "shards", 1)
     before = dump(cli.url)
     assert "shares the keys {shop.2}:*" in cli("migrate", "--yes").err

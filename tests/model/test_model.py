@@ -81,7 +81,7 @@ def test_model_checker_gives_the_expected_verdict_for_each_injected_bug(mutant: 
     assert report.complete or report.verdict & HARM.keys()
 
 
-def test_model_checker_detects_each_invariant_violation_in_at_least_one_mutant() -> None:
+def test_each_model_invariant_has_an_injected_bug_that_is_expected_to_violate_it() -> None:
     shown = frozenset().union(*(mutant.verdict for mutant in MUTANTS))
     assert shown >= HARM.keys()
     assert shown | {"REMAINS"} >= UNTIDY.keys()  # what remains at rest is always the trace of a greater harm

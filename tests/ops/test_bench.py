@@ -80,7 +80,7 @@ def test_missing_competitor_libraries_are_reported_with_their_install_command(mo
     assert "--install-peers" in said[0]
 
 
-def test_ratio_is_the_median_of_the_per_round_ratios() -> None:
+def test_benchmark_ratio_to_the_baseline_is_the_median_of_the_per_round_ratios() -> None:
     figure = Figure.against("ours", "/s", [50, 10, 30], "bare", [100, 10, 100], least=0.5)
     assert (figure.value, figure.ratio, figure.met, figure.target) == (30, 0.5, True, ">= 0.5 x bare")
     assert Figure.against("wait", "ms", [3.0], "bare", [1.0], most=1.6).met is False

@@ -73,7 +73,7 @@ def test_newer_python_later_on_the_path_is_found(checkout: Path) -> None:
     assert "apt-get install python3-venv" in words
 
 
-def test_bootstrap_fails_instead_of_falling_back_if_the_python_variable_is_invalid(checkout: Path) -> None:
+def test_bootstrap_fails_without_a_fallback_if_the_python_environment_variable_is_invalid(checkout: Path) -> None:
     program(checkout, "python3", "exit 0")
     code, words = bootstrap(checkout, PYTHON="/nowhere/python3")
     assert code == 1

@@ -36,7 +36,7 @@ def test_commands_and_round_trips_are_within_the_budget(checked: subprocess.Comp
 
 
 @pytest.mark.full
-def test_one_more_command_or_round_trip_exceeds_the_budget(checked, tmp_path: Path) -> None:
+def test_budget_check_fails_if_the_code_adds_a_redis_command_and_a_round_trip(checked, tmp_path: Path) -> None:
     package = shutil.copytree(ROOT / "streammesh", tmp_path / "streammesh")
     # One command in each call of a script that only runs use, and one round trip in each bulk enqueue.
     for file, line, addition in (

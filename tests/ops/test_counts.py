@@ -13,7 +13,7 @@ from ops.bench.counts.__main__ import main
 from ops.bench.counts.report import summary, table
 
 
-def test_ratios_divide_this_tree_by_the_other_commit() -> None:
+def test_cost_ratios_are_the_working_tree_counts_divided_by_the_baseline_commit_counts() -> None:
     ours = {"agent": 100_000, "redis": 200_000, "trips": 4, "commands": 25, "HSET": 2}
     result = summary("call", ours, {"agent": 400_000, "redis": 200_000, "trips": 5, "commands": 25})
     assert result["ratios"] == {"agent": 0.25, "redis": 1.0, "total": 0.5, "trips": 0.8, "commands": 1.0}
@@ -43,7 +43,7 @@ def test_invalid_arguments_exit_with_code_2_and_a_fix(words: list[str], message:
 
 
 @pytest.mark.slow
-def test_commit_costs_about_the_same_as_itself(tmp_path: Path) -> None:
+def test_comparing_the_working_tree_with_git_head_gives_a_cost_ratio_near_one(tmp_path: Path) -> None:
     if not shutil.which("valgrind") or not has_commit("HEAD"):
         pytest.skip("needs valgrind (apt-get install valgrind) and a Git checkout")
     assert main(["bulk", "--against", "HEAD", "--json", str(tmp_path / "counts.json")]) == 0

@@ -37,7 +37,7 @@ def test_rerun_repeats_only_the_ci_jobs_that_failed(tmp_path: Path) -> None:
     assert lanes.main(selection, [], tmp_path / "other-code") == 1
 
 
-def test_lane_is_not_recorded_as_passed_if_the_code_changed_while_it_ran(tmp_path: Path) -> None:
+def test_ci_job_is_not_recorded_as_passed_if_the_code_changed_during_the_job(tmp_path: Path) -> None:
     edited = tmp_path / "edited"
     assert lanes.main([Lane("first", [f"touch {edited}"])], [], tmp_path / "progress", edited.exists) == 1
     assert not (tmp_path / "progress").exists()

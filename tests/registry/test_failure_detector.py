@@ -50,7 +50,7 @@ def test_peer_is_suspected_only_while_its_circuit_breaker_is_open() -> None:
     assert suspicion.judge(1.0).cleared == ("p.1",)
 
 
-def test_agent_suspects_a_peer_based_on_reports_only_if_two_other_peers_report_it() -> None:
+def test_reports_from_two_other_agents_make_a_peer_suspected_but_one_report_does_not() -> None:
     suspicion = punctual(4, 1.0)
     suspicion.reported("p.1", ["p.3"])
     suspicion.reported("p.3", ["p.3"])

@@ -96,7 +96,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.leaves_work
-async def test_runs_that_failed_under_release_0_3_are_retried_correctly_or_rejected(
+async def test_retrying_a_failed_0_3_run_succeeds_without_repeating_journaled_steps_or_raises_run_conflict(
     mesh: Mesh, serve: Serve, url: str, namespace: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     count = request.config.option.programs or 60

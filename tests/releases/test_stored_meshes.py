@@ -61,7 +61,7 @@ def test_asyncio_wait_keeps_the_old_result_order_for_a_journal_from_release_0_1(
     assert world.run() == ("succeeded", [[2, 3, 4, 1], [4, 1, 2, 3], [1, 2, 3, 4]])
 
 
-def test_saga_back_still_raises_the_first_compensation_error_for_a_journal_from_release_0_1() -> None:
+def test_manual_saga_rollback_raises_the_original_compensation_error_for_a_release_0_1_journal() -> None:
     async def refund() -> None:
         raise ValueError("card expired")
 

@@ -94,7 +94,7 @@ async def test_tasks_are_routed_to_agents_by_affinity_key_or_round_robin(mesh: M
     assert {await mesh.call("tell", strategy="round-robin", timeout=10) for _ in range(4)} == {"a", "b"}
 
 
-async def test_no_capable_agent_is_raised_immediately_with_the_reason(mesh: Mesh, serve: Serve) -> None:
+async def test_routing_raises_no_capable_agent_with_a_reason_if_no_agent_is_available(mesh: Mesh, serve: Serve) -> None:
     for call in (mesh.request("ask"), mesh.enqueue("tell", strategy="two-choices"), mesh.find("tell")):
         with pytest.raises(NoCapableAgent) as error:
             await call

@@ -263,7 +263,7 @@ async def leave_redis(mesh: Mesh, id: str, *, erased: bool) -> None:
 
 @pytest.mark.parametrize("erased", [True, False])
 @pytest.mark.parametrize("reused", [True, False])
-async def test_archive_copy_written_after_its_run_left_redis_is_deleted_only_if_the_run_was_erased(
+async def test_late_archive_write_is_discarded_for_an_erased_run_but_kept_for_an_expired_run(
     mesh: Mesh, archive: Archive, erased: bool, reused: bool
 ) -> None:
     await finish(mesh, "gone")

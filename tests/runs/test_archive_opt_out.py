@@ -75,7 +75,9 @@ async def test_runs_that_ended_before_their_workflow_set_archive_false_are_not_a
     assert await ttl(mesh, "queued") > 0
 
 
-async def test_archiving_resumes_only_after_the_workflow_opt_out_expires(mesh: Mesh, archive: Archive) -> None:
+async def test_removing_archive_false_resumes_archiving_only_after_the_stored_opt_out_expires(
+    mesh: Mesh, archive: Archive
+) -> None:
     for archived in (False, True):
         await make_agent(archived=archived).serve(mesh, burst=True)
     await (await mesh.start("private", id="during")).terminate()
@@ -85,7 +87,7 @@ async def test_archiving_resumes_only_after_the_workflow_opt_out_expires(mesh: M
     assert [run.head.id for run in await archive.write()] == ["after"]
 
 
-async def test_running_agent_periodically_registers_its_archive_false_workflows_again(
+async def test_running_agent_restores_an_archive_opt_out_that_was_deleted_from_redis(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(archive_queue, "OPT_OUT_INTERVAL_S", 0)

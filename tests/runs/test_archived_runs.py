@@ -34,9 +34,7 @@ async def mesh(url: str, namespace: str, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("size", [3, LARGE])
-async def test_archived_run_has_its_result_record_and_history_and_can_be_forked(
-    mesh: Mesh, serve: Serve, size: int
-) -> None:
+async def test_archived_run_keeps_its_result_and_history_and_can_be_forked(mesh: Mesh, serve: Serve, size: int) -> None:
     await serve(make_agent())
     live = await mesh.start("report", {"text": "x" * size}, id="r-1")
     result, history = await live.result(20), await live.history()
@@ -53,7 +51,9 @@ async def test_archived_run_has_its_result_record_and_history_and_can_be_forked(
     assert await fork.result(20) == result
 
 
-async def test_failed_and_cancelled_runs_raise_their_errors(mesh: Mesh, serve: Serve) -> None:
+async def test_getting_the_result_of_an_archived_run_raises_if_the_run_failed_or_was_cancelled(
+    mesh: Mesh, serve: Serve
+) -> None:
     await serve(make_agent())
     with pytest.raises(RunFailed) as live:
         await (await mesh.start("report", {"text": "x", "fail": True}, id="failed")).result(20)
@@ -102,7 +102,7 @@ async def test_run_lookup_tries_redis_first_and_raises_storage_unavailable_if_th
             await read()
 
 
-async def test_result_signal_and_stream_read_only_the_header_line_of_the_archive_file(
+async def test_archived_run_needs_only_its_header_line_for_result_status_signal_and_stream_calls(
     mesh: Mesh, serve: Serve, tmp_path: Path
 ) -> None:
     await serve(make_agent())
@@ -117,7 +117,7 @@ async def test_result_signal_and_stream_read_only_the_header_line_of_the_archive
         await anext(mesh.run("unknown").stream())
 
 
-async def test_result_and_update_raise_result_timeout_if_the_archive_storage_hangs(
+async def test_waiting_for_a_run_result_or_update_times_out_if_the_archive_storage_hangs(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def silent(folder: str) -> AsyncIterator[Any]:

@@ -94,7 +94,7 @@ def test_old_journal_without_digests_accepts_changed_arguments() -> None:
         assert replayed(giving(how, ["bob"]), world.journal)[2] == ("succeeded", b'"ended"')
 
 
-def test_payload_containing_the_run_id_matches_if_replay_is_called_without_a_run_id() -> None:
+def test_replay_without_an_id_argument_accepts_a_payload_that_contains_the_run_id() -> None:
     async def says_its_id(run: Run) -> Any:
         return await run.call("echo", v=run.id)
 

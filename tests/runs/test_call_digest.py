@@ -109,7 +109,7 @@ def test_different_arguments_never_compare_as_equal():
     assert same == []
 
 
-def test_equal_arguments_that_are_built_again_compare_as_equal():
+def test_equal_arguments_built_separately_have_matching_digests():
     for number, (one, other) in enumerate(zip(distinct_values(), distinct_values(), strict=True)):
         assert compare(digest(pay, one), digest(pay, other)) is Match.EQUAL, number
 
@@ -167,7 +167,7 @@ def test_digest_includes_closure_values_bound_objects_and_lambda_bodies():
     assert compare(digest(capturing(Payee("a"))), digest(capturing(Payee("a")))) is Match.EQUAL
 
 
-def test_lambdas_that_differ_only_in_their_bytecode_compare_as_unknown():
+def test_digest_comparison_is_inconclusive_for_lambdas_that_differ_only_in_bytecode():
     one, other = 1, 2
     assert compare(digest(lambda: pay(one, other)), digest(lambda: pay(other, one))) is Match.UNKNOWN
 
@@ -191,7 +191,7 @@ def test_opaque_argument_such_as_a_lock_or_iterator_never_compares_as_equal(valu
     assert compare(digest(pay, value, 1), digest(pay, value, 2)) is Match.DIFFERENT
 
 
-def test_changed_default_or_generated_field_compares_as_unknown():
+def test_digest_comparison_is_inconclusive_if_only_a_default_or_default_factory_field_differs():
     extended = make_dataclass("Payee", [("name", str), ("bank", str, field(default="none"))])
     stamped = make_dataclass("Payee", [("name", str), ("id", UUID, field(default_factory=uuid4))])
     assert compare(digest(pay, Payee("a")), digest(pay, extended("a"))) is Match.UNKNOWN
@@ -201,7 +201,7 @@ def test_changed_default_or_generated_field_compares_as_unknown():
     assert compare(old, new) is Match.UNKNOWN
 
 
-def test_retry_recognizes_a_library_step_by_its_retry_key():
+def test_library_step_without_a_fingerprint_needs_a_retry_key_for_its_digest_to_match():
     blank, described = library_digest(None, ""), library_digest(None, "prompt")
     assert (compare(blank, blank), compare(described, described)) == (Match.UNKNOWN, Match.EQUAL)
 

@@ -254,7 +254,7 @@ async def test_parking_inside_a_saga_runs_no_compensation(mesh: Mesh, serve: Ser
     assert done == ["book"]
 
 
-async def test_long_run_id_works_with_nested_children_but_over_80_characters_raises_invalid_name(mesh: Mesh) -> None:
+async def test_run_id_is_limited_to_80_characters_and_the_longest_id_still_allows_nested_child_runs(mesh: Mesh) -> None:
     """Ids that grow too long are shortened behind the part that decides the shard; a run that would leave no room is
     refused.
     """

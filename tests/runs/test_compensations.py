@@ -116,7 +116,7 @@ def test_journaled_compensation_replays_after_its_object_is_removed_from_a_globa
     assert REFUNDS == ["p1"]
 
 
-def test_compensation_runs_once_even_if_the_search_for_its_object_among_globals_hits_the_limit(
+def test_compensation_runs_once_even_if_the_scan_of_global_variables_reaches_its_object_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(named_objects, "MAX_OBJECTS", 1)

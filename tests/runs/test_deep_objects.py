@@ -250,7 +250,7 @@ def test_compensation_is_journaled_as_a_step_unless_it_gets_the_run_or_a_workflo
     assert steps_of(undoes) == steps
 
 
-def test_path_method_as_a_compensation_runs_once_as_a_step(tmp_path: Path) -> None:
+def test_pathlib_method_used_as_a_compensation_runs_once_as_a_step(tmp_path: Path) -> None:
     (tmp_path / "draft").touch()
 
     async def undoes(run: Run) -> None:

@@ -195,7 +195,7 @@ def test_replay_keeps_generated_values_after_a_deploy_adds_or_removes_a_default_
     assert payments[0] == payments[1]
 
 
-def test_signal_skipped_as_invalid_stays_skipped_in_a_replay_whose_type_would_accept_it() -> None:
+def test_invalid_signal_stays_skipped_on_replay_even_if_new_code_accepts_its_payload_type() -> None:
     signals: list[dict[str, Any]] = [{"what": "signal", "name": "count", "payload": one} for one in ("many", 3)]
     journal, counts = [START, *signals], []
     for kind in (int, int | str):
@@ -255,7 +255,7 @@ class Bill:
         self.total, self.lines = self.total or 10 * self.count, self.lines or [10] * self.count
 
 
-async def test_fork_with_new_input_recomputes_derived_defaults_but_keeps_the_generated_id_and_date(
+async def test_fork_with_new_input_recomputes_only_the_field_defaults_that_depend_on_the_input(
     mesh: Mesh, serve: Serve
 ) -> None:
     agent = Agent("shop")

@@ -56,7 +56,7 @@ async def in_a_group(work: Work) -> None:
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("where", [itself, in_a_task, in_a_task_of_a_task, in_a_gather, in_a_group])
 @pytest.mark.parametrize("work", [writes, undoes])
-async def test_run_cancelled_during_a_redis_write_or_compensation_is_cancelled_afterwards(
+async def test_run_cancellation_is_not_lost_during_a_redis_write_or_compensation(
     mesh: Mesh,
     serve: Serve,
     work: Callable[[Run], Awaitable[None]],
@@ -89,7 +89,7 @@ async def test_run_cancelled_during_a_redis_write_or_compensation_is_cancelled_a
 
 
 @pytest.mark.leaves_work
-async def test_finally_block_of_a_cancelled_run_continues_after_it_cancels_and_awaits_an_asyncio_task(
+async def test_awaiting_a_cancelled_redis_write_does_not_abort_the_finally_block_of_a_cancelled_run(
     mesh: Mesh, serve: Serve
 ) -> None:
     agent, cleaned = Agent("till"), list[int]()

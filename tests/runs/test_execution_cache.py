@@ -133,7 +133,7 @@ async def test_cached_run_wakes_without_a_replay_and_is_freed_when_it_ends(fleet
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_agents_that_take_turns_replay_once_and_emit_each_chunk_once(fleet, seed):
+async def test_run_that_moves_between_agents_is_replayed_once_per_agent_and_streams_no_duplicates(fleet, seed):
     draw = random.Random(seed)
     for name in "abc":
         await fleet.add(name)
@@ -166,7 +166,7 @@ async def test_replaced_run_does_not_continue_the_cached_execution(fleet):
 
 
 @pytest.mark.parametrize("steps", [execution_cache.MIN_RECORDS, 600], ids=["inline", "paged"])
-async def test_run_is_replayed_if_redis_lost_records_that_another_agent_then_rewrote(fleet, steps):
+async def test_cached_run_is_discarded_if_its_journal_was_truncated_and_another_agent_continued_the_run(fleet, steps):
     await fleet.add("a")
     await fleet.add("b")
     await fleet.start("a", steps=steps)
@@ -212,7 +212,7 @@ async def test_run_that_failed_on_another_agent_and_was_retried_gets_the_new_ste
     assert await fleet.result() == 10
 
 
-async def test_old_code_in_the_cache_leaves_a_patched_run_to_the_new_code(fleet):
+async def test_old_agent_leaves_a_cached_run_to_a_newer_agent_once_the_journal_has_an_unknown_patch(fleet):
     async def patched(run):
         await lengthen(run)
         total = 0
@@ -237,7 +237,7 @@ async def test_old_code_in_the_cache_leaves_a_patched_run_to_the_new_code(fleet)
     assert await fleet.result() == 48
 
 
-async def test_cached_run_gets_stuck_if_it_waits_for_a_timer_that_other_code_cancelled(fleet):
+async def test_cached_run_gets_stuck_if_it_awaits_a_timer_that_an_agent_with_different_code_cancelled(fleet):
     def version(cancels):
         async def body(run):
             await lengthen(run)
@@ -284,7 +284,7 @@ async def is_session_open():
     return session.get()["open"]
 
 
-async def test_cached_run_and_its_steps_see_the_context_of_the_current_middleware(fleet):
+async def test_cached_run_and_its_steps_see_context_variables_set_by_middleware_in_the_current_activation(fleet):
     async def watch(run, name):
         await run.signal(name)
         return [session.get()["open"], await run.step(is_session_open)]
@@ -304,7 +304,7 @@ async def read_session():
     return session.get()
 
 
-async def test_step_sees_what_the_workflow_wrote_to_a_middleware_object_before_it_parked(fleet):
+async def test_workflow_changes_to_a_dict_set_by_middleware_are_still_visible_to_steps_after_parking(fleet):
     async def body(run):
         session.get()["tenant"] = "acme"
         await lengthen(run)
@@ -317,7 +317,7 @@ async def test_step_sees_what_the_workflow_wrote_to_a_middleware_object_before_i
     assert await fleet.hits_and_misses() == [0, 1]
 
 
-async def test_run_stays_cached_by_default_if_middleware_sets_a_string(fleet):
+async def test_run_stays_cached_by_default_if_middleware_sets_a_context_variable_to_a_string(fleet):
     async def name_activation(work):
         if work.kind == "run":
             session.set(f"activation {work.attempt}")
@@ -347,7 +347,7 @@ async def test_cached_run_keeps_its_decimal_precision_under_middleware(fleet):
     assert fleet.replays == {"a": 1}
 
 
-async def test_run_that_overrides_a_middleware_variable_while_parked_gets_the_current_value_back(fleet):
+async def test_resetting_a_context_variable_after_parking_restores_the_latest_value_set_by_middleware(fleet):
     async def body(run):
         await lengthen(run)
         token = session.set({"open": "mine"})
@@ -458,7 +458,7 @@ async def test_run_is_replayed_if_the_cache_is_off_or_the_journal_is_short(fleet
     assert await fleet.hits_and_misses() == [0, 0]
 
 
-async def test_testing_tools_replay_every_wake_up(fleet):
+async def test_agent_started_by_the_testing_helper_replays_a_parked_run_instead_of_using_the_run_cache(fleet):
     async with working(fleet.mesh, fleet.declare("a")):
         await fleet.start("a")
         assert await fleet.result() == 0

@@ -19,7 +19,9 @@ async def forever() -> None:
     await asyncio.Event().wait()
 
 
-async def test_workflow_of_one_quick_step_makes_two_commits(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_run_with_one_quick_step_needs_only_two_journal_writes(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     agent, send, commits = Agent("shop"), Journal.commit, list[tuple[str, int]]()
 
     @agent.workflow("order")
@@ -38,7 +40,7 @@ async def test_workflow_of_one_quick_step_makes_two_commits(mesh: Mesh, monkeypa
 
 
 @pytest.mark.parametrize("event", ["signal", "cancel"])
-async def test_event_between_the_claim_and_the_replay_reaches_a_run_whose_step_never_ends(
+async def test_signal_or_cancellation_sent_just_before_replay_is_delivered_without_waiting_for_a_step(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
     agent, load = Agent("shop"), RunActivation._load

@@ -71,7 +71,7 @@ async def test_mixed_old_and_new_agents_finish_every_run(url: str, namespace: st
         await asyncio.gather(*working)
 
 
-async def test_run_gets_stuck_when_no_agent_matches_its_journal(url: str, namespace: str) -> None:
+async def test_run_gets_stuck_if_no_agent_has_workflow_code_that_matches_the_journal(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:
         new, old, older = clerk("new", True), clerk("old", False), clerk("older", False)
         working = await serving(url, namespace, new)

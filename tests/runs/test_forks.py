@@ -188,7 +188,7 @@ async def torn(run: Run) -> Any:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_fork_finishes_from_any_step_of_a_saga_that_cancelled_its_calls(seed: int) -> None:
+def test_run_forked_at_any_step_succeeds_even_if_a_saga_cancelled_calls(seed: int) -> None:
     shape = Shape("torn", torn)
     world = World(shape, seed, crash=0.5)
     assert world.run() == ("succeeded", [-1, 4])

@@ -80,7 +80,7 @@ async def test_waiting_run_is_loaded_over_budget_if_no_memory_is_released_in_tim
     assert space.reserved == 20
 
 
-async def test_slow_run_that_holds_the_memory_budget_delays_other_runs_only_once(
+async def test_memory_reserved_by_a_stalled_run_stops_blocking_other_runs_after_a_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)

@@ -88,7 +88,7 @@ async def test_error_data_of_a_library_step_is_the_same_in_a_replay(
     assert seen == [("OSError", data)] * 2
 
 
-async def test_run_section_block_replays_with_added_asyncio_tasks_but_not_with_a_changed_step_fingerprint(
+async def test_replay_of_a_section_block_tolerates_added_asyncio_tasks_but_detects_a_changed_fingerprint(
     mesh: Mesh, serve: Serve
 ) -> None:
     def version(extra_tasks: int, model: str) -> Agent:

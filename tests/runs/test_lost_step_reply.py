@@ -18,7 +18,9 @@ async def forever() -> None:
 
 
 @pytest.mark.parametrize("retention", [3600, 0.001])
-async def test_run_that_cannot_park_continues_after_the_reply_to_a_settle_is_lost(server, namespace, retention):
+async def test_active_run_receives_a_task_result_even_if_the_redis_reply_to_the_settle_script_is_lost(
+    server, namespace, retention
+):
     agent = Agent("shop")
 
     @agent.capability("price", retention=retention)

@@ -393,9 +393,7 @@ async def test_one_failing_item_does_not_fail_its_batch(mesh: Mesh) -> None:
     assert len(sent) < 20
 
 
-async def test_steps_that_block_on_other_runs_leave_threads_for_the_steps_of_those_runs(
-    mesh: Mesh, serve: Serve
-) -> None:
+async def test_sync_steps_that_wait_for_other_runs_do_not_deadlock_the_thread_pool(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("narrow", lease=3.0, slots=1)
     loop = asyncio.get_running_loop()
 

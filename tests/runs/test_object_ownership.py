@@ -143,7 +143,9 @@ async def handed(run: Run) -> Any:
         (handed, [1, 1]),
     ],
 )
-def test_step_cannot_change_run_state_wherever_it_is_started(function: Callable[..., Any], result: Any) -> None:
+def test_step_cannot_mutate_workflow_variables_regardless_of_which_code_starts_the_step(
+    function: Callable[..., Any], result: Any
+) -> None:
     assert World(Shape(function.__name__, function)).run() == ("succeeded", result)
     assert World(Shape(function.__name__, function), crash=0.3).run() == ("succeeded", result)
 
@@ -344,7 +346,7 @@ class Pool:
         self.idle.append(connection)
 
 
-def test_client_cached_in_another_module_is_not_copied() -> None:
+def test_client_cached_in_another_module_is_passed_to_a_step_by_reference() -> None:
     async def uses(run: Run) -> list[int]:
         own = Pool()
         for pool in (get_client(Pool), own):

@@ -56,7 +56,9 @@ def make_object(rng: random.Random, made: list[Any], modules: list[ModuleType], 
 
 
 @pytest.mark.parametrize("part", range(4))
-def test_answers_do_not_depend_on_when_the_ids_are_taken(monkeypatch: pytest.MonkeyPatch, part: int) -> None:
+def test_step_argument_ownership_is_the_same_whether_object_ids_are_collected_lazily_or_eagerly(
+    monkeypatch: pytest.MonkeyPatch, part: int
+) -> None:
     answers = [answer for seed in range(50) for answer in answers_for(random.Random(f"{part} {seed}"), monkeypatch)]
     assert [(question, lazy) for question, lazy, _ in answers] == [(question, eager) for question, _, eager in answers]
     assert len({(question, bool(eager)) for question, _, eager in answers}) == 8

@@ -143,7 +143,7 @@ def test_parking_frees_locals_without_running_finally_blocks() -> None:
     assert deep.ran == []
 
 
-def test_finishing_runs_every_cleanup_block_once() -> None:
+def test_each_cleanup_block_executes_once_when_the_run_finishes() -> None:
     deep = Deep()
     journal = [*begun(deep), *({"what": "signal", "name": "go", "payload": n} for n in range(20))]
     for length in range(1, len(journal)):

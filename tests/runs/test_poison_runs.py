@@ -59,7 +59,7 @@ async def test_runs_whose_agents_crashed_repeatedly_restart_one_at_a_time(
         assert not {"deaths", "tried"} & (await mesh.run("a").head()).fields.keys()
 
 
-async def test_slow_run_delays_other_runs_suspected_of_crashing_agents_only_for_a_limited_time(
+async def test_runs_suspected_of_crashing_agents_do_not_wait_indefinitely_behind_a_slow_suspected_run(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.claiming.suspects.SOLO_TURN_S", 0.01)

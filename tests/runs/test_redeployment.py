@@ -272,7 +272,7 @@ def counting(price: Callable[[Run, int], int]) -> Callable[..., Any]:
 
 
 @pytest.mark.parametrize("items", [[10], [10, 20]])
-async def test_run_patched_is_false_for_an_old_run_that_passed_that_point_without_starting_a_step(
+async def test_patched_returns_false_for_an_old_run_that_is_past_the_patch_but_has_journaled_no_step(
     mesh: Mesh, items: list[int]
 ) -> None:
     signals = [("item", item) for item in items]

@@ -54,7 +54,9 @@ async def test_run_applies_its_redis_writes_once(mesh: Mesh, serve: Serve, redis
     await redis.delete(key, f"{key}-log", f"{key}-last")
 
 
-async def test_workflow_that_calls_run_key_replays_without_redis(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_that_builds_redis_key_names_replays_without_a_redis_connection(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = shop()
 
     @agent.workflow("named")

@@ -34,7 +34,9 @@ def some(seeds: range, count: int) -> pytest.MarkDecorator:
 
 @EACH
 @some(SEEDS, 3)
-def test_replaying_every_prefix_gives_the_commands_that_were_recorded(name: str, seed: int) -> None:
+def test_replay_of_a_journal_truncated_at_any_record_requests_the_same_steps_as_the_original_run(
+    name: str, seed: int
+) -> None:
     shape = SHAPES[name]
     world = World(shape, seed)
     end = world.run()
@@ -62,7 +64,7 @@ def test_replaying_every_prefix_gives_the_commands_that_were_recorded(name: str,
 
 @EACH
 @some(range(4), 1)
-def test_resuming_from_any_prefix_gives_the_same_outcome(name: str, seed: int) -> None:
+def test_run_resumed_from_a_journal_truncated_at_any_record_has_the_same_outcome(name: str, seed: int) -> None:
     """With a world that answers in one order, whoever goes on from whatever was recorded comes to the same journal."""
     shape = SHAPES[name]
     world = World(shape, seed, ordered=True)

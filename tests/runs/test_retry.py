@@ -76,7 +76,9 @@ async def test_retry_of_a_map_reruns_only_its_failed_and_cancelled_steps(mesh: M
     assert "is broken" in retry.error
 
 
-async def test_steps_of_every_kind_that_succeeded_after_the_failure_are_reused(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_reuses_the_result_of_every_kind_of_step_that_succeeded_after_the_failed_step(
+    mesh: Mesh, serve: Serve
+) -> None:
     shop = Shop(1, "local 4")
 
     async def flow(run: Run) -> Any:
@@ -174,7 +176,9 @@ async def test_a_question_that_timed_out_is_asked_again(mesh: Mesh, serve: Serve
     assert (await run.result(WAIT), shop.done) == ("yes", {1: 1})
 
 
-async def test_retry_can_ask_a_new_question_in_place_of_an_answered_question(mesh: Mesh, serve: Serve) -> None:
+async def test_retry_does_not_reuse_an_answer_from_the_except_block_for_a_different_question(
+    mesh: Mesh, serve: Serve
+) -> None:
     shop = Shop(1)
 
     @shop.agent.workflow("flow")
@@ -247,7 +251,7 @@ async def test_waiting_for_the_result_of_a_retried_run_ignores_its_earlier_failu
     assert await run.result(WAIT) == 7
 
 
-async def test_a_bug_in_the_workflow_is_retried_with_the_fixed_code(mesh: Mesh, serve: Serve) -> None:
+async def test_run_that_failed_in_workflow_code_succeeds_if_retried_after_a_fix(mesh: Mesh, serve: Serve) -> None:
     shop, prices = Shop(), dict[int, int]()
 
     async def flow(run: Run) -> Any:
@@ -311,7 +315,7 @@ agent.run(URL, namespace=SPACE)
 
 @pytest.mark.full
 @pytest.mark.leaves_work
-async def test_two_hundred_steps_with_three_failures_survive_a_kill_during_the_retry(
+async def test_retried_run_repeats_no_successful_step_even_if_its_agent_is_killed(
     mesh: Mesh, redis: Any, namespace: str, script: Callable[..., subprocess.Popen[str]]
 ) -> None:
     async def calls() -> dict[int, int]:

@@ -77,7 +77,7 @@ async def test_failed_child_is_kept_past_its_own_retention_only_while_its_parent
     assert [await days_left(mesh, id) for id in ("r:7", "r:7:s")] == [0, 0]
 
 
-async def test_a_child_that_the_failure_cancelled_is_kept_as_long_as_the_failed_run(mesh, serve):
+async def test_child_cancelled_by_a_parent_failure_is_retained_as_long_as_the_parent(mesh, serve):
     bank = Bank("a")
 
     @bank.agent.workflow("waiting", retention=600)
@@ -138,7 +138,7 @@ async def fail_before_a_task_succeeds(bank, mesh, serve, size=1, **options):
 @pytest.mark.parametrize("mesh", [1], indirect=True)
 @pytest.mark.parametrize("size", [1, 1_100_000], ids=["small", "large value"])
 @pytest.mark.leaves_work
-async def test_a_task_that_succeeded_after_the_failure_keeps_its_result_after_its_record_has_expired(mesh, serve, size):
+async def test_retry_reuses_a_late_task_result_even_if_the_task_record_has_expired(mesh, serve, size):
     bank = Bank("a")
     run = await fail_before_a_task_succeeds(bank, mesh, serve, size, unique="shared")
     assert await mesh.store.command("PTTL", mesh.keys.large("r")) > 6 * DAY_MS
@@ -156,7 +156,7 @@ async def test_retry_is_rejected_if_the_outcome_of_a_task_is_unknown(mesh, serve
         await run.retry()
 
 
-async def test_a_cancelled_task_runs_again_after_its_record_has_expired(mesh, serve):
+async def test_retry_enqueues_a_cancelled_task_again_even_if_the_task_record_has_expired(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):

@@ -97,7 +97,9 @@ def add_order(bank, *, reserve_with_currency=False):
 @pytest.mark.parametrize("id", [None, "7"], ids=["generated ID", "chosen ID"])
 @pytest.mark.parametrize("padding", [0, 20_000, 1_100_000], ids=["small", "large record", "large value"])
 @pytest.mark.leaves_work
-async def test_retry_with_corrected_child_input_keeps_the_child_id_and_its_results(mesh, serve, release, id, padding):
+async def test_retry_with_corrected_child_input_reuses_the_child_run_and_its_step_results(
+    mesh, serve, release, id, padding
+):
     bank = Bank()
     add_order(bank)
 
@@ -207,7 +209,7 @@ async def test_retry_after_a_workflow_bug_does_not_repeat_the_steps_of_the_excep
     assert bank.effects == ["a", "alert", "rate 1"]
 
 
-async def test_retry_reruns_a_successful_step_that_run_blame_marked_as_the_cause_of_the_failure(mesh, serve):
+async def test_retry_reruns_a_successful_step_if_the_workflow_blamed_the_failure_on_that_step(mesh, serve):
     bank, answers = Bank(), iter(["nonsense", "42"])
 
     async def ask_model():

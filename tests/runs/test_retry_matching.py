@@ -317,7 +317,7 @@ async def test_retry_gives_each_concurrent_item_its_own_result_of_an_identical_c
     assert (head.state, bank.effects) == ("succeeded", [f"{name}{n}" for n, name in enumerate(f"{names[1:]}a")])
 
 
-async def test_retry_reuses_results_although_queue_items_move_to_other_asyncio_tasks(mesh, serve):
+async def test_retry_reuses_results_even_if_a_different_asyncio_task_processes_the_item(mesh, serve):
     bank, names = Bank("1", "4"), [str(number) for number in range(12)]
 
     async def flow(run: Run):
@@ -362,7 +362,7 @@ async def test_retry_does_not_repeat_the_fallback_step_of_a_later_item(mesh, ser
     assert bank.effects == ["b"]
 
 
-async def test_retry_reruns_a_summary_step_with_the_new_results(mesh, serve):
+async def test_retry_reruns_a_successful_call_whose_argument_depends_on_the_retried_steps(mesh, serve):
     bank = Bank("a")
 
     async def flow(run: Run):

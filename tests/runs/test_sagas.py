@@ -117,7 +117,9 @@ async def test_compensations_complete_despite_repeated_cancellation(mesh: Mesh, 
     assert undone == [5, 4, 3, 1]
 
 
-async def test_cancellation_during_compensation_is_delivered_afterwards(mesh: Mesh, serve: Serve) -> None:
+async def test_cancelling_a_run_during_compensation_takes_effect_after_the_compensation_finishes(
+    mesh: Mesh, serve: Serve
+) -> None:
     undone: Steps = []
     held = asyncio.Event()
     await serve(shop(undone, held))

@@ -40,7 +40,7 @@ def release_here(request: dict[str, int]) -> int:
 
 
 @pytest.mark.parametrize("way", ["name", "declared", "step"])
-async def test_compensation_receives_its_arguments_as_registered(
+async def test_compensation_arguments_are_unaffected_by_mutations_after_registration(
     mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("theatre")
@@ -157,7 +157,7 @@ async def test_step_gets_the_original_buffer_if_an_uncopyable_writer_writes_to_t
 
 
 @pytest.mark.parametrize("recorded", [True, False])
-def test_client_from_a_package_in_any_directory_is_not_copied(
+def test_client_from_a_package_installed_outside_site_packages_is_passed_by_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recorded: bool
 ) -> None:
     """As `pip install --target` leaves it, beside the files of the application."""
@@ -192,7 +192,7 @@ def cancel(order: str) -> Payments:
 
 
 @pytest.mark.parametrize("way", ["cached client", "result without JSON", "object of the run"])
-async def test_function_compensation_is_journaled_as_a_step_or_warns_that_it_is_not_journaled(
+async def test_compensation_function_runs_as_a_step_unless_bound_to_an_object_created_by_the_run(
     mesh: Mesh, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     agent = Agent("shop")
@@ -301,7 +301,9 @@ UNSET, OUTBOX, SEEN = object(), Outbox(), list[str]()
 
 
 @pytest.mark.parametrize("by_partial", [False, True])
-async def test_shared_default_arguments_are_not_copied(mesh: Mesh, by_partial: bool) -> None:
+async def test_sentinels_and_shared_services_in_workflow_default_arguments_are_not_copied(
+    mesh: Mesh, by_partial: bool
+) -> None:
     async def notify(run: Run, name: Any = UNSET, other: Any = MISSING, outbox: Any = OUTBOX, seen: Any = SEEN):
         await run.step(outbox.add, run.id)
         seen.append(run.id)

@@ -117,7 +117,7 @@ async def test_solve_assigns_the_winning_idea_to_another_agent_if_its_author_can
     assert (solved["idea"]["idea"], solved["owner"], solved["result"]) == ("bridge", id, "a bridge")
 
 
-async def test_solve_fails_with_a_reason_without_ideas_or_a_majority(mesh: Mesh, serve: Serve) -> None:
+async def test_solve_fails_and_reports_why_if_there_are_no_ideas_or_no_majority(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", None))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
     with pytest.raises(RunFailed, match="no ideas to vote on"):
@@ -140,7 +140,7 @@ async def test_solve_can_be_called_from_a_user_workflow(mesh: Mesh, serve: Serve
     assert await (await mesh.start("travel")).result(20) == "ann has built a bridge; 0 had something to say"
 
 
-async def test_ballot_is_invalid_if_its_voter_is_barred_from_choosing_that_option(mesh: Mesh, serve: Serve) -> None:
+async def test_ballot_for_an_option_that_the_voter_may_not_choose_is_invalid(mesh: Mesh, serve: Serve) -> None:
     def voter(name: str, choice: int | str) -> Agent:
         agent = Agent(name, lease=1.0)
 

@@ -107,7 +107,7 @@ def test_steps_share_one_copy_of_a_large_list_until_it_changes(make: Any) -> Non
     assert given(tables, rows)[0] == rows != second
 
 
-def test_step_given_a_list_and_one_of_its_items_gets_the_same_copy_of_that_item_in_both() -> None:
+def test_copied_step_arguments_keep_the_aliasing_between_a_list_and_its_item() -> None:
     tables, rows = Tables(), [{"row": n} for n in range(LARGE_ITEMS)]
     for _ in range(2):
         row, table = given(tables, rows[3], rows)
@@ -134,7 +134,7 @@ def grown(tables: Tables) -> list[Any]:
     return history
 
 
-def test_copy_of_a_growing_list_keeps_aliases_and_cycles_and_is_deep() -> None:
+def test_list_argument_that_grows_between_steps_is_deep_copied_keeping_shared_references_and_cycles() -> None:
     class Key:
         pass
 
@@ -289,7 +289,7 @@ async def test_mutating_step_arguments_does_not_affect_the_workflow(mesh: Mesh, 
     assert seen == [({"item": "pen"}, [0])] * (retries + 1)
 
 
-async def test_retry_does_not_see_mutations_of_an_earlier_attempt(mesh: Mesh, serve: Serve) -> None:
+async def test_retried_step_does_not_see_argument_mutations_from_its_earlier_attempt(mesh: Mesh, serve: Serve) -> None:
     agent, outside = Agent("clerk", lease=2.0), list[int]()
 
     @agent.workflow("order")
@@ -384,7 +384,7 @@ def charge(cart: Cart) -> bool:
     return cart.pay()
 
 
-async def test_step_cannot_mutate_workflow_objects_live_or_in_a_replay(mesh: Mesh, serve: Serve) -> None:
+async def test_step_cannot_mutate_workflow_objects_through_bound_methods_or_arguments(mesh: Mesh, serve: Serve) -> None:
     agent, outside = Agent("shop", lease=2.0), list[str]()
 
     @agent.workflow("buy")

@@ -225,7 +225,7 @@ async def stored_by(mesh: Mesh, id: str, seed: int, ending: str) -> dict[str, An
 
 @pytest.mark.parametrize("ending", ["succeeded", "failed", *INTERRUPTIONS])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
-async def test_generated_programs_store_the_same_data_with_and_without_the_shortcuts(
+async def test_generated_workflows_store_the_same_data_with_and_without_the_step_fast_paths(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seed: int, ending: str
 ) -> None:
     seed, start_single, singles = (
@@ -269,7 +269,7 @@ def test_step_fast_path_accepts_only_simple_module_level_functions() -> None:
     assert not any(map(plain_step, (*others, partial(echo), Order().__repr__)))
 
 
-def test_cache_does_not_keep_a_nested_function_alive() -> None:
+def test_step_inspection_cache_does_not_keep_a_nested_function_alive() -> None:
     def nested():
         pass
 

@@ -48,13 +48,13 @@ def test_infinite_timeout_creates_no_timer() -> None:
     assert [record["path"] for record in world.journal if record["what"] == "timer"] == ["timer.0"]
 
 
-def test_delay_before_the_commit_does_not_shorten_a_timer() -> None:
+def test_delay_before_the_journal_write_does_not_shorten_a_timer() -> None:
     began = int(BEGAN * 1000)
     assert timers(0) == [(began + 60_001, 60_001), (began + 5_001, 5_001)]
     assert timers(8, signal=True) == timers(0)
 
 
-def test_absolute_time_is_sent_as_an_absolute_timer() -> None:
+def test_sleep_until_creates_a_timer_with_an_absolute_due_time() -> None:
     async def until(run: Run) -> None:
         await run.sleep_until(datetime.fromtimestamp(BEGAN - 1, UTC))
         await run.sleep_until(datetime.fromtimestamp(BEGAN + 90, UTC))

@@ -174,7 +174,9 @@ async def test_cancelling_asyncio_tasks_does_not_disable_updates(mesh: Mesh, ser
 
 
 @pytest.mark.parametrize("end", ["return", "raise", "cancel"])
-async def test_open_saga_of_an_update_is_compensated_when_the_run_ends(mesh: Mesh, serve: Serve, end: str) -> None:
+async def test_unfinished_saga_in_an_update_handler_is_compensated_when_the_run_ends(
+    mesh: Mesh, serve: Serve, end: str
+) -> None:
     agent, undone = Agent("shop"), list[str]()
 
     def undo(what: str) -> None:

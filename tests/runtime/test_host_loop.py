@@ -161,7 +161,7 @@ print(signal.getsignal(signal.SIGTERM))
 
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("where", ["handler", "workflow", "step"])
-async def test_exit_from_a_signal_handler_stops_the_application_and_fails_no_work(
+async def test_sys_exit_in_an_os_signal_handler_exits_without_failing_the_current_task_or_run(
     script: Script, mesh: Mesh, runner: str, where: str
 ) -> None:
     work = await (mesh.enqueue("it") if where == "handler" else mesh.start("flow", where=where))

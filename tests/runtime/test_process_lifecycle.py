@@ -277,7 +277,7 @@ def test_second_signal_exits_the_agent_immediately(
     assert program.returncode in (143, -signal.SIGTERM, 130)
 
 
-def test_script_continues_after_burst_mode_returns_and_exits_despite_an_abandoned_thread(
+def test_abandoned_thread_blocks_neither_the_return_from_burst_mode_nor_process_exit(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str
 ) -> None:
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
@@ -363,9 +363,7 @@ async def test_closing_the_mesh_drains_its_agent_first(url: str, namespace: str)
 
 
 @pytest.mark.anyio
-async def test_stop_ends_an_agent_that_is_starting_but_does_not_affect_a_later_serve_call(
-    url: str, namespace: str
-) -> None:
+async def test_agent_stop_applies_to_a_starting_serve_call_but_not_to_a_later_call(url: str, namespace: str) -> None:
     agent = _idle()
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
@@ -454,7 +452,7 @@ def test_mesh_can_be_opened_in_successive_event_loops(url: str, namespace: str) 
             assert blocking.enqueue("x", n=n).created
 
 
-def test_mesh_left_open_in_a_finished_loop_raises_until_it_is_reopened(
+def test_using_a_mesh_after_its_event_loop_ended_raises_config_error_until_the_mesh_is_reopened(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(

@@ -13,7 +13,7 @@ from tests.conftest import PATIENCE, ended
 
 
 @pytest.mark.full
-def test_process_wide_application_settings_do_not_break_the_agent(
+def test_agent_works_if_the_application_ignores_os_signals_and_sets_a_default_socket_timeout(
     script: Callable[..., subprocess.Popen[str]],
 ) -> None:
     program = script(

@@ -196,7 +196,7 @@ async def flat(mesh: Mesh, key: str) -> dict[str, str]:
 
 
 @pytest.mark.full
-async def test_four_phase_flow_finishes_and_is_traceable_despite_a_kill_in_each_phase(
+async def test_solve_workflow_finishes_with_one_trace_even_if_an_agent_is_killed_in_each_phase(
     mesh: Mesh, members: list[Process]
 ) -> None:
     m0 = await mesh.registry.resolve("m0")

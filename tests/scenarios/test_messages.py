@@ -271,7 +271,9 @@ async def test_tasks_that_enqueue_themselves_end_at_the_hop_limit(mesh: Mesh, se
     assert len(set(ran)) == 31
 
 
-async def test_task_enqueued_by_a_handler_cannot_exceed_its_deadline(mesh: Mesh, serve: Serve) -> None:
+async def test_deadline_of_a_nested_task_is_capped_at_the_deadline_of_the_enqueuing_task(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("under-pressure")
     ids: list[str] = []
 

@@ -117,7 +117,7 @@ async def test_limits_are_restored_after_a_canary_is_killed(
         await becomes(mesh, "1", 2, ("charge",))
 
 
-async def test_older_agent_does_not_reread_the_agent_list_to_check_schedules_when_a_newer_agent_joins(
+async def test_checking_declared_schedules_does_not_reread_the_agent_list_after_a_newer_agent_joins(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise each membership change would cost a read of every card by every agent."""
@@ -145,7 +145,7 @@ async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[
 
 
 @pytest.mark.parametrize(("other_agent", "skipped"), [(False, 0), (True, 1)])
-async def test_unfinished_run_of_a_rolled_back_version_blocks_its_schedule_only_if_an_agent_can_run_it(
+async def test_schedule_waits_for_a_run_of_a_rolled_back_version_only_if_an_agent_offers_that_version(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, other_agent: bool, skipped: int
 ) -> None:
     agent = Agent("other")

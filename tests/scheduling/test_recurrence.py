@@ -73,7 +73,7 @@ def test_cron_times_skipped_by_a_dst_change_fire_without_duplicates() -> None:
     ]
 
 
-def test_hourly_cron_keeps_real_hours_across_both_dst_changes() -> None:
+def test_hourly_cron_occurrences_stay_60_minutes_apart_across_dst_changes() -> None:
     for day in ("2026-10-24T22:00Z", "2027-03-27T22:00Z"):
         found = list(islice(Recurrence("0 * * * *", tz=BERLIN).after(ms(day)), 6))
         assert {b - a for a, b in pairwise(found)} == {3_600_000}

@@ -73,7 +73,7 @@ async def test_next_times_are_returned_in_the_schedule_time_zone(mesh: Mesh) -> 
     await schedule.remove()
 
 
-async def test_scheduling_an_existing_name_reports_changed_or_unchanged(mesh: Mesh) -> None:
+async def test_redeclaring_a_schedule_reports_whether_its_definition_changed(mesh: Mesh) -> None:
     first = await mesh.schedule("nightly", workflow="digest", cron="0 3 * * *", input={"folder": "docs"})
     again = await mesh.schedule("nightly", workflow="digest", cron="0 3 * * *", input={"folder": "docs"})
     other = await mesh.schedule("nightly", workflow="digest", cron="0 4 * * *")
@@ -284,7 +284,7 @@ def service(name: str) -> Agent:
     return agent
 
 
-async def test_one_of_two_agents_that_start_together_with_conflicting_schedules_raises_config_error(
+async def test_concurrent_conflicting_schedule_declarations_raise_config_error_in_exactly_one_agent(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both, put = asyncio.Barrier(2), Schedules.put

@@ -72,7 +72,7 @@ class Invoice:
     before: Optional["Status"] = None  # noqa: UP037, UP045
 
 
-def test_nested_class_shadows_a_module_level_class() -> None:
+def test_annotation_resolves_to_a_nested_class_rather_than_a_module_level_class_of_the_same_name() -> None:
     shape = shape_of(Invoice)
     assert shape is not None
     assert shape.build({"status": "paid"}).status is Invoice.Status.PAID

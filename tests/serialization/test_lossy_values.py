@@ -232,7 +232,7 @@ async def test_warning_is_logged_if_a_streamed_value_would_be_deserialized_as_an
     assert "this Thought would be deserialized as Said" in caplog.text
 
 
-async def test_step_that_is_a_class_returns_an_instance_and_a_flag_answer_arrives_as_the_enum(mesh: Mesh) -> None:
+async def test_workflow_gets_typed_values_from_a_class_used_as_a_step_and_from_a_flag_enum_answer(mesh: Mesh) -> None:
     agent = Agent("shop")
 
     @agent.workflow("grants")

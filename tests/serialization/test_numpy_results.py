@@ -21,7 +21,7 @@ class Match:
     vector: list[float]
 
 
-async def test_handlers_and_batches_return_numpy_values(mesh: Mesh) -> None:
+async def test_numpy_results_of_task_and_batch_handlers_arrive_as_floats_and_lists(mesh: Mesh) -> None:
     agent = Agent("models")
 
     @agent.capability("search")

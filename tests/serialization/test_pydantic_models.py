@@ -259,7 +259,7 @@ class Cents:
         self.amount = amount * 100
 
 
-def test_round_trip_check_does_not_rely_on_methods_of_the_value() -> None:
+def test_round_trip_check_detects_changes_despite_a_custom_eq_or_init_method() -> None:
     with pytest.raises(InvalidPayload, match="balance has exclude=True"):
         codec.encode(Entity(id=1, balance=5))
     with pytest.raises(InvalidPayload, match=r"the constructor of .* would change the field 'amount' again"):
@@ -372,7 +372,7 @@ Url, UserId = NewType("Url", str), NewType("UserId", UUID)
         (TypeAliasType("Source", Path | None) | str, "https://example.org/a/"),
     ],
 )
-def test_string_in_a_union_with_any_str_alias_stays_a_string(annotation: Any, text: str) -> None:
+def test_string_stays_a_string_in_a_union_with_newtype_annotated_or_alias_members(annotation: Any, text: str) -> None:
     shape = shape_of(annotation)
     assert shape is not None
     assert shape.build(text) == text
@@ -440,7 +440,7 @@ Event = Annotated[Paid | Sent, pydantic.Field(discriminator="kind")]
 
 
 @pytest.mark.parametrize("turn", [False, True])
-def test_init_false_fields_are_restored_inside_annotated(turn: bool) -> None:
+def test_dataclass_fields_with_init_false_are_deserialized_inside_an_annotated_type(turn: bool) -> None:
     sent = Sent()
     sent.total = Decimal("1.50")
     events = [Paid(date(2026, 1, 2), parts=[Paid(date(2026, 1, 1))]), sent, Paid(date(2026, 1, 3))]

@@ -69,7 +69,7 @@ async def test_rejected_item_does_not_fail_the_rest_of_its_batch() -> None:
     assert [str(end) for end in ends] == ["A", "B", "c is refused", "D"]
 
 
-async def test_unavailable_server_is_not_retried_per_item() -> None:
+async def test_batch_that_fails_with_store_unavailable_is_not_retried_item_by_item() -> None:
     calls = 0
 
     async def away(items: list[str]) -> list[str]:

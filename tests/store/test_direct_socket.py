@@ -170,7 +170,7 @@ async def any_exchange(random: Random, link: Link, puppet: Puppet) -> tuple[str,
 
 
 @pytest.mark.parametrize(("seed", "count"), [(1, 150), pytest.param(2, 5000, marks=pytest.mark.slow)])
-def test_generated_replies_and_faults_have_the_same_outcomes(run, seed: int, count: int) -> None:
+def test_direct_socket_matches_redis_py_for_random_replies_and_faults(run, seed: int, count: int) -> None:
     async def outcomes(direct: bool) -> list[tuple[str, object, int]]:
         random, found = Random(seed), []
         async with Puppet() as puppet, connected(puppet.url, direct=direct) as link:
@@ -252,11 +252,11 @@ async def assert_same_outcomes(url: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["tls", "unix", "acl", "provider", "resp2", "resp3"])
-def test_generated_commands_have_the_same_outcomes_on_every_kind_of_connection(run, urls, kind: str) -> None:
+def test_direct_socket_matches_redis_py_for_random_commands_on_every_connection_type(run, urls, kind: str) -> None:
     run(assert_same_outcomes(urls[kind]))
 
 
-async def test_outcomes_are_the_same_if_redis_py_does_not_use_hiredis(server: Server, url, monkeypatch) -> None:
+async def test_direct_socket_matches_redis_py_without_hiredis(server: Server, url, monkeypatch) -> None:
     set_parser = AbstractConnection.set_parser
     monkeypatch.setattr(AbstractConnection, "set_parser", lambda self, _: set_parser(self, _AsyncRESP2Parser))
     async with connected(server.scratch) as link:
@@ -265,7 +265,7 @@ async def test_outcomes_are_the_same_if_redis_py_does_not_use_hiredis(server: Se
 
 
 @pytest.mark.full
-async def test_outcomes_are_the_same_on_a_cluster(cluster) -> None:
+async def test_direct_socket_matches_redis_py_on_redis_cluster(cluster) -> None:
     cluster.settled()
     await assert_same_outcomes(cluster.url)
     async with connected(cluster.url) as link:
@@ -273,7 +273,7 @@ async def test_outcomes_are_the_same_on_a_cluster(cluster) -> None:
 
 
 @pytest.mark.full
-async def test_outcomes_are_the_same_behind_sentinels(tmp_path: Path) -> None:
+async def test_direct_socket_matches_redis_py_with_redis_sentinel(tmp_path: Path) -> None:
     with Sentinels("valkey", tmp_path, replicas=1) as sentinels:
         await assert_same_outcomes(sentinels.url)
 
@@ -344,14 +344,14 @@ async def test_write_to_a_server_that_does_not_read_times_out() -> None:
         assert await link.call("WHO", timeout=LONG) == 2
 
 
-async def test_reset_connection_suggests_tls() -> None:
+async def test_error_message_for_a_connection_reset_suggests_a_tls_url() -> None:
     async with Puppet() as puppet, connected(puppet.url) as link:
         with pytest.raises(RedisConnectionError) as caught:
             await link.call("SAY", "", 1, "reset")
         assert "expect rediss://" in str(translate_error(caught.value, puppet.url))
 
 
-async def test_timer_does_not_keep_the_context_of_a_finished_call(server: Server) -> None:
+async def test_timeout_timer_does_not_keep_context_variables_of_a_finished_call_alive(server: Server) -> None:
     variable, value = ContextVar[object]("variable"), partial(print)
     alive = weakref.ref(value)
 
@@ -405,5 +405,5 @@ for run in (asyncio.run, uvloop.run):
 
 
 @pytest.mark.full
-def test_fork_and_closed_event_loop_raise_config_error_and_leave_the_socket_alone(script) -> None:
+def test_call_after_a_fork_or_event_loop_close_raises_config_error_without_using_the_socket(script) -> None:
     assert ended(script(FORK_AND_EXIT)) == (0, "True\nTrue\n", "")

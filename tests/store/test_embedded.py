@@ -145,7 +145,7 @@ def test_symlinks_in_the_directory_are_not_followed(tmp_path: Path, name: str) -
     assert victim.read_text() == "precious"
 
 
-def test_unopenable_file_that_is_not_a_symlink_is_reported_without_advice_to_remove_it(tmp_path: Path) -> None:
+def test_error_for_a_lock_path_that_is_a_directory_does_not_suggest_removing_the_directory(tmp_path: Path) -> None:
     (tmp_path / "lock").mkdir()
     with pytest.raises(ConfigError, match=r"/lock cannot be used by the embedded server: Is a directory$"):
         Embedded(tmp_path).start()

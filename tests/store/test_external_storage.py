@@ -87,7 +87,9 @@ async def test_failed_streaming_upload_leaves_the_existing_object_unchanged(
     assert not list(tmp_path.rglob("*.tmp/*"))
 
 
-async def test_a_cancelled_stream_writes_nothing(directory_url: str, tmp_path: Path) -> None:
+async def test_cancelled_streaming_upload_leaves_no_object_or_temporary_file(
+    directory_url: str, tmp_path: Path
+) -> None:
     async def stalled():
         yield bytes(2 * PART_BYTES)
         await asyncio.Event().wait()

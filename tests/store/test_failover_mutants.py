@@ -50,7 +50,7 @@ async def test_failover_tests_fail_if_one_unavailable_server_stops_all_lease_ren
         await test_failovers.test_leases_in_other_shards_are_renewed_while_one_server_is_down(own, namespace)
 
 
-async def test_failover_tests_detect_a_stream_cursor_that_is_not_rewound(
+async def test_failover_tests_fail_if_a_stream_reader_keeps_its_cursor_from_the_old_primary(
     pair: Pair,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -59,7 +59,7 @@ async def test_failover_tests_detect_a_stream_cursor_that_is_not_rewound(
 
     monkeypatch.setattr(Tail, "_rewind", stay)
     with pytest.raises(AssertionError, match=r"assert \[\] == \['2'\]"):
-        await test_stream_tail.test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair)
+        await test_stream_tail.test_stream_reader_misses_no_new_entries_after_a_failover_to_a_lagging_replica(pair)
 
 
 async def test_failover_tests_fail_if_agents_ignore_clock_skew_between_servers(
@@ -82,7 +82,7 @@ async def test_failover_tests_fail_if_agents_ignore_clock_skew_between_servers(
         )
 
 
-async def test_failover_tests_detect_following_an_ask_redirect(
+async def test_slot_migration_test_fails_if_the_client_follows_cluster_ask_redirects(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call = Link.call

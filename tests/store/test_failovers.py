@@ -149,7 +149,7 @@ async def test_leases_in_other_shards_are_renewed_while_one_server_is_down(clust
 
 
 @pytest.mark.full
-async def test_claim_on_an_unavailable_shard_does_not_keep_the_slots_from_other_shards(
+async def test_agent_uses_all_its_slots_for_other_shards_while_a_claim_waits_on_an_unavailable_shard(
     cluster: Cluster, namespace: str
 ) -> None:
     cluster.settled()

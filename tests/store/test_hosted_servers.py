@@ -147,7 +147,7 @@ async def test_task_runs_only_once_if_redis_starts_rejecting_the_wait_command(se
 
 @pytest.mark.everywhere
 @pytest.mark.parametrize("odd", ["", b"\xff", "\udcff\udcff", b"\xffpacked", "ü\0\n", 1.5, -7], ids=repr)
-def test_lua_script_receives_the_same_arguments_if_they_are_packed_to_fit_the_argument_limit(
+def test_packing_arguments_to_fit_the_limit_does_not_change_what_a_lua_script_receives(
     each_server: Server, odd
 ) -> None:
     script = UNPACK + "return {#ARGV, redis.sha1hex(table.concat(ARGV, '|'))}"
@@ -259,7 +259,7 @@ async def test_cluster_that_announces_no_hostnames_raises_an_error_naming_the_se
             ask(node, "CONFIG", "SET", "cluster-preferred-endpoint-type", "ip")
 
 
-def test_a_wrong_ssl_cert_reqs_names_the_valid_values() -> None:
+def test_error_for_an_invalid_ssl_cert_reqs_option_lists_the_valid_values() -> None:
     with pytest.raises(InvalidURL, match="ssl_cert_reqs must be required, optional or none") as caught:
         Mesh.connect(f"rediss://:hunter2@{CLOSED}?ssl_cert_reqs=CERT_NONE")
     assert "hunter2" not in str(caught.value)

@@ -135,7 +135,7 @@ async def test_retried_run_can_still_read_its_large_step_result(mesh: Mesh, serv
     assert await run.result(timeout=30) == TEXT
 
 
-async def test_large_payloads_are_deduplicated_by_task_id_and_unreferenced_uploads_are_deleted(
+async def test_duplicate_enqueues_and_abandoned_uploads_leave_no_extra_large_values(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await mesh.enqueue("measure", {"text": TEXT, "n": 1}, id="a")
@@ -302,7 +302,7 @@ async def test_agent_without_external_storage_leaves_large_payloads_to_other_age
         assert [await task.result(timeout=30), await run.result(timeout=30)] == [len(TEXT)] * 2
 
 
-async def test_large_payload_and_result_survive_forwarding_to_the_shard_of_a_concurrency_limit(
+async def test_large_payload_and_result_stay_intact_if_a_concurrency_limit_moves_the_task_to_another_shard(
     url: str, namespace: str
 ) -> None:
     agent = Agent("press")

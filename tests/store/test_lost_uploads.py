@@ -258,7 +258,7 @@ async def test_large_value_arrives_intact_if_its_upload_is_lost_at_any_stage(
 
 
 @pytest.mark.parametrize(("place", "kind"), [("redis", "latest"), ("storage", "swept")], indirect=["place"])
-async def test_every_operation_uploads_again_if_its_large_value_is_lost_just_before_it_is_referenced(
+async def test_every_operation_reuploads_a_large_value_that_is_lost_before_the_reference_is_written(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, place: None, kind: str
 ) -> None:
     await survives(url, namespace, monkeypatch, *((writer, kind, True) for writer in WRITERS))
@@ -275,7 +275,7 @@ async def test_enqueue_raises_store_unavailable_if_redis_keeps_losing_the_upload
 
 
 @pytest.mark.parametrize("place", ["storage"], indirect=True)
-async def test_large_run_input_stored_by_an_earlier_release_is_copied_for_the_result_and_kept(
+async def test_run_that_returns_a_large_input_from_an_earlier_release_stores_a_copy_and_keeps_the_input(
     place: None, mesh: Mesh
 ) -> None:
     run = await mesh.start("book", how="known", text=TEXT)
@@ -318,7 +318,7 @@ asyncio.run(main())
 
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["redis", "storage"], indirect=True)
-async def test_large_values_are_exchanged_with_release_0_3_without_being_uploaded_again(
+async def test_current_and_v0_3_processes_read_each_others_large_values_without_a_second_upload(
     place: None, mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     command, env = release_python("-c", OLD, mesh.url, mesh.namespace), unpack_release("a1d1212c", tmp_path / "old")

@@ -139,7 +139,7 @@ async def test_agent_works_without_permission_for_diagnostic_and_admin_commands(
 
 
 @pytest.mark.everywhere
-async def test_listed_permissions_are_sufficient_for_an_agent(users: Users, namespace: str) -> None:
+async def test_agent_works_with_only_the_redis_permissions_listed_as_required(users: Users, namespace: str) -> None:
     url = users("-@all", *(f"+{rule(right)}" for right in RIGHTS))
     async with Mesh.connect(url, namespace=namespace) as mesh:
         task = await mesh.enqueue("sound")
@@ -161,7 +161,7 @@ async def test_forbidden_key_pattern_is_named_in_the_error(users: Users, namespa
     ["zrem", pytest.param("xgroup|create", marks=pytest.mark.slow), pytest.param("evalsha", marks=pytest.mark.slow)],
 )
 @pytest.mark.full
-def test_agent_without_a_permission_exits_with_code_2_and_names_it(
+def test_agent_exits_with_code_2_and_names_the_missing_redis_permission(
     users: Users, namespace: str, tmp_path: Path, right: str
 ) -> None:
     spawn = Spawner(tmp_path, users("+@all", f"-{right}"), namespace)

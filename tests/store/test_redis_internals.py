@@ -17,7 +17,7 @@ from streammesh.store.redis_internals import ThreadResolver, error_parser_of, tr
 from tests.support.servers import Server
 
 
-async def test_redis_py_has_the_transport_and_the_error_parser_where_they_are_expected(server: Server) -> None:
+async def test_private_transport_and_error_parser_of_a_redis_py_connection_are_accessible(server: Server) -> None:
     connection = connections_for(server.url).asynchronous("test")
     await connection.connect()
     transport, parse_error = transport_of(connection), error_parser_of(connection)
@@ -62,7 +62,7 @@ async def test_tasks_run_if_redis_py_renames_a_private_name(server: Server, name
             await serving
 
 
-def test_no_other_module_uses_private_names_of_a_connection() -> None:
+def test_only_the_redis_internals_module_uses_private_redis_py_attributes() -> None:
     private = re.compile(r"\b_?connection\._[a-z]|redis[\w.]*\._[a-z]|\._(writer|parser|sock)\b|def _connect\b")
     store = Path(redis_internals.__file__).parent
     assert [path.name for path in store.rglob("*.py") if private.search(path.read_text())] == ["redis_internals.py"]

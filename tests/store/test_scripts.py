@@ -24,7 +24,7 @@ def test_script_includes_no_unused_library_function(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in LUA.glob("quick/*.lua")))
-def test_code_before_a_script_needs_no_top_level_variable_of_a_library(name: str) -> None:
+def test_lua_script_preamble_uses_no_library_constants(name: str) -> None:
     """The linker leaves these variables out of quick parts and the value check."""
     before = load_script(name, checks_values=True).text.partition("\nlocal lib\n")[0]
     code = re.sub(r"'[^'\n]*'", "", re.sub(r"--.*", "", before))

@@ -176,7 +176,7 @@ async def test_404_from_a_broken_s3_proxy_raises_storage_unavailable(connect, ur
 
 
 @pytest.mark.parametrize("call", ["put", "delete", "list"])
-async def test_call_that_reached_an_empty_s3_server_fails_even_if_the_data_is_back_before_redis_answers(
+async def test_storage_call_raises_storage_unavailable_even_if_the_s3_server_was_only_briefly_empty(
     connect, url, fake_s3, monkeypatch, call
 ):
     monkeypatch.setattr(guarded_storage, "TRUSTED_S", 60.0)
@@ -287,7 +287,7 @@ async def test_storage_is_usable_immediately_after_redis_restarts(start_redis, c
 
 
 @pytest.mark.parametrize("change", ["restart", "failover to another address"])
-async def test_new_client_can_delete_from_the_storage_only_after_a_wait_if_redis_restarted_or_failed_over(
+async def test_storage_deletes_by_a_new_client_are_temporarily_rejected_after_a_redis_restart_or_failover(
     start_redis, connect, monkeypatch, change
 ):
     redis, address = start_redis(**{"repl-diskless-sync-delay": "0"}), SERVICE
@@ -347,7 +347,7 @@ async def test_ownership_marker_records_redis_addresses_only_on_creation_and_mai
 
 @pytest.mark.parametrize("stored", ["value", "run", "expired run"])
 @pytest.mark.parametrize("mistake", ["unmounted", "other path"])
-async def test_upgraded_mesh_takes_ownership_of_its_0_3_storage_but_not_of_an_empty_directory(
+async def test_mesh_upgraded_from_release_0_3_adopts_its_existing_storage_and_rejects_an_empty_directory(
     connect, url, tmp_path, directory_url, namespace, stored, mistake
 ):
     earlier, disk = await connect(url), tmp_path / "storage"

@@ -57,7 +57,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
 
 
 @pytest.mark.full
-async def test_cursor_rewinds_to_the_last_entry_of_the_new_primary(pair: Pair) -> None:
+async def test_stream_reader_misses_no_new_entries_after_a_failover_to_a_lagging_replica(pair: Pair) -> None:
     store = Store(pair.line.url, patience=10)
     tail = Tail(store, "reader", {"news": "0-0"})
 

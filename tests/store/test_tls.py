@@ -76,7 +76,7 @@ async def opened(url: str, namespace: str) -> None:
 
 
 @pytest.mark.full
-async def test_valid_certificates_connect_and_invalid_certificates_raise_with_a_fix(
+async def test_tls_connects_with_a_valid_certificate_and_explains_why_an_invalid_certificate_is_rejected(
     secured: Server, certificates: Certificates, namespace: str
 ) -> None:
     authority = str(certificates.folder / "ca.crt")

@@ -73,7 +73,7 @@ def test_invalid_url_raises_with_the_cause_but_no_password(url: str, cause: str)
     assert "geheim" not in str(refused.value)
 
 
-async def test_wrong_kind_of_server_is_reported_on_connect(
+async def test_connect_raises_if_the_url_does_not_match_the_redis_topology(
     server: Server, sentinels: Sentinels, cluster: Cluster, namespace: str
 ) -> None:
     wrong = {

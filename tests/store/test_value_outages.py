@@ -275,7 +275,7 @@ async def test_result_timeout_does_not_abort_a_download_that_is_making_progress(
     assert await task.result(timeout=0) == TEXT
 
 
-async def test_task_record_payload_raises_with_the_cause_if_the_large_value_is_not_loaded(
+async def test_reading_an_unloaded_large_payload_from_a_task_record_raises_an_error_that_suggests_a_fix(
     mesh: Mesh, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = await mesh.enqueue("measure", text=TEXT)

@@ -127,7 +127,9 @@ def test_seed_environment_variable_selects_one_shard_count_for_each_test(
     assert chosen("a") == variants[0]
 
 
-def test_variants_option_runs_every_shard_count_and_omits_other_tests(pytester: pytest.Pytester) -> None:
+def test_variants_option_runs_only_tests_parametrized_by_shard_count_and_runs_all_their_cases(
+    pytester: pytest.Pytester,
+) -> None:
     pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
     pytester.makepyfile("""
         import pytest

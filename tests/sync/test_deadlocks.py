@@ -13,7 +13,7 @@ from streammesh.testing import working
 
 
 @pytest.mark.anyio
-async def test_sync_call_on_an_agent_loop_raises_instead_of_hanging(
+async def test_sync_call_that_blocks_the_event_loop_of_an_agent_raises_config_error_instead_of_hanging(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = Agent("web")

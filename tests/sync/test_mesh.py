@@ -270,7 +270,7 @@ def test_questions_are_listed_and_answered(mesh: sync.Mesh) -> None:
         mesh.inbox.answer(question.id, "no")
 
 
-def test_mesh_wait_calls_async_only_apis_from_sync_code(mesh: sync.Mesh) -> None:
+def test_sync_code_can_call_async_only_apis_through_mesh_wait(mesh: sync.Mesh) -> None:
     (agent,) = mesh.agents()
     assert {one.capability for one in mesh.wait(lambda m: m.status.capabilities())} >= {"double", "refuse"}
     assert mesh.wait(lambda m: m.registry.resolve("librarian")).id == agent.id
@@ -343,7 +343,7 @@ def test_failed_connect_leaves_no_thread(namespace: str) -> None:
     assert "streammesh" not in {thread.name for thread in {*threading.enumerate()} - before}
 
 
-def test_closing_ends_calls_that_wait_in_other_threads() -> None:
+def test_closing_the_client_raises_mesh_error_in_a_thread_that_is_waiting_for_a_result() -> None:
     with sync.Mesh.connect("memory://closing") as mesh, ThreadPoolExecutor(1) as threads:
         task = mesh.enqueue("nobody-does-this")
         waiting = threads.submit(task.result)
@@ -353,7 +353,9 @@ def test_closing_ends_calls_that_wait_in_other_threads() -> None:
             waiting.result(10)
 
 
-def test_ctrl_c_cancels_the_call_on_the_event_loop(url: str, namespace: str, tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_waiting_for_a_result_and_leaves_the_client_usable(
+    url: str, namespace: str, tmp_path: Path
+) -> None:
     """Ctrl-C in a script that waits for ever: the script ends, and ends soon."""
     script = tmp_path / "waits.py"
     script.write_text(

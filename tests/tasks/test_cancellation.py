@@ -36,7 +36,7 @@ async def test_progress_is_seen_while_the_task_runs(mesh: Mesh, serve: Serve) ->
     assert await task.result(5) == "copied"
 
 
-async def test_progress_may_come_from_a_thread(mesh: Mesh, serve: Serve) -> None:
+async def test_sync_handler_can_report_progress_from_its_thread(mesh: Mesh, serve: Serve) -> None:
     agent, go_on = Agent("copyist", lease=1.0), threading.Event()
 
     @agent.capability("copy")
@@ -74,7 +74,7 @@ async def test_delayed_task_is_cancelled_immediately(mesh: Mesh) -> None:
     assert await mesh.timers.waiting() == 0
 
 
-async def test_waiting_client_gets_task_cancelled(mesh: Mesh) -> None:
+async def test_cancelling_a_task_raises_task_cancelled_in_a_client_waiting_for_the_result(mesh: Mesh) -> None:
     task = await mesh.enqueue("copy")
     waiting = asyncio.create_task(task.result(5))
 

@@ -74,7 +74,7 @@ async def test_dead_letter_can_be_removed(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_enqueueing_a_dead_id_does_not_rerun_the_task(mesh: Mesh) -> None:
+async def test_enqueueing_with_the_id_of_a_dead_task_does_not_rerun_the_task(mesh: Mesh) -> None:
     """Whether it is worth another try is for somebody to decide who has seen the cause."""
     await mesh.enqueue("print", {"text": "A"}, id="print-1")
     await run_until_idle(mesh, press(broken=[True]))

@@ -111,7 +111,9 @@ async def test_debounce_collects_every_item_from_concurrent_producers(mesh: Mesh
     assert len(desk.done) < 250
 
 
-async def test_runs_and_a_client_with_the_same_unique_key_share_one_task(mesh: Mesh, serve: Serve) -> None:
+async def test_workflow_calls_and_a_client_enqueue_share_one_task_if_they_use_the_same_unique_key(
+    mesh: Mesh, serve: Serve
+) -> None:
     desk = Desk()
     await serve(desk.agent)
     # In a mesh with several shards a run and its unique tasks are in one.

@@ -38,7 +38,9 @@ def boom(**_: Any) -> Any:
     raise ValueError("the disk is full")
 
 
-async def test_task_dead_has_reason_error_type_and_attempts(mesh: Mesh, serve: Serve) -> None:
+async def test_task_dead_exception_has_the_reason_the_error_type_and_the_attempt_count(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("shop")
     agent.capability("boom")(boom)
     agent.capability("again", retries=1)(boom)
@@ -77,7 +79,7 @@ async def test_task_dead_has_reason_error_type_and_attempts(mesh: Mesh, serve: S
         assert failures == str(attempts if kind else 0), capability
 
 
-async def test_task_failed_has_the_rejection_reason(mesh: Mesh, serve: Serve) -> None:
+async def test_task_failed_exception_has_the_reason_passed_to_reject(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 
     @agent.capability("refuse")
@@ -151,7 +153,9 @@ async def test_error_type_comes_from_the_exception_and_not_the_reason_text(mesh:
         assert await (await mesh.start("fail", how=how)).result(10) == said
 
 
-async def test_run_failed_and_step_failed_have_error_details(mesh: Mesh, serve: Serve) -> None:
+async def test_run_failed_and_step_failed_exceptions_have_the_error_type_and_traceback(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent, seen = Agent("shop"), []
     agent.capability("boom")(boom)
 
@@ -176,7 +180,9 @@ async def test_run_failed_and_step_failed_have_error_details(mesh: Mesh, serve: 
     assert set(seen) == {("ValueError: the disk is full", "ValueError", "boom.0", 1, True)}
 
 
-async def test_remote_error_and_auction_failed_have_the_error_type(mesh: Mesh, serve: Serve) -> None:
+async def test_remote_error_and_auction_failed_exceptions_name_the_error_type_raised_by_the_handler(
+    mesh: Mesh, serve: Serve
+) -> None:
     agent = Agent("shop")
     agent.capability("boom")(boom)
     agent.on("boom")(lambda message: boom())

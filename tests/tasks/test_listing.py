@@ -86,7 +86,7 @@ async def test_invalid_filter_raises_invalid_payload(mesh: Mesh) -> None:
 
 
 @pytest.mark.leaves_work
-async def test_reading_the_payload_of_a_listed_task_raises_with_a_hint_to_call_record(mesh: Mesh) -> None:
+async def test_reading_the_payload_of_a_listed_task_raises_an_error_that_suggests_the_record_method(mesh: Mesh) -> None:
     task = await mesh.enqueue("read", {"page": 7}, headers={"user": "ada"})
     (listed,) = await mesh.tasks()
     for name in ("payload", "result", "headers"):

@@ -79,7 +79,7 @@ async def test_unordered_map_yields_results_as_they_complete(mesh: Mesh, serve: 
     assert seen[-1] == 0
 
 
-async def test_map_keeps_at_most_limit_tasks_in_progress(mesh: Mesh, serve: Serve) -> None:
+async def test_limit_option_of_map_bounds_how_many_payloads_are_read_ahead(mesh: Mesh, serve: Serve) -> None:
     """So the payloads may come from something endless."""
     drawn = []
 

@@ -26,7 +26,7 @@ def agent() -> Agent:
 
 @pytest.mark.parametrize("shard", [0, 1])
 @pytest.mark.parametrize("lane", ["normal", "high"])
-async def test_task_added_by_xadd_is_listed_with_the_id_that_later_returns_its_result(
+async def test_result_of_a_task_added_by_xadd_can_be_fetched_by_the_id_shown_in_the_task_list(
     url: str, namespace: str, agent: Agent, lane: str, shard: int
 ) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
@@ -89,7 +89,7 @@ async def test_task_added_by_xadd_to_the_wrong_shard_is_dead_lettered_and_can_be
         assert await ended(mesh, letter.id) == "succeeded"
 
 
-async def test_task_in_the_inbox_of_a_dead_agent_is_dead_lettered_if_its_id_is_for_another_shard(
+async def test_task_in_the_wrong_shard_is_dead_lettered_when_the_inbox_of_a_dead_agent_is_cleaned_up(
     url: str, namespace: str, agent: Agent
 ) -> None:
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:

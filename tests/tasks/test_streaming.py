@@ -168,7 +168,7 @@ async def test_unknown_task_bad_cursor_and_oversized_chunk_raise(mesh: Mesh) -> 
         context.emit("x" * 70_000)
 
 
-async def test_idle_markers_are_yielded_during_a_pause_without_losing_chunks(
+async def test_task_stream_yields_idle_markers_while_the_handler_emits_nothing_and_loses_no_chunks(
     mesh: Mesh, serve: Serve, go_on: asyncio.Event
 ) -> None:
     await serve(writer(go_on))

@@ -60,7 +60,9 @@ async def test_clock_skips_a_thirty_day_sleep(mesh: Mesh, mesh_clock: MeshClock,
     assert 90 <= await thrice.result(5) < 90.1
 
 
-async def test_clock_advances_delays_retries_and_deadlines(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
+async def test_advancing_the_clock_triggers_delayed_tasks_retries_and_deadlines(
+    mesh: Mesh, mesh_clock: MeshClock, serve
+) -> None:
     delayed = await mesh.enqueue("echo", {"word": "hello"}, delay=86_400)
     late = await mesh.enqueue("echo", {"word": "late"}, deadline=3600)
     await mesh_clock.jump(hours=2)
@@ -223,7 +225,7 @@ async def test_advance_raises_if_a_schedule_fires_too_often(
     await mesh_clock.advance(seconds=2)
 
 
-async def test_missed_schedule_occurrences_each_see_their_scheduled_time(
+async def test_scheduled_at_of_a_catch_up_run_or_task_is_the_time_of_the_missed_occurrence(
     mesh: Mesh, mesh_clock: MeshClock, serve
 ) -> None:
     agent = Agent("accounts")

@@ -165,7 +165,7 @@ def test_mesh_connect_in_application_code_connects_to_the_mesh_fixture(
     session.runpytest_subprocess("-q").assert_outcomes(passed=3)
 
 
-def test_pytest_asyncio_strict_mode_errors_with_a_fix(session: pytest.Pytester) -> None:
+def test_mesh_fixture_fails_in_pytest_asyncio_strict_mode_and_suggests_auto_mode(session: pytest.Pytester) -> None:
     session.makeconftest(STRICT)
     session.makepyfile(test_it="import pytest\n@pytest.mark.asyncio\nasync def test_agent(mesh): ...")
     outcome = session.runpytest_inprocess("-p", "no:asyncio", "-p", "no:pytest_asyncio")

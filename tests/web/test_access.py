@@ -154,7 +154,7 @@ def test_templates_escape_everything_and_load_no_external_resources() -> None:
         assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)", path.read_text()), path.name
 
 
-async def test_application_callback_controls_access(mesh: Mesh) -> None:
+async def test_access_is_granted_only_if_the_identify_callback_returns_a_user_name(mesh: Mesh) -> None:
     """Nothing but a name lets somebody in, whatever mistake the function has."""
 
     async def late(_: object) -> str | None:

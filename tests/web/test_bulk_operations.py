@@ -93,7 +93,9 @@ async def test_dead_letters_are_replayed_once_even_if_the_console_is_killed(
     assert await mesh.dead.counts() == {"charge": 1}
 
 
-async def test_bulk_operation_requires_typing_the_match_count(mesh: Mesh, browser: Browser) -> None:
+async def test_bulk_operation_must_be_confirmed_by_typing_the_number_of_matching_tasks(
+    mesh: Mesh, browser: Browser
+) -> None:
     await mesh.enqueue_many("read", [{"n": n} for n in range(101)])
     await mesh.enqueue("write", id="t-1")
     assert (

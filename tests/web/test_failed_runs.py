@@ -100,7 +100,7 @@ async def test_bulk_retry_is_limited_in_size_and_requires_typing_the_count(
     assert await outage.retries(*ids) == [0, 1, 1]
 
 
-async def test_failed_run_lists_and_retry_all_keep_the_time_and_error_filters(
+async def test_time_and_error_filters_carry_over_from_the_list_of_failed_runs_to_the_retry_all_page(
     mesh: Mesh, browser: Browser, outage: Outage
 ) -> None:
     for workflow, id in (("order", "o-1"), ("payment", "earlier"), ("buggy", "b-1")):

@@ -16,7 +16,9 @@ from tests.web.browser import Browser
 
 
 @pytest.mark.sharded
-async def test_calls_from_clients_workflows_and_handlers_are_drawn(mesh: Mesh, serve: Serve, browser: Browser) -> None:
+async def test_map_page_shows_calls_made_by_clients_workflows_and_handlers(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
     assert "No live agents" in (await browser.get("/map")).words
     shop, bank, mail = Agent("shop"), Agent("bank"), Agent("mail")
 

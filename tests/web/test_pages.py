@@ -374,7 +374,7 @@ async def test_votes_and_auctions_are_shown_and_an_open_vote_can_be_cancelled(
 
 
 @pytest.mark.full
-async def test_console_shows_which_task_blocks_a_limit_and_can_skip_a_blocking_dead_task(
+async def test_console_shows_which_task_holds_a_limit_slot_and_can_skip_a_dead_task_that_blocks_its_key(
     mesh: Mesh, serve: Serve, browser: Browser
 ) -> None:
     """On the page of the capability whose tasks wait. A dead task that holds up its key is skipped."""

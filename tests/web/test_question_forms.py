@@ -62,7 +62,7 @@ class Review:
 
 
 @pytest.mark.parametrize(("choice", "expected"), [("true", True), ("false", False)])
-async def test_a_required_boolean_needs_a_choice(
+async def test_form_is_rejected_if_a_required_boolean_field_is_left_unselected(
     mesh: Mesh, serve: Serve, browser: Browser, choice: str, expected: bool
 ) -> None:
     agent = Agent("shop")

@@ -76,7 +76,7 @@ async def test_answer_link_opens_only_its_question_and_accepts_one_answer(
 
 
 @pytest.mark.usefixtures("asked")
-async def test_link_is_invalid_after_expiry_question_close_or_token_change(
+async def test_answer_link_stops_working_when_it_expires_the_question_closes_or_the_console_token_changes(
     mesh: Mesh, stranger: Browser, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = await link(mesh, tmp_path, "--for", "1h")

@@ -76,7 +76,7 @@ def test_steps_of_similar_length_are_drawn_to_scale() -> None:
     assert [row.bar.width for row in drawn.rows if row.bar] == [60, 40]
 
 
-def test_the_number_of_rows_is_bounded() -> None:
+def test_run_timeline_hides_and_counts_steps_beyond_the_row_limit() -> None:
     drawn = waterfall([call(f"s{n}.0", name=f"s{n}") for n in range(MAX_ROWS + 5)], 0, 100)
     assert (len(drawn.rows), drawn.hidden, isinstance(drawn.rows[0], Row)) == (MAX_ROWS, 5, True)
 

@@ -68,7 +68,7 @@ async def test_reusing_a_run_id_after_continue_as_new_compares_against_the_origi
 
 
 @pytest.mark.anyio
-async def test_reusing_a_child_name_with_another_workflow_or_input_fails(mesh: Mesh) -> None:
+async def test_reusing_a_child_run_id_with_another_workflow_or_input_raises_step_failed(mesh: Mesh) -> None:
     agent = Agent("parent", lease=1.0)
 
     @agent.workflow("kid")
@@ -228,7 +228,7 @@ async def test_enqueue_many_reports_an_invalid_or_missing_id(mesh: Mesh) -> None
 
 
 @pytest.mark.anyio
-async def test_map_and_results_return_the_error_of_an_invalid_item_at_its_position(mesh: Mesh) -> None:
+async def test_mesh_map_and_mesh_results_return_an_error_in_place_of_each_invalid_item(mesh: Mesh) -> None:
     agent = Agent("many")
 
     @agent.capability("echo")

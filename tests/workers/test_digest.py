@@ -104,7 +104,7 @@ async def test_no_vote_for_the_best_summary_is_held_if_only_one_summary_is_propo
     assert ", the only proposal\n" in made["markdown"]
 
 
-async def test_scores_decide_the_summary_if_there_is_no_voter(url: str, namespace: str, folder: Path) -> None:
+async def test_summary_is_chosen_by_score_if_no_agent_can_vote(url: str, namespace: str, folder: Path) -> None:
     dumb = Agent("dumb")
     dumb.capability("criticize")(critic.criticize)
     async with (

@@ -36,7 +36,7 @@ def test_repeated_word_pair_counts_as_a_term() -> None:
     assert "loop event" not in counts  # once, and once with a stop word between
 
 
-def test_licences_and_credits_do_not_count_unless_there_is_nothing_else() -> None:
+def test_copyright_notice_is_excluded_from_term_counts_unless_it_is_the_only_text() -> None:
     assert "copyright" not in count_terms("Copyright by Acme. A heap of items.")["counts"]
     assert "copyright" in count_terms("Copyright by Acme.")["counts"]
 
@@ -83,7 +83,7 @@ def test_terms_far_below_the_best_score_are_omitted() -> None:
     assert best_terms({"strong": 10.0, "weak": 1.0}, 6) == ["strong"]
 
 
-def test_ranking_handles_unknown_and_inconsistent_frequencies() -> None:
+def test_term_is_still_ranked_if_its_document_frequency_is_missing_or_too_large() -> None:
     assert rank_keywords({"a": 1}, {}, 1)["keywords"][0]["term"] == "a"
     assert rank_keywords({"a": 1}, {"a": 99}, 3)["keywords"][0]["score"] > 0
     assert rank_keywords({}, {}, 3) == {"keywords": []}

@@ -72,13 +72,13 @@ async def test_a_person_breaks_a_tie(mesh: Mesh, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("_panel")
-async def test_an_unanswered_tie_has_no_winner(mesh: Mesh, tmp_path: Path) -> None:
+async def test_tied_vote_has_no_winner_if_no_person_breaks_the_tie_in_time(mesh: Mesh, tmp_path: Path) -> None:
     write(tmp_path, TIED)
     result = await (await mesh.start("panel", question=FERRY, wait=0.01)).result(timeout=60)
     assert (result["winner"], len(result["answers"])) == (None, 3)
 
 
 @pytest.mark.parametrize("path", ["missing.md", "../outside.md"])
-def test_read_document_raises_model_retry_for_a_missing_or_outside_path(path: str) -> None:
+def test_read_document_raises_model_retry_if_the_path_is_missing_or_outside_the_document_root(path: str) -> None:
     with pytest.raises(ModelRetry, match=path):
         panel.read_document(path)

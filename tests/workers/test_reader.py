@@ -239,7 +239,9 @@ def test_non_regular_file_raises_reject(tmp_path: Path) -> None:
     assert list_documents("")["documents"] == []
 
 
-def test_symlink_swapped_in_after_the_check_is_not_followed(outside: Path, tmp_path: Path) -> None:
+def test_reading_fails_if_the_file_is_replaced_by_a_symlink_after_path_validation(
+    outside: Path, tmp_path: Path
+) -> None:
     """Looked at as a file, and a link by the time that it is opened."""
     place = document_folder.inside("b.md")
     place.unlink()
@@ -248,7 +250,7 @@ def test_symlink_swapped_in_after_the_check_is_not_followed(outside: Path, tmp_p
         document_folder.read(place, 100)
 
 
-def test_document_root_is_set_by_the_operator(tmp_path: Path) -> None:
+def test_document_root_comes_from_the_environment_and_defaults_to_the_current_directory(tmp_path: Path) -> None:
     program = "from workers import document_folder; print(document_folder.ROOT)"
     for given, expected in (
         ({"STREAMMESH_DOCUMENTS": str(tmp_path)}, str(tmp_path)),

@@ -39,7 +39,7 @@ def test_text_is_split_into_the_expected_number_of_sentences(text: str, count: i
     assert len(sentences(text)) == count
 
 
-def test_splitting_loses_and_reorders_no_words() -> None:
+def test_sentence_splitting_keeps_every_word_in_order() -> None:
     text = "One. Two e.g. three!  Four...\n\n\n\nFive (six. Seven) Eight. "
     assert " ".join(sentences(text)).split() == text.split()
 
