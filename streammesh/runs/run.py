@@ -401,6 +401,7 @@ class Run:
         retry_key: str | Callable[[], str] = "",
         error_data: Callable[[BaseException], Any] | None = None,
         inherit_context: bool = True,
+        shown_input: Callable[[], Any] | None = None,
     ) -> Any:
         """Await ``function()`` as a local step called ``name``, and return its journaled result as plain JSON.
 
@@ -413,13 +414,15 @@ class Run:
           unchanged. If the step has neither, that retry is rejected.
         - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``.
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
+        - ``shown_input``: returns a JSON value that the console shows as the step's input. It is called just before
+          ``function``, and never in a replay. Long strings are cut so that the value fits in 128 KiB.
 
         Raises StepFailed if the function raises or its result is not JSON.
         """
         check_uncalled("run.library_step", function)
         name = check_text(name, "the name of a step")
         codec.encode(fingerprint, what="fingerprint")
-        options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"))
+        options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"), shown_input)
         fields = {} if fingerprint is None else digested(fingerprint)
         path = self._commands.path(name[:64])
 

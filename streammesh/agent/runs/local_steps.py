@@ -24,6 +24,7 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
+from streammesh.runs.shown_input import MAX_SHOWN_BYTES, shortened
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
@@ -432,10 +433,21 @@ class LocalSteps:
             return {}
         return {} if body == b"null" else {"data": codec.decode_own(body)}
 
+    def _record_input(self, start: StepStart, shown_input: Callable[[], Any]) -> None:
+        """Add a library step's ``shown_input`` to its record. The step runs even if that raises."""
+        try:
+            if (shown := shortened(shown_input())) is not None:
+                start.fields["shown"] = shown
+        except Exception as fault:
+            details = self._me, self._id, start.path, error_text(fault)
+            _log.warning("agent=%s run=%s step %s is recorded without its input: %s", *details)
+
     def _call(self, start: StepStart, attempt: int) -> Awaitable[Any]:
         function, args, kwargs, plain = start.function, start.args, start.kwargs, start.plain
         if start.library:
-            return on_loop(_as_json, function)
+            if start.library.shown_input is not None:
+                self._record_input(start, start.library.shown_input)
+            return on_loop(_as_json, start)
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables, plain=plain is not None)
         if plain is None:
@@ -463,9 +475,13 @@ async def _answer(start: StepStart, function: Callable[..., Any], args: tuple[An
     return _as_replayed(start, await function(*args, **kwargs))
 
 
-async def _as_json(function: Callable[[], Any]) -> Any:
+async def _as_json(start: StepStart) -> Any:
     """Await a library step's function, and return its result as a replay would read it."""
-    return codec.decode_own(codec.encode(await function(), what="result of the step", limit=codec.MAX_VALUE_BYTES))
+    body = codec.encode(await start.function(), what="result of the step", limit=codec.MAX_VALUE_BYTES)
+    if len(body) > codec.MAX_VALUE_BYTES - MAX_SHOWN_BYTES:
+        # The record has no room for both.
+        start.fields.pop("shown", None)
+    return codec.decode_own(body)
 
 
 def _as_replayed(start: StepStart, result: Any) -> Any:

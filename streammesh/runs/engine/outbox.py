@@ -49,6 +49,7 @@ class LibraryStep(NamedTuple):
 
     error_data: Callable[[BaseException], Any] | None
     inherit_context: bool
+    shown_input: Callable[[], Any] | None = None
 
 
 @dataclass(slots=True)
@@ -123,6 +124,9 @@ class Outbox:
             record |= {"error": error, **details}
         else:
             record["result"] = result
+        if start.library and "shown" in record:
+            # The stub of a long record keeps the fields before the outcome, so those must be short.
+            record["shown"] = record.pop("shown")
         record["after"] = start.after
         if at:
             record["at"] = at
