@@ -84,6 +84,7 @@ def run_ci(folder: Path, hidden: str) -> subprocess.CompletedProcess[str]:
     stubs |= {f"cache/streammesh-ci/{path}": "exit 0" for path in IN_CACHE if path != hidden}
     stubs |= {"path/apt-get": "exit 100", "path/micromamba": "exit 1", "ops/bootstrap": "exit 0"}
     stubs |= {"tests/gateway/node/install": f"exit {int(hidden == 'npm')}", ".venv/bin/python": "echo lanes ran"}
+    stubs |= {"tests/gateway/old_clients/install": f"exit {int(hidden == 'pip')}"}
     for name, code in stubs.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(f"#!/bin/sh\n{code}\n")
@@ -101,7 +102,7 @@ def test_ci_runs_its_jobs_if_every_required_program_is_installed(tmp_path: Path)
 
 
 @pytest.mark.every_case
-@pytest.mark.parametrize("hidden", [*ON_PATH, *IN_CACHE, "npm"])
+@pytest.mark.parametrize("hidden", [*ON_PATH, *IN_CACHE, "npm", "pip"])
 def test_ci_fails_if_a_program_cannot_be_installed(hidden: str, tmp_path: Path) -> None:
     done = run_ci(tmp_path, hidden)
     assert (done.returncode, "lanes ran" in done.stdout) == (1, False)
