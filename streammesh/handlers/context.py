@@ -199,6 +199,13 @@ class TaskContext:
         """
         self.chunks.spend(self, check_name(limit, "limit"), number(tokens, "tokens", least=0, most=10**9))
 
+    def check_result(self, value: Any) -> None:
+        """Raise `InvalidPayload` or `PayloadTooLarge` if the plain data ``value`` cannot be stored as a task's result.
+
+        A framework adapter uses this to learn the task's outcome before its handler returns.
+        """
+        codec.encode(value, what="result", limit=codec.MAX_VALUE_BYTES)
+
     def run(self, work: Coroutine[Any, Any, _Result], timeout: float | None = None) -> _Result:
         """Run a coroutine on the agent's event loop from a ``def`` handler, and return its result.
 

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import inspect
 import logging
+import random
 import re
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -24,12 +25,12 @@ import django
 from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.db import close_old_connections, reset_queries
+from django.db import DEFAULT_DB_ALIAS, close_old_connections, connections, reset_queries
 from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
-from streammesh.errors import InvalidName, TaskNotFound
+from streammesh.errors import BoundaryError, InvalidName, MeshError, PayloadError, TaskNotFound
 from streammesh.sync import Mesh as SyncMesh
 
 if django.VERSION >= (6, 0):
@@ -46,7 +47,12 @@ else:
 __all__ = ["Backend", "create_agent"]
 
 _log = logging.getLogger("streammesh.agent")
-_OPTIONS = ("URL", "NAMESPACE", "RETRIES", "RETENTION", "IMPORTS")
+_OPTIONS = ("URL", "NAMESPACE", "RETRIES", "RETENTION", "IMPORTS", "UNKNOWN_TASK_TIMEOUT")
+#: Leaves room for several processes within PostgreSQL's default of 100 connections.
+_DEFAULT_SLOTS = 8
+_MAX_REOFFER_DELAY_S = 30.0
+#: A refusal's reason carries the start of the wait. The time of the enqueue would count backlogs and delays too.
+_UNKNOWN_SINCE = re.compile(r"no agent has accepted the task since ([\d-]{10}T[\d:.]{12}\+00:00)")
 _STATUSES = {
     TaskState.QUEUED: "READY",
     TaskState.DELAYED: "READY",
@@ -60,6 +66,7 @@ _STATE_ERRORS = {
     TaskState.EXPIRED: "streammesh.errors.TaskExpired",
     TaskState.DEAD: "streammesh.errors.TaskDead",
 }
+_INVALID_RESULT = "streammesh.errors.PayloadError"
 #: A task record has only the bare class name, so the full path travels as a note in the stored traceback.
 _CLASS_NOTE = "exception class: "
 #: The note ends a traceback. For an exception group, it is at the first level of indentation instead.
@@ -71,8 +78,8 @@ _declared: dict[str, Any] = {}
 class Backend(BaseTaskBackend):  # type: ignore[misc]
     """Stores Django tasks in a mesh. Each queue is a capability.
 
-    ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION`` and ``IMPORTS``. Raises
-    ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is empty.
+    ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION``, ``IMPORTS`` and ``UNKNOWN_TASK_TIMEOUT``.
+    Raises ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is empty.
     """
 
     supports_defer = True
@@ -159,8 +166,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:
     """Set up Django, import its tasks, and return an agent for every `Backend` in ``settings.TASKS``.
 
-    ``queues`` restricts the agent to those queues. The other options are those of `Agent`. Raises
-    ``ImproperlyConfigured`` if no backend uses streammesh, or if a queue is not in the settings.
+    ``queues`` restricts the agent to those queues. The other options are those of `Agent`. By default, ``slots`` is 1
+    if the default database is SQLite. Otherwise it is 8, or the size of a smaller connection pool.
+
+    Raises ``ImproperlyConfigured`` if no backend uses streammesh, or if a queue is not in the settings.
     """
     if not apps.ready:
         django.setup()
@@ -172,7 +181,7 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
         raise ImproperlyConfigured(
             f"invalid queues={queues!r}; pass a list of queue names from settings.TASKS, which has: {known}"
         )
-    agent = Agent(name, **options)
+    agent = Agent(name, **{"slots": _default_slots(), **options})
     agent.around_thread(_close_connections)
     served = [backend for backend in backends if queues is None or backend.queues & set(queues)]
     for backend in served:
@@ -183,12 +192,15 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
                 agent.capability(capability, retries=retries, retention=retention)(_handler(backend, queue, retries))
 
     @agent.lifespan
-    async def check_address(mesh: Mesh) -> AsyncIterator[None]:
+    async def check_settings(mesh: Mesh) -> AsyncIterator[None]:
         for backend in served:
             for option, actual, flag in (("URL", mesh.url, "--url"), ("NAMESPACE", mesh.namespace, "--namespace")):
                 if backend.options.get(option) not in (None, actual):
                     message = "the agent's %s differs from TASKS[%r], so it may get no tasks; pass the same with %s"
                     _log.warning(message, option, backend.alias, flag)
+        for alias, database in connections.settings.items():
+            for problem in _database_problems(database, agent.slots):
+                _log.warning("DATABASES[%r] %s", alias, problem)
         yield
 
     return agent
@@ -211,11 +223,65 @@ def _close_connections(work: Work) -> Iterator[None]:
         close_old_connections()
 
 
+def _default_slots() -> int:
+    """Return a concurrency that the databases can take. Each running task uses its own connections."""
+    if _is_sqlite(connections.settings[DEFAULT_DB_ALIAS]):
+        return 1
+    return min([_DEFAULT_SLOTS, *filter(None, map(_pool_size, connections.settings.values()))])
+
+
+def _is_sqlite(database: Mapping[str, Any]) -> bool:
+    return str(database["ENGINE"]).endswith(("sqlite3", "spatialite"))
+
+
+def _pool_size(database: Mapping[str, Any]) -> int | None:
+    """Return the size of a PostgreSQL connection pool, with the defaults of psycopg, or None without a pool."""
+    if not (pool := database["OPTIONS"].get("pool")) or "oracle" in database["ENGINE"]:
+        return None
+    sizes = pool if isinstance(pool, Mapping) else {}
+    return int(sizes.get("max_size") or sizes.get("min_size", 4))
+
+
+def _database_problems(database: Mapping[str, Any], slots: int) -> Iterator[str]:
+    if _is_sqlite(database):
+        if slots > 1 and str(database["OPTIONS"].get("transaction_mode")).upper() not in ("IMMEDIATE", "EXCLUSIVE"):
+            yield (
+                f"is SQLite, so {slots} concurrent tasks that write may fail with 'database is locked'; pass "
+                "--slots 1, or set 'transaction_mode': 'IMMEDIATE' in its OPTIONS"
+            )
+    elif database["CONN_MAX_AGE"] != 0 and not database["CONN_HEALTH_CHECKS"]:
+        yield "has persistent connections, so each lost connection fails a task; set CONN_HEALTH_CHECKS to True"
+    if (size := _pool_size(database)) and slots > size:
+        yield (
+            f"has a pool of {size} connections for {slots} concurrent tasks, so tasks may time out waiting for a "
+            f"connection; pass --slots {size}, or raise the pool's max_size"
+        )
+
+
 def _handler(backend: Backend, queue: str, retries: int) -> Callable[..., Any]:
-    sender = type(backend)
+    sender, timeout = type(backend), _unknown_task_timeout(backend)
+
+    def send_finished(ctx: TaskContext, result: Any, value: Any = None, error_class: str = "") -> None:
+        """Send ``task_finished`` with the outcome that the mesh will store. Report a failure in its except block."""
+        errors = (
+            [base.TaskError(exception_class_path=error_class, traceback=traceback.format_exc())] if error_class else []
+        )
+        if ctx.cancel_requested:
+            # The agent discards the outcome. After a shutdown or a lost lease, another agent runs the task again.
+            record = _own_record(ctx)
+            if record is None or not (record.state is TaskState.CANCELLED or "cancel" in record.fields):
+                return
+            cancelled = _STATE_ERRORS[TaskState.CANCELLED]
+            value, errors = None, [base.TaskError(exception_class_path=cancelled, traceback="cancelled while running")]
+        status = base.TaskResultStatus.FAILED if errors else base.TaskResultStatus.SUCCESSFUL
+        result = replace(result, status=status, finished_at=timezone.now(), errors=errors)
+        signals.task_finished.send_robust(sender, task_result=_with_return_value(result, value))
 
     def run_django_task(ctx: TaskContext, **payload: Any) -> Any:
-        task, now = _find_task(payload, backend.alias, queue), timezone.now()
+        try:
+            task, now = _find_task(payload, backend.alias, queue), timezone.now()
+        except LookupError as unknown:
+            raise _refusal_or_failure(ctx, unknown, timeout) from None
         result = _task_result(
             task,
             ctx.id,
@@ -230,21 +296,65 @@ def _handler(backend: Backend, queue: str, retries: int) -> Callable[..., Any]:
         context = [base.TaskContext(task_result=result)] if task.takes_context else []
         try:
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
-        except (Retry, Defer, Refuse, Throttled):
-            raise
         except BaseException as error:
+            # The agent looks inside a group with one member, such as that of a TaskGroup.
+            inner = error
+            while isinstance(inner, BaseExceptionGroup) and len(inner.exceptions) == 1:
+                inner = inner.exceptions[0]
+            if isinstance(inner, Retry | Defer | Refuse | Throttled):
+                raise
             path = f"{type(error).__module__}.{type(error).__qualname__}"
-            if isinstance(error, Reject) or ctx.failures >= retries:
-                errors = [base.TaskError(exception_class_path=path, traceback=traceback.format_exc())]
-                failed = replace(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now(), errors=errors)
-                signals.task_finished.send_robust(sender, task_result=failed)
+            if isinstance(inner, Reject | BoundaryError) or ctx.failures >= retries or ctx.cancel_requested:
+                send_finished(ctx, result, error_class=path)
             error.add_note(_CLASS_NOTE + path)
             raise
-        done = replace(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now())
-        signals.task_finished.send_robust(sender, task_result=_with_return_value(done, value))
+        try:
+            ctx.check_result(value)
+        except PayloadError:
+            # Raising would run the task again. For the returned value, the agent makes a dead letter immediately.
+            send_finished(ctx, result, error_class=_INVALID_RESULT)
+        else:
+            send_finished(ctx, result, value)
         return value
 
     return run_django_task
+
+
+def _refusal_or_failure(ctx: TaskContext, unknown: LookupError, timeout: float) -> Exception:
+    """Leave an unknown task to the agents of another release, until it has waited ``timeout`` seconds for them."""
+    now, record = datetime.now(UTC), _own_record(ctx)
+    earlier = _UNKNOWN_SINCE.search(record.error) if record else None
+    since = datetime.fromisoformat(earlier[1]) if earlier else now
+    waited = max(0.0, (now - since).total_seconds())
+    reason = f"no agent has accepted the task since {since.isoformat(timespec='milliseconds')}: {unknown}"
+    if waited >= timeout:
+        failure = LookupError(reason)
+        failure.add_note(f"{_CLASS_NOTE}builtins.LookupError")
+        return failure
+    if ctx.attempt == 1:
+        _log.warning("task=%s waits up to %g s for another agent: %s", ctx.id, timeout, unknown)
+    # Jitter spreads the offers. If all came together, an agent that refuses quickly would claim most of them again.
+    return Refuse(reason, retry_after=min(1 + waited / 10, _MAX_REOFFER_DELAY_S) * random.uniform(0.5, 1))
+
+
+def _own_record(ctx: TaskContext) -> TaskRecord | None:
+    """Return the running task's record, or None if it cannot be read. An outage must not fail the task."""
+    try:
+        return ctx.run(ctx.mesh.task(ctx.id).record(large_values=False))
+    except (MeshError, RuntimeError):
+        # After a shutdown, the thread may outlive the agent's event loop.
+        return None
+
+
+def _unknown_task_timeout(backend: Backend) -> float:
+    given = backend.options.get("UNKNOWN_TASK_TIMEOUT", 3600)
+    seconds = given.total_seconds() if isinstance(given, timedelta) else given
+    if type(seconds) not in (int, float) or not seconds >= 0:
+        raise ImproperlyConfigured(
+            f"TASKS[{backend.alias!r}]['OPTIONS']: invalid UNKNOWN_TASK_TIMEOUT {given!r}; expected 0 or more seconds, "
+            "or a timedelta"
+        )
+    return float(seconds)
 
 
 @cache
@@ -309,6 +419,8 @@ def _with_return_value(result: Any, value: Any) -> Any:
 
 def _errors(record: TaskRecord) -> list[Any]:
     """Return the latest error in a list. The record does not keep earlier errors."""
+    if record.state is TaskState.DEAD and record.fields.get("reason") == "invalid_result":
+        return [base.TaskError(exception_class_path=_INVALID_RESULT, traceback=record.error)]
     detail = record.fields.get("error_detail", "")
     paths = [in_group or last for in_group, last in _CLASS_NOTE_LINE.findall(detail)]
     if paths and (record.state is TaskState.DEAD or not record.state.final):

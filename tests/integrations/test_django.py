@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import importlib.util
+import os
 import signal
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -17,7 +19,8 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import TaskDead
+from streammesh.errors import PayloadError, TaskDead
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.serving import Serve
 
@@ -115,8 +118,9 @@ async def test_task_finished_signal_is_sent_only_after_the_last_attempt(shop: Si
 
 
 async def test_payload_cannot_import_or_call_an_unregistered_function(
-    shop: SimpleNamespace, mesh: Mesh, serve: Serve
+    shop: SimpleNamespace, mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setitem(shop.adapter.task_backends["default"].options, "UNKNOWN_TASK_TIMEOUT", 0)
     await serve(shop.adapter.create_agent())
     for path in (f"{APP}.never_imported.anything", f"{APP}.never_imported", "os.getpid", f"{APP}.tasks.task", "", None):
         task = await mesh.enqueue("django.default", {"task": path})
@@ -194,6 +198,9 @@ async def test_bad_settings_are_reported(
         shop.adapter.Backend("default", {"QUEUES": []})
     with pytest.raises(ImproperlyConfigured, match=r"queues=\['post'\]"):
         shop.adapter.create_agent(queues=["post"])
+    monkeypatch.setattr(shop.adapter.task_backends["default"], "options", {"UNKNOWN_TASK_TIMEOUT": "1h"})
+    with pytest.raises(ImproperlyConfigured, match="invalid UNKNOWN_TASK_TIMEOUT '1h'"):
+        shop.adapter.create_agent()
     monkeypatch.setattr(shop.adapter.task_backends["default"], "options", {"NAMESPACE": "elsewhere"})
     await serve(shop.adapter.create_agent())
     assert "the agent's NAMESPACE differs from TASKS['default']" in caplog.text
@@ -208,3 +215,142 @@ def test_task_of_a_killed_worker_finishes_on_another_worker(shop: SimpleNamespac
         eventually_sync(lambda: result.refresh() or result.is_finished, 60, "the task finishes")
         second.terminate()
     assert (result.return_value, result.worker_ids[-1]) == (2, "django.2")
+
+
+@contextmanager
+def worker_process(env: dict[str, str]) -> Iterator[subprocess.Popen[bytes]]:
+    command = release_python("-m", "streammesh", "agent", "--app", "streammesh.integrations.django:agent")
+    with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(Path(__file__).parents[2]), **env}) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def finish_signals(shop: SimpleNamespace, result: Any) -> list[str]:
+    return [status for name, id, status in shop.signals if (name, id) == ("task_finished", result.id)]
+
+
+async def test_new_task_waits_for_a_new_worker_during_a_rolling_deployment(shop: SimpleNamespace, serve: Serve) -> None:
+    with worker_process({"SHOP_OLD_RELEASE": "1"}):
+        results = [await shop.tasks.export.aenqueue() for _ in range(5)]
+        assert (await finished(await shop.tasks.add.aenqueue(1))).status == "SUCCESSFUL"
+        await results[0].arefresh()
+        assert (results[0].is_finished, results[0].errors, results[0].attempts > 0) == (False, [], True)
+        await serve(shop.adapter.create_agent())
+        results += [await shop.tasks.export.aenqueue() for _ in range(10)]
+        for result in results:
+            assert (await finished(result)).return_value == "exported"
+            assert finish_signals(shop, result) == ["SUCCESSFUL"]
+
+
+async def test_unknown_task_fails_after_the_timeout_which_a_dead_letter_retry_restarts(
+    shop: SimpleNamespace, mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend = shop.adapter.task_backends["retrying"]
+    monkeypatch.setitem(backend.options, "UNKNOWN_TASK_TIMEOUT", timedelta(milliseconds=100))
+    await serve(shop.adapter.create_agent())
+    # Time in a backlog does not count.
+    task = await mesh.enqueue("django.retrying.default", task="shop.removed", enqueued_at="2020-01-01T00:00:00+00:00")
+    # Each round has one refusal, one failure and one retry.
+    for attempts in (3, 6):
+        if attempts > 3:
+            [letter] = [letter async for letter in mesh.dead.letters()]
+            await mesh.dead.replay(letter)
+        with pytest.raises(TaskDead, match="is not a known task"):
+            await task.result(timeout=30)
+        assert (await task.record()).attempt == attempts
+    monkeypatch.setitem(shop.adapter._declared, "shop.removed", shop.tasks.export)
+    assert (await backend.aget_result(task.id)).errors[0].exception_class is LookupError
+
+
+async def test_tasks_pass_between_this_release_and_0_3(shop: SimpleNamespace, serve: Serve, tmp_path: Path) -> None:
+    released = unpack_release("a1d1212c", tmp_path / "release")
+    code = (
+        f"import django; django.setup(); from {APP}.tasks import add; print(add.using(queue_name='mail').enqueue(1).id)"
+    )
+    id = subprocess.check_output(release_python("-c", code), env=released, text=True, timeout=60).strip()
+    await serve(shop.adapter.create_agent(queues=["mail"]))
+    assert (await finished(await shop.backend.aget_result(id))).return_value["sum"] == 1
+    with worker_process({"SHOP_OLD_RELEASE": "1"}):
+        refused = await shop.tasks.export.aenqueue()
+        await finished(await shop.tasks.add.aenqueue(1))
+        with worker_process(released):
+            assert (await finished(refused)).return_value == "exported"
+
+
+async def test_task_finished_reports_the_stored_outcome(shop: SimpleNamespace, serve: Serve) -> None:
+    await serve(shop.adapter.create_agent())
+    for kind in ("nan", "integer", "surrogate", "nested"):
+        result = await finished(await shop.tasks.return_unstorable.using(backend="retrying").aenqueue(kind))
+        assert (result.status, result.attempts, finish_signals(shop, result)) == ("FAILED", 1, ["FAILED"]), kind
+        assert result.errors[0].exception_class is PayloadError
+    result = await finished(await shop.tasks.retry_in_a_group.aenqueue())
+    assert finish_signals(shop, result) == [result.status] == ["SUCCESSFUL"]
+
+
+@pytest.mark.parametrize(("cause", "status"), [("cancel", "FAILED"), ("shutdown", "SUCCESSFUL")])
+async def test_task_finished_does_not_report_a_discarded_return_value(
+    shop: SimpleNamespace, mesh: Mesh, serve: Serve, cause: str, status: str
+) -> None:
+    agent, exited = shop.adapter.create_agent(grace=0, lease=2), []
+
+    @agent.around_thread
+    def note_exit(work: Any) -> Iterator[None]:
+        yield
+        exited.append(work.id)
+
+    await serve(agent)
+    result = await shop.tasks.wait_at_gate.aenqueue()
+    await eventually(lambda: ("task_started", result.id, "RUNNING") in shop.signals)
+    await mesh.task(result.id).cancel() if cause == "cancel" else agent.stop()
+
+    async def stopped() -> bool:
+        return (await mesh.task(result.id).record()).state != "running"
+
+    await eventually(stopped)
+    shop.tasks.gate.release()
+    await eventually(lambda: exited)
+    if cause == "shutdown":
+        shop.tasks.gate.release()
+        await serve(shop.adapter.create_agent())
+    assert [(await finished(result)).status] == finish_signals(shop, result) == [status]
+
+
+async def test_default_concurrency_does_not_lock_sqlite(
+    shop: SimpleNamespace, serve: Serve, caplog: pytest.LogCaptureFixture
+) -> None:
+    results = [await shop.tasks.read_then_write.aenqueue() for _ in range(20)]
+    await serve(shop.adapter.create_agent())
+    assert {(await finished(result)).status for result in results} == {"SUCCESSFUL"}
+    assert "DATABASES" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("engine", "settings", "slots", "warning"),
+    [
+        ("sqlite3", {}, 1, "database is locked"),
+        ("sqlite3", {"OPTIONS": {"transaction_mode": "IMMEDIATE"}}, 1, ""),
+        ("postgresql", {"OPTIONS": {"pool": True}}, 4, "pool of 4 connections for 12"),
+        ("postgresql", {"OPTIONS": {"pool": {"max_size": 20}}}, 8, ""),
+        ("postgresql", {"CONN_MAX_AGE": None}, 8, "CONN_HEALTH_CHECKS"),
+        ("postgresql", {"CONN_MAX_AGE": 600, "CONN_HEALTH_CHECKS": True}, 8, ""),
+    ],
+)
+async def test_database_settings_choose_the_slots_and_the_warnings(
+    shop: SimpleNamespace,
+    serve: Serve,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    engine: str,
+    settings: dict[str, Any],
+    slots: int,
+    warning: str,
+) -> None:
+    databases = shop.adapter.connections.settings
+    monkeypatch.setitem(
+        databases, "default", {**databases["default"], "ENGINE": f"django.db.backends.{engine}", **settings}
+    )
+    assert shop.adapter.create_agent().slots == slots
+    await serve(shop.adapter.create_agent(slots=12))
+    assert [warning in line for line in caplog.messages if "DATABASES" in line] == [True] * bool(warning)

@@ -3,15 +3,18 @@
 import asyncio
 import os
 import signal
+import threading
+import time
 from importlib import import_module
 from pathlib import Path
 
-from django.db import connection
+from django.db import connection, transaction
 
-from streammesh import Reject
+from streammesh import Reject, Retry
 
 task = import_module(os.environ["SHOP_FRAMEWORK"]).task
 connections = []
+gate = threading.Semaphore(0)
 
 
 class OutOfStock(Exception):
@@ -74,3 +77,37 @@ def kill_first_worker(context, marker):
         Path(marker).touch()
         os.kill(os.getpid(), signal.SIGKILL)
     return context.attempt
+
+
+@task
+def return_unstorable(kind):
+    nested = []
+    for _ in range(100):
+        nested = [nested]
+    return {"nan": {"mean": float("nan")}, "integer": 2**127, "surrogate": "\ud800", "nested": nested}[kind]
+
+
+@task(takes_context=True)
+def retry_in_a_group(context):
+    if context.attempt == 1:
+        raise ExceptionGroup("task group", [Retry(after=0)])
+
+
+@task
+def wait_at_gate():
+    return gate.acquire(timeout=30)
+
+
+@task
+def read_then_write():
+    with transaction.atomic(), connection.cursor() as cursor:
+        version = cursor.execute("pragma user_version").fetchone()[0]
+        time.sleep(0.01)
+        cursor.execute(f"pragma user_version = {version + 1}")
+
+
+if not os.environ.get("SHOP_OLD_RELEASE"):
+
+    @task
+    def export():
+        return "exported"
