@@ -253,10 +253,10 @@ def _command_step(
         return replace(step, state="waiting", due=due or None)
     if answer["what"] == "fired":
         return replace(step, state="expired" if what == "ask" else "fired", ended=_ms(answer["at"]))
+    responder = {name: answer.get(name, "") for name in ("by", "via", "note")} if what == "ask" else {}
     if answer["what"] == "done":
-        responder = {name: answer.get(name, "") for name in ("by", "via", "note")} if what == "ask" else {}
         return replace(step, state="succeeded", value=answer["result"], ended=_ms(answer["at"]), **responder)
-    return replace(step, state=answer["state"], error=answer.get("error", ""), ended=_ms(answer["at"]))
+    return replace(step, state=answer["state"], error=answer.get("error", ""), ended=_ms(answer["at"]), **responder)
 
 
 def _waits(head: RunRecord, steps: Sequence[Step], records: Sequence[Mapping[str, Any]]) -> list[Wait]:

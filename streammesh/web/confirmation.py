@@ -20,6 +20,7 @@ _PROMPTS = {
     ("auctions", "cancel"): ("Cancel this auction", "It ends without a winner, or the winner's task is cancelled."),
     ("bulk", "stop"): ("Stop this bulk action", "Processed items are not reverted. Remaining items are skipped."),
     ("dead", "remove"): ("Delete these dead letters", "They are deleted permanently, and their tasks are not retried."),
+    ("inbox", "decline"): ("Decline this question", "The run fails unless its workflow handles a declined question."),
     ("runs", "cancel"): ("Cancel this run", "The workflow is asked to stop, and its cleanup code can run."),
     ("runs", "terminate"): ("Terminate this run", "The run ends immediately, without running its cleanup code."),
     ("tasks", "cancel"): (

@@ -61,6 +61,7 @@ DONE = {
     "cancelled": "Cancelled.",
     "changed": "Saved. The change applies to all agents immediately.",
     "closed": "Nothing was changed: it has already ended.",
+    "declined": "The question was declined.",
     "draining": "The agent is draining. It will exit after finishing its running tasks.",
     "duplicate": "Nothing was changed: this was already done.",
     "gateway": f"Nothing was changed: this task {FINAL_CALL}.",

@@ -104,3 +104,14 @@ def test_invalid_answer_unknown_question_and_closed_question_have_distinct_exit_
     cli.ok("run", "terminate", "r7")
     assert cli("inbox", "answer", "r7/ask.1", "amount:=1").code == 6
     assert cli.ok("inbox", "ls", "--json").out == ""
+
+
+def test_question_is_declined_once_with_a_note(cli: Cli, spawn: Spawner) -> None:
+    spawn("agent", "--app", APP).says(" ready ")
+    cli.ok("run", "start", "refund", "order:=7", "--id", "r7")
+    asked(cli, "r7/ask.0")
+    declined = cli.ok("inbox", "decline", "r7", "--by", "jane", "--note", "not mine", "--json")
+    assert declined.json == {"id": "r7/ask.0", "by": "jane"}
+    assert "Declined" in cli("run", "wait", "r7", "--timeout", "20s").err
+    assert re.search(r"declined .* by jane via cli: not mine", cli.ok("run", "show", "r7").out)
+    assert "jane has already" in cli("inbox", "decline", "r7/ask.0").err

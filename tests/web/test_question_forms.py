@@ -10,6 +10,7 @@ import pydantic
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.errors import Declined
 from tests.support.serving import Serve
 from tests.web.browser import Browser
 from tests.web.test_pages import parked
@@ -84,3 +85,26 @@ async def test_form_is_rejected_if_a_required_boolean_field_is_left_unselected(
 
     await browser.submit("/inbox/r-1/ask.0", ("field.approved", choice))
     assert await run.result(20) is expected
+
+
+async def test_declining_needs_a_confirmation_and_passes_the_note_to_the_workflow(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("refund")
+    async def refund(run: Run) -> Any:
+        try:
+            return await run.ask("How much?", schema=Refund)
+        except Declined as declined:
+            return [declined.by, declined.note]
+
+    await serve(agent)
+    run = await mesh.start("refund", id="r-1")
+    await parked(mesh, "r-1", "ask.0")
+    assert 'name="act" value="decline"' in (await browser.get("/inbox/r-1/ask.0")).text
+    confirmation = await browser.submit("/inbox/r-1/ask.0", act="decline", note="not mine")
+    assert await mesh.inbox.count() == 1
+    assert "by ada: not mine" in (await browser.submit("/inbox/r-1/ask.0", *confirmation.hidden, sure="yes")).words
+    assert await run.result(20) == ["ada", "not mine"]
+    assert (await browser.submit("/inbox/r-1/ask.0", act="decline", sure="yes")).status == 409

@@ -1,4 +1,4 @@
-"""The `inbox` commands, which list, show and answer the questions that runs ask people."""
+"""The `inbox` commands, which list, show, answer and decline the questions that runs ask people."""
 
 from __future__ import annotations
 
@@ -96,6 +96,7 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
     out.note("to answer:")
     for example in _example_commands(question):
         out.note(f"  {example}")
+    out.note(f"to decline: streammesh inbox decline {shlex.quote(question.id)}")
 
 
 def _example_commands(question: Question) -> list[str]:
@@ -136,6 +137,22 @@ async def answer(
     question = await mesh.inbox.question(id)
     by = by or _login()
     await mesh.inbox.answer(question.id, _answer(question, answer, payload), by=by, note=note, via="cli")
+    out.object({"id": question.id, "by": by}) if out.json else out.line(question.id)
+
+
+@command(
+    inbox_command,
+    epilog="The workflow gets a Declined exception, and its run fails unless it handles that. Example: streammesh "
+    "inbox decline refund-7/ask.0 --note 'not my department'",
+)
+@click.argument("id", metavar="RUN[/PATH]")
+@click.option("--by", metavar="WHO", help="Name to record in the journal (default: your login name).")
+@click.option("--note", default="", metavar="TEXT", help="Reason to record in the journal and pass to the workflow.")
+async def decline(mesh: Mesh, out: Output, id: str, by: str | None, note: str) -> None:
+    """Close a question without an answer."""
+    question = await mesh.inbox.question(id)
+    by = by or _login()
+    await mesh.inbox.decline(question, by=by, note=note, via="cli")
     out.object({"id": question.id, "by": by}) if out.json else out.line(question.id)
 
 

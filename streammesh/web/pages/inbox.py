@@ -58,6 +58,10 @@ async def show(console: Console, request: Request, problem: str = "", status: in
 async def answer(console: Console, request: Request) -> Response:
     try:
         question = await console.mesh.inbox.question(request.path_params["id"])
+        if (form := dict(form_of(request))).get("act") == "decline":
+            note = form.get("note", "").strip()
+            await console.mesh.inbox.decline(question, by=current_user(request), note=note, via="web")
+            return console.done(request, "declined", f"/runs/{question.run}")
         await _submit(console, request, question, current_user(request), "web")
     except (PayloadError, QuestionClosed) as error:
         return await show(console, request, str(error), 409 if isinstance(error, QuestionClosed) else 400)
