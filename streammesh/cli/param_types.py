@@ -70,18 +70,26 @@ class _Size(click.ParamType[Any]):
 
     name = "size"
 
+    def __init__(self, least: int, shown: str) -> None:
+        self._least, self._shown = least, shown
+
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         match = re.fullmatch(r"(\d+(?:\.\d+)?) ?(?:([kmg])(i?))?b?", str(value).strip().lower())
         if match is None:
             self.fail(f"{value!r} is not a size; expected for example 500MB or 2GiB", param, ctx)
         number, prefix, binary = match.groups()
         size = int(float(number) * (1024 if binary else 1000) ** " kmg".index(prefix or " "))
-        if size < 10**7:
-            self.fail(f"{value!r} is only {size} bytes; give at least 10MB, with a unit such as MB or GiB", param, ctx)
+        if size < self._least:
+            self.fail(
+                f"{value!r} is only {size} bytes; give at least {self._shown}, with a unit such as MB or GiB",
+                param,
+                ctx,
+            )
         return size
 
 
-SIZE = _Size()
+SIZE = _Size(10**7, "10MB")
+BODY_SIZE = _Size(1000, "1kB")
 DURATION = _Duration()
 MOMENT = _Moment()
 UNTIL = _Until()

@@ -32,17 +32,21 @@ async def card_for(gateway: Gateway, request: Request, *, push: bool) -> a2a.Age
     offers = [offer for offer in await gateway.calls.offers(caller_of(request)) if name in (None, offer.name)]
     url = f"{gateway.base_url(request)}/a2a" + (f"/{name}" if name else "")
     bearer = a2a.SecurityScheme(http_auth_security_scheme=a2a.HTTPAuthSecurityScheme(scheme="Bearer"))
+    schemes = {"bearer": bearer}
+    if server := gateway.resource_server:
+        issuer = a2a.OpenIdConnectSecurityScheme(open_id_connect_url=server.keys.metadata_url)
+        schemes = {"oauth": a2a.SecurityScheme(open_id_connect_security_scheme=issuer), **schemes}
     return a2a.AgentCard(
-        name=name or "streammesh",
-        description=(offers[0].description if name and offers else "") or "Durable tasks and workflows.",
+        name=name or gateway.name,
+        description=(offers[0].description if name and offers else "") or gateway.description,
         version=streammesh.__version__,
         supported_interfaces=[
             a2a.AgentInterface(url=url, protocol_binding=binding, protocol_version=version)
             for binding, version in _INTERFACES
         ],
         capabilities=a2a.AgentCapabilities(streaming=True, push_notifications=push, extended_agent_card=True),
-        security_schemes={"bearer": bearer},
-        security_requirements=[a2a.SecurityRequirement(schemes={"bearer": a2a.StringList()})],
+        security_schemes=schemes,
+        security_requirements=[a2a.SecurityRequirement(schemes={scheme: a2a.StringList()}) for scheme in schemes],
         default_input_modes=_MODES,
         default_output_modes=_MODES,
         skills=[_skill(offer) for offer in offers] or [_NO_SKILL],

@@ -5,37 +5,79 @@ from __future__ import annotations
 import hmac
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from hashlib import sha256
+from inspect import iscoroutinefunction
+from typing import Any
 
+from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from streammesh.errors import ConfigError
+from streammesh.gateway.monitoring import RequestNotes, notes_of
+from streammesh.gateway.problems import BadRequest
 
-# The name is also the key of the caller's tasks.
-_NAME = re.compile(r"[!-z|~]{1,128}")
+#: A name of this form is a valid task key without encoding.
+PLAIN_NAME = re.compile(r"[!-z|~]{1,128}")
+_NAME = re.compile(r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,1024}")
 _TOKEN = re.compile(r"[!-~]{16,}")
 
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """An authenticated caller. ``patterns`` narrows the exposed names that it may see and start."""
+    """An authenticated caller. ``patterns`` narrows the exposed names that it may see and start.
+
+    ``claims`` holds verified facts about the caller, which the templates of `Gateway` read as ``{claim.NAME}``.
+    """
 
     name: str
     patterns: tuple[str, ...] = ("*",)
+    claims: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         if not _NAME.fullmatch(self.name):
-            raise ConfigError("a caller's name must have 1 to 128 printable ASCII characters, without spaces or braces")
+            raise ConfigError("a caller's name must have 1 to 1024 characters, without control characters")
         if isinstance(self.patterns, str):  # type: ignore[unreachable]
             raise ConfigError(
                 "a caller's patterns must be a tuple of capability or workflow names, such as ('digest*',)"
             )
 
 
+class ScopedCaller(Caller):
+    """A caller whose patterns also limit access to its existing calls, because its other tokens may allow more."""
+
+
+@dataclass(frozen=True, slots=True)
+class RequestCaller(Caller):
+    """A caller in one HTTP request. It carries the request to the call layer, through every protocol's SDK."""
+
+    headers: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    notes: RequestNotes = field(default_factory=RequestNotes, compare=False, repr=False)
+    scoped: bool = False
+
+
+def in_request(caller: Caller, request: Request) -> RequestCaller:
+    """Attribute the request to the caller."""
+    notes = notes_of(request.scope)
+    notes.caller = caller.name
+    scoped = isinstance(caller, ScopedCaller)
+    return RequestCaller(caller.name, caller.patterns, caller.claims, request.headers, notes, scoped)
+
+
+def request_of(caller: Caller) -> RequestCaller:
+    """Return the caller with its request, which is empty on standard input."""
+    return caller if isinstance(caller, RequestCaller) else RequestCaller(caller.name, caller.patterns, caller.claims)
+
+
+def allows(caller: Caller, name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in caller.patterns)
+
+
 #: The caller of a public route who sent no token. It sees only public names and owns no calls.
 UNAUTHENTICATED = Caller("nobody", ())
 IdentifyCaller = Callable[[Request], Caller | str | Awaitable[Caller | str | None] | None]
+Authenticator = Callable[[Request], Awaitable[Caller | None]]
 
 
 def caller_of(request: Request) -> Caller:
@@ -44,7 +86,29 @@ def caller_of(request: Request) -> Caller:
     return caller
 
 
-def by_token(tokens: Mapping[str, Caller | str]) -> IdentifyCaller:
+def bearer_token(request: Request) -> str:
+    """Return the request's bearer token, or an empty string."""
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token.strip() if scheme.lower() == "bearer" else ""
+
+
+def by_function(function: IdentifyCaller) -> Authenticator:
+    """Adapt an application's function. A synchronous function runs in a thread, because it may block on I/O."""
+
+    async def identify(request: Request) -> Caller | None:
+        who: Any = function(request) if iscoroutinefunction(function) else await run_in_threadpool(function, request)
+        who = await who if isinstance(who, Awaitable) else who
+        if isinstance(who, str) and who:
+            try:
+                return Caller(who)
+            except ConfigError as error:
+                raise BadRequest(403, str(error)) from None
+        return who if isinstance(who, Caller) else None
+
+    return identify
+
+
+def by_token(tokens: Mapping[str, Caller | str]) -> Authenticator:
     """Return a function that identifies callers by bearer token. Raises ConfigError for a weak token."""
     known = []
     for token, who in tokens.items():
@@ -56,11 +120,10 @@ def by_token(tokens: Mapping[str, Caller | str]) -> IdentifyCaller:
             )
         known.append((sha256(token.encode()).digest(), caller))
 
-    def identify(request: Request) -> Caller | None:
-        scheme, _, token = request.headers.get("authorization", "").partition(" ")
-        given = sha256(token.strip().encode()).digest()
+    async def identify(request: Request) -> Caller | None:
+        given = sha256(bearer_token(request).encode()).digest()
         found = [caller for digest, caller in known if hmac.compare_digest(digest, given)]
-        return found[0] if found and scheme.lower() == "bearer" else None
+        return found[0] if found else None
 
     return identify
 
@@ -72,7 +135,7 @@ def parse_tokens(text: str) -> dict[str, Caller]:
         words = re.sub(r"(^|\s)#.*", "", line).split()
         if not words:
             continue
-        if len(words) < 2 or not _NAME.fullmatch(words[0]) or not _TOKEN.fullmatch(words[1]):
+        if len(words) < 2 or not PLAIN_NAME.fullmatch(words[0]) or not _TOKEN.fullmatch(words[1]):
             raise ConfigError(
                 f"line {number} of the tokens file must be NAME TOKEN [PATTERN ...] in ASCII, with a token of at least "
                 "16 characters"

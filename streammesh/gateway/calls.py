@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
-from fnmatch import fnmatchcase
 from hashlib import sha256
 from typing import Any
 
 from streammesh import errors
 from streammesh.client.mesh import Mesh
 from streammesh.gateway import problems
+from streammesh.gateway.call_labels import CallLabels, trace_fields
 from streammesh.gateway.call_record import CallRecord
-from streammesh.gateway.callers import UNAUTHENTICATED, Caller
+from streammesh.gateway.callers import PLAIN_NAME, UNAUTHENTICATED, Caller, allows, request_of
 from streammesh.gateway.catalog import Catalog, Exposed, validate
 from streammesh.gateway.offers import Offer
+from streammesh.gateway.quotas import CallerQuotas
 from streammesh.gateway.records import CallRecords
 from streammesh.gateway.views import CallView, ChunksLost, view_of
 from streammesh.inspection.paging import Page
@@ -25,10 +25,10 @@ from streammesh.runs.inbox import Question
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.text.printable import logger
-from streammesh.wire.option_checks import whole
+from streammesh.wire.option_checks import seconds
 
-#: How long a finished call is kept, and how long a task may stay unfinished.
-RETENTION_S = TASK_DEADLINE_S = 86400.0
+#: How long a task may stay unfinished.
+TASK_DEADLINE_S = 86400.0
 #: Larger values are validated in a thread, so that they do not block other requests.
 INLINE_VALIDATION_BYTES = 8192
 
@@ -37,7 +37,7 @@ _log = logger("streammesh.gateway")
 
 
 @contextmanager
-def _public_errors() -> Iterator[None]:
+def public_errors() -> Iterator[None]:
     """Replace the errors of the mesh, whose texts may name servers, people and commands."""
     try:
         yield
@@ -61,11 +61,18 @@ def _public_errors() -> Iterator[None]:
 
 
 def _digest(caller: Caller, key: str) -> str:
-    return sha256(f"{caller.name} {key}".encode(errors="surrogatepass")).hexdigest()[:32]
+    # A space in a name must not let two callers reach the same ID. A plain name has no braces.
+    name = caller.name if PLAIN_NAME.fullmatch(caller.name) else f"{{{caller.name.encode().hex()}}}"
+    return sha256(f"{name} {key}".encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+def _may_read(caller: Caller, record: CallRecord) -> bool:
+    """Return whether the credentials of the call's owner cover the call."""
+    return caller is not UNAUTHENTICATED and (not request_of(caller).scoped or allows(caller, record.name))
 
 
 async def _check(value: Any, schema: Mapping[str, Any], what: str) -> None:
-    if len(codec.encode(value)) > INLINE_VALIDATION_BYTES:
+    if len(codec.encode(value, limit=codec.MAX_VALUE_BYTES)) > INLINE_VALIDATION_BYTES:
         await asyncio.to_thread(validate, value, schema, what)
     else:
         validate(value, schema, what)
@@ -74,22 +81,36 @@ async def _check(value: Any, schema: Mapping[str, Any], what: str) -> None:
 class Calls:
     """The operations of callers. Each method raises only `CallError`. Set ``stopping`` to end all waits."""
 
-    def __init__(self, mesh: Mesh, expose: Iterable[str], *, max_calls: int = 1000, max_streams: int = 100) -> None:
+    def __init__(
+        self,
+        mesh: Mesh,
+        expose: Iterable[str],
+        *,
+        max_calls: int = 1000,
+        max_streams: int = 100,
+        abandon_after: float = 86400.0,
+        retention: float = 86400.0,
+        labels: CallLabels | None = None,
+        hooks: Collection[str] = (),
+    ) -> None:
         self.mesh = mesh
         self.records = CallRecords(mesh)
         self.stopping = asyncio.Event()
-        self._catalog = Catalog(mesh, expose)
-        self._max_calls = whole(max_calls, "max_calls", least=1)
-        self._max_streams = whole(max_streams, "max_streams", least=1)
-        self._streams: Counter[str] = Counter()
+        self._catalog = Catalog(mesh, [*([expose] if isinstance(expose, str) else expose), *hooks])
+        self._quotas = CallerQuotas(self.records, max_calls, max_streams, abandon_after)
+        self._retention = seconds(retention, "retention", least=1)
+        self._labels = labels or CallLabels()
+        self._hooks = hooks
 
     async def offers(self, caller: Caller) -> Sequence[Exposed]:
         """Return what the caller may start, sorted by name."""
-        with _public_errors():
+        with public_errors():
             exposed = await self._catalog.exposed()
+        # A webhook's handler trusts its input, so a wildcard must not bypass the signature.
+        exposed = {name: offer for name, offer in exposed.items() if name not in self._hooks or name in caller.patterns}
         if caller is UNAUTHENTICATED:
             return [offer for offer in exposed.values() if offer.public]
-        return [offer for name, offer in exposed.items() if any(fnmatchcase(name, p) for p in caller.patterns)]
+        return [offer for name, offer in exposed.items() if allows(caller, name)]
 
     async def offer(self, caller: Caller, name: str) -> Exposed:
         for offer in await self.offers(caller):
@@ -110,20 +131,18 @@ class Calls:
         *,
         key: str | None = None,
         headers: Mapping[str, str] | None = None,
-        notify: bool = False,
+        quota: bool = True,
     ) -> CallView:
         """Start a call. A repeat with the same ``key`` returns the first call, even if the caller is over quota."""
         if caller is UNAUTHENTICATED:
             raise problems.UnknownName("starting a call requires authentication; send a token")
         exposed = await self.offer(caller, name)
         id, version = self.call_id(caller, exposed, key), exposed.version
-        with _public_errors():
+        with public_errors():
             await _check(payload, exposed.input, "input")
             earlier = await self.records.read(id, caller.name) if key is not None else None
-            if earlier is None and await self.records.has_open(caller.name, self._max_calls):
-                raise problems.OverQuota(
-                    f"you have {self._max_calls} open calls, which is the limit; wait for one to end, or cancel one"
-                )
+            if earlier is None and quota:
+                await self._quotas.check_call(caller)
             is_task = exposed.kind == "capability"
             if earlier is not None and not is_task:
                 # A retry must not conflict because a newer version was deployed in between.
@@ -133,17 +152,20 @@ class Calls:
                 payload,
                 id=id,
                 owner=caller.name,
-                headers=headers,
-                retention=RETENTION_S,
+                headers={**self._labels.headers(caller, name, payload), **(headers or {})},
+                key=self._labels.key(caller, name, payload),
+                trace=trace_fields(caller, tracing=self.mesh.spans is not None),
+                retention=self._retention,
                 deadline=TASK_DEADLINE_S if is_task else None,
-                notify=notify,
             )
+        notes = request_of(caller).notes
+        notes.call, notes.started = id, name if created else ""
         return view_of(await self._record(caller, id), created=created)
 
     async def _record(self, caller: Caller, id: str) -> CallRecord:
-        with _public_errors():
+        with public_errors():
             record = await self.records.read(id, caller.name)
-        if record is None or caller is UNAUTHENTICATED:
+        if record is None or not _may_read(caller, record):
             raise problems.UnknownCall
         return record
 
@@ -170,10 +192,10 @@ class Calls:
                 yield view
 
     async def _views(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
-        with _public_errors():
+        with public_errors():
             async with aclosing(self.records.watch(id, caller.name)) as records:
                 async for record in records:
-                    if caller is UNAUTHENTICATED:
+                    if not _may_read(caller, record):
                         break
                     yield view_of(record)
                     if record.final:
@@ -218,10 +240,7 @@ class Calls:
             # Report an invalid cursor before the response starts.
             async with aclosing(self._chunks(id, after, None, False)) as probe:
                 await anext(probe, None)
-        if self._streams[caller.name] >= self._max_streams:
-            raise problems.OverQuota(f"you have {self._max_streams} open streams, which is the limit; close one first")
-        self._streams[caller.name] += 1
-        try:
+        with self._quotas.stream(caller):
             yield first
             async with aclosing(self._merged(chunks, self._views(caller, id))) as items:
                 async for item in items:
@@ -232,11 +251,9 @@ class Calls:
                     yield item
             if last.final and not self.stopping.is_set():
                 yield last
-        finally:
-            self._streams -= Counter([caller.name])
 
     async def _chunks(self, id: str, after: str, idle: float | None, follow: bool) -> AsyncGenerator[StreamItem]:
-        with _public_errors():
+        with public_errors():
             while True:
                 source: Any = self.records.stream(id, after, idle=idle, follow=follow)
                 try:
@@ -259,7 +276,7 @@ class Calls:
     async def answer(self, caller: Caller, id: str, key: str, value: Any, *, via: str = "http") -> None:
         """Answer a question to the caller. An invalid answer leaves the question open."""
         question = await self._question(caller, id, key)
-        with _public_errors():
+        with public_errors():
             await _check(
                 value, question.schema or ({"enum": [*question.options]} if question.options else {}), "answer"
             )
@@ -268,20 +285,20 @@ class Calls:
     async def decline(self, caller: Caller, id: str, key: str, *, via: str = "http") -> None:
         """Decline a question, which raises `Declined` in the run."""
         question = await self._question(caller, id, key)
-        with _public_errors():
+        with public_errors():
             await self.mesh.inbox.decline(question, by=caller.name, via=via)
 
     async def cancel(self, caller: Caller, id: str) -> CallView:
         """Request cancellation. A running call may still be working in the returned view."""
         if not (await self._record(caller, id)).final:
-            with _public_errors():
+            with public_errors():
                 await self.records.cancel(id, caller.name)
         return await self.view(caller, id)
 
     async def signal(self, caller: Caller, id: str, name: str, value: Any, *, key: str = "") -> None:
         """Send a signal to a run. The adapter decides which names a caller may send."""
         record = await self._record(caller, id)
-        with _public_errors():
+        with public_errors():
             once = key and _digest(caller, key)
             if record.kind != "run" or await self.mesh.run(id).signal(name, value, id=once) == "closed":
                 raise problems.NotAsked("this call cannot receive signals, because it has ended or is not a workflow")
@@ -298,6 +315,6 @@ class Calls:
         """List the caller's calls, newest first, without results. ``filters`` are those of `CallRecords.page`."""
         if caller is UNAUTHENTICATED:
             return Page()
-        with _public_errors():
+        with public_errors():
             page = await self.records.page(caller.name, limit=limit, cursor=cursor, headers=headers, **filters)
-        return Page(map(view_of, page), page.cursor)
+        return Page((view_of(record) for record in page if _may_read(caller, record)), page.cursor)

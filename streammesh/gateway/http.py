@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import hmac
 import re
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing, suppress
-from hashlib import sha256
+from datetime import UTC, datetime
 from typing import Any
 
 from starlette.requests import Request
@@ -14,20 +13,27 @@ from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.errors import PayloadError
 from streammesh.gateway.application import Adapter, Gateway
-from streammesh.gateway.callers import Caller, caller_of
+from streammesh.gateway.callers import Caller, caller_of, in_request
 from streammesh.gateway.calls import StreamItem
-from streammesh.gateway.guard import BadRequest
-from streammesh.gateway.openapi import MAX_PAGE, MAX_WAIT_S, openapi_document
-from streammesh.gateway.problems import CallError, InvalidInput, UnknownName
+from streammesh.gateway.openapi import MAX_PAGE, MAX_WAIT_S, STATES, openapi_document
+from streammesh.gateway.paths import path_of
+from streammesh.gateway.problems import BadRequest, CallError, InvalidInput, KeyConflict, UnknownName
+from streammesh.gateway.stream_tickets import issue_ticket, ticket_owner
 from streammesh.gateway.views import CallView, ChunksLost
+from streammesh.gateway.webhooks import unsigned
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Restarted
 from streammesh.wire.gateway_calls import HOOK_OWNER
-from streammesh.wire.names import check_name
 
 KEEP_ALIVE_S = 15.0
+#: Longer waits are shortened, because proxies give up after 60 seconds by default and the caller would get no call ID.
+LONGEST_WAIT_S = 50.0
+#: How many pages a filtered listing reads before it returns an empty page with a cursor.
+FILTERED_PAGES = 20
+#: Precedes the last cursor in the ID of the event `end`.
+_ENDED = "end:"
 _SHOWN = ("id", "name", "state", "result", "error", "progress", "status", "questions", "created_at", "changed_at")
 
 
@@ -40,12 +46,20 @@ def adapter(gateway: Gateway) -> Adapter:
         Route("/v1/calls", api.list),
         Route("/v1/calls/{id}", api.get),
         Route("/v1/calls/{id}/stream", api.stream),
+        Route("/v1/calls/{id}/stream-url", api.stream_url, methods=["POST"]),
         Route("/v1/calls/{id}/cancel", api.cancel, methods=["POST"]),
         Route("/v1/calls/{id}/answers/{key}", api.answer, methods=["POST"]),
         Route("/v1/calls/{id}/answers/{key}/decline", api.decline, methods=["POST"]),
         Route("/v1/calls/{id}/signals/{name}", api.signal, methods=["POST"]),
     ]
-    return Adapter(routes, public=lambda method, path: method == "POST" and path.startswith("/v1/hooks/"))
+    return Adapter(routes, signed=_is_signed)
+
+
+def _is_signed(request: Request) -> bool:
+    path = path_of(request.scope)
+    if request.method == "POST":
+        return path.startswith("/v1/hooks/")
+    return "ticket" in request.query_params and re.fullmatch(r"/v1/calls/[^/]+/stream", path) is not None
 
 
 class HttpApi:
@@ -55,16 +69,20 @@ class HttpApi:
         self._gateway = gateway
         self._calls = gateway.calls
         self._signals = sorted(gateway.options.get("signals") or ())
-        self._hooks: Mapping[str, str] = gateway.options.get("hooks") or {}
-        for name, secret in self._hooks.items():
-            if len(secret) < 16:
-                raise ConfigError(
-                    f"the secret of the webhook {check_name(name)} is too short; it needs at least 16 characters"
-                )
 
     async def openapi(self, request: Request) -> Response:
         offers = await self._calls.offers(caller_of(request))
-        return _json(openapi_document(offers, self._signals, self._gateway.base_url(request)))
+        gateway = self._gateway
+        document = openapi_document(offers, self._signals, gateway.base_url(request))
+        if gateway.name != "streammesh":
+            # Client generators name their package after the title, so the default must not change.
+            document["info"]["title"] = gateway.name
+        document["info"]["description"] = gateway.description
+        if server := gateway.resource_server:
+            scheme = {"type": "openIdConnect", "openIdConnectUrl": server.keys.metadata_url}
+            document["components"]["securitySchemes"]["oauth"] = scheme
+            document["security"].insert(0, {"oauth": []})
+        return _json(document)
 
     async def start(self, request: Request) -> Response:
         caller, wait, payload = caller_of(request), _wait(request), await _body(request, {})
@@ -77,35 +95,55 @@ class HttpApi:
 
     async def hook(self, request: Request) -> Response:
         name, body = request.path_params["name"], await request.body()
-        signature = request.headers.get("x-hub-signature-256") or request.headers.get("x-signature-256", "")
-        expected = hmac.new(self._hooks.get(name, "").encode(), body, sha256).hexdigest()
-        valid = hmac.compare_digest(signature.removeprefix("sha256=").lower().encode(), expected.encode())
-        if not valid or name not in self._hooks:
-            raise BadRequest(
-                403,
-                "the webhook is unknown, or its signature is missing or wrong; send the body's HMAC-SHA256 in the "
-                "header X-Signature-256: sha256=HEX",
-            )
-        # A delivery ID in a header is not signed, so a replay could change it.
-        key = sha256(body).hexdigest()
-        view = await self._calls.submit(Caller(HOOK_OWNER + name), name, {"event": await _body(request, None)}, key=key)
-        return _json({"id": view.id}, 202)
+        if (hook := self._gateway.hooks.get(name)) is None:
+            raise unsigned()
+        hook.verify(request.headers, body)
+        sender, event = in_request(Caller(HOOK_OWNER + name, (name,)), request), await _body(request, None)
+        key = hook.delivery_id(request.headers, body, event)
+        try:
+            # Some senders never retry, so a backlog must not reject their events.
+            id = (await self._calls.submit(sender, name, {"event": event}, key=key, quota=False)).id
+        except KeyConflict:
+            # A redelivery may differ in details, such as Stripe's count of pending webhooks.
+            id = self._calls.call_id(sender, await self._calls.offer(sender, name), key)
+        return _json({"id": id}, 202)
 
     async def list(self, request: Request) -> Response:
         limit = request.query_params.get("limit", "50")
         if not re.fullmatch(r"[0-9]{1,3}", limit) or not 1 <= int(limit) <= MAX_PAGE:
             raise InvalidInput(f"the query parameter 'limit' must be an integer from 1 to {MAX_PAGE}")
-        cursor = request.query_params.get("cursor") or None
-        page = await self._calls.list(caller_of(request), limit=int(limit), cursor=cursor)
-        return _json({"calls": [_shown(view) for view in page], "cursor": page.cursor})
+        cursor, name, state = (request.query_params.get(field) or None for field in ("cursor", "name", "state"))
+        if state not in (None, *STATES):
+            raise InvalidInput(f"the query parameter 'state' must be one of {', '.join(STATES)}")
+        open_only = state in ("submitted", "working", "asking")
+        found = []
+        for _ in range(FILTERED_PAGES):
+            page = await self._calls.list(caller_of(request), limit=int(limit), cursor=cursor, open_only=open_only)
+            found = [_shown(view) for view in page if name in (None, view.name) and state in (None, view.state)]
+            if not (cursor := page.cursor) or found:
+                break
+        return _json({"calls": found, "cursor": cursor})
 
     async def get(self, request: Request) -> Response:
         return _json(_shown(await self._calls.wait(*_target(request), _wait(request))))
 
     async def stream(self, request: Request) -> Response:
         after = request.headers.get("last-event-id") or request.query_params.get("after", "")
-        items = self._calls.stream(*_target(request), after, idle=KEEP_ALIVE_S)
-        return _EventStream(await anext(items), items)
+        caller, id = _target(request)
+        if "ticket" in request.query_params:
+            caller = in_request(Caller(await ticket_owner(self._calls, id, request.query_params["ticket"])), request)
+        if after.startswith(_ENDED) and (await self._calls.view(caller, id)).final:
+            # This status stops `EventSource` from reconnecting.
+            return Response(status_code=204, headers={"cache-control": "no-store"})
+        after = after.removeprefix(_ENDED)
+        items = self._calls.stream(caller, id, after, idle=KEEP_ALIVE_S)
+        return _EventStream(await anext(items), items, after)
+
+    async def stream_url(self, request: Request) -> Response:
+        caller, id = _target(request)
+        ticket, expires = await issue_ticket(self._calls, caller, id)
+        url = f"{self._gateway.base_url(request)}/v1/calls/{id}/stream?ticket={ticket}"
+        return _json({"url": url, "expires_at": datetime.fromtimestamp(expires, UTC)})
 
     async def cancel(self, request: Request) -> Response:
         return _json(_shown(await self._calls.cancel(*_target(request))))
@@ -135,14 +173,14 @@ def _target(request: Request) -> tuple[Caller, str]:
 def _wait(request: Request) -> float:
     with suppress(ValueError):
         if 0 <= (wait := float(request.query_params.get("wait", 0))) <= MAX_WAIT_S:
-            return wait
+            return min(wait, LONGEST_WAIT_S)
     raise InvalidInput(f"the query parameter 'wait' must be a number of seconds from 0 to {MAX_WAIT_S}")
 
 
 async def _body(request: Request, default: Any) -> Any:
     body = await request.body()
     try:
-        return codec.decode(body, what="body") if body else default
+        return codec.decode(body, limit=codec.MAX_VALUE_BYTES, what="body") if body else default
     except PayloadError as error:
         raise BadRequest(400, str(error)) from None
 
@@ -178,8 +216,8 @@ def _event(item: StreamItem) -> bytes:
 class _EventStream(StreamingResponse):
     """Sends stream items as server-sent events. Only a complete stream has the event ``end``."""
 
-    def __init__(self, first: StreamItem, items: AsyncGenerator[StreamItem]) -> None:
-        self._items = items
+    def __init__(self, first: StreamItem, items: AsyncGenerator[StreamItem], cursor: str) -> None:
+        self._items, self._cursor = items, cursor
         headers = {"cache-control": "no-store", "x-accel-buffering": "no"}
         super().__init__(self._events(first), headers=headers, media_type="text/event-stream")
 
@@ -189,8 +227,10 @@ class _EventStream(StreamingResponse):
         with suppress(CallError):
             async for item in self._items:
                 yield _event(item)
-                if isinstance(item, CallView) and item.final:
-                    yield b"event: end\ndata: {}\n\n"
+                if isinstance(item, Chunk | Restarted | ChunksLost):
+                    self._cursor = item.cursor
+                elif isinstance(item, CallView) and item.final:
+                    yield f"id: {_ENDED}{self._cursor}\nevent: end\ndata: {{}}\n\n".encode()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with aclosing(self._items):

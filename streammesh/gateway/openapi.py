@@ -12,7 +12,7 @@ MAX_PAGE = 200
 
 Schema = dict[str, Any]
 _TEXT, _TIME = {"type": "string"}, {"type": "string", "format": "date-time"}
-_STATES = ["submitted", "working", "asking", "succeeded", "failed", "cancelled"]
+STATES = ["submitted", "working", "asking", "succeeded", "failed", "cancelled"]
 
 
 def _object(**properties: Any) -> Schema:
@@ -79,7 +79,7 @@ def _hoisted(schema: Schema, prefix: str, components: Schema) -> Schema:
 def openapi_document(offers: Iterable[Exposed], signals: Sequence[str], url: str) -> Schema:
     """Describe the API as one caller sees it."""
     schemas = {
-        "State": {"type": "string", "enum": _STATES},
+        "State": {"type": "string", "enum": STATES},
         "Call": _call(None),
         "CallPage": _object(calls={"type": "array", "items": _ref("Call")}, cursor=_optional(_TEXT)),
         "Problem": _object(title=_TEXT, status={"type": "integer"}, detail=_TEXT),
@@ -106,12 +106,14 @@ def openapi_document(offers: Iterable[Exposed], signals: Sequence[str], url: str
     call, events = {"200": _content(_ref("Call"))}, {"200": _content({}, "text/event-stream")}
     empty: Schema = {"204": {}}
     paging = [_parameter("limit", "query", {"type": "integer", "minimum": 1, "maximum": MAX_PAGE})]
-    paging.append(_parameter("cursor", "query"))
+    paging += [_parameter("cursor", "query"), _parameter("name", "query"), _parameter("state", "query", _ref("State"))]
+    signed = {"200": _content(_object(url=_TEXT, expires_at=_TIME))}
     cursors, one = [_parameter("after", "query"), _parameter("Last-Event-ID", "header")], "/v1/calls/{id}"
     paths |= {
         "/v1/calls": {"get": _operation("list_calls", "List your calls.", paging, {"200": _content(_ref("CallPage"))})},
         one: {"get": _operation("get_call", "Read a call, or wait until it ends or asks.", [id, wait], call)},
-        f"{one}/stream": {"get": _operation("stream_call", "Follow a call.", [id, *cursors], events)},
+        f"{one}/stream": {"get": _operation("stream_call", "Follow a call.", [id, *cursors], events | empty)},
+        f"{one}/stream-url": {"post": _operation("stream_url", "Get a stream URL that needs no token.", [id], signed)},
         f"{one}/cancel": {"post": _operation("cancel_call", "Request cancellation.", [id], call)},
         f"{one}/answers/{{key}}": {"post": _operation("answer", "Answer a question.", [id, key], empty, {})},
         f"{one}/answers/{{key}}/decline": {"post": _operation("decline", "Decline a question.", [id, key], empty)},

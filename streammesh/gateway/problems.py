@@ -9,6 +9,14 @@ class CallError(Exception):
     status = 400
 
 
+class BadRequest(CallError):
+    """An HTTP request is rejected before it reaches the call layer. ``token_error`` is an error code of RFC 6750."""
+
+    def __init__(self, status: int, detail: str, token_error: str = "") -> None:
+        super().__init__(detail)
+        self.status, self.token_error = status, token_error
+
+
 class UnknownName(CallError):
     """The name does not exist, or is not exposed to this caller."""
 

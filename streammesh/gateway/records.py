@@ -10,7 +10,7 @@ import random
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from streammesh.client.mesh import Mesh
@@ -31,7 +31,7 @@ from streammesh.tasks.record import TaskState
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.tasks.results import is_open
 from streammesh.wire.gateway_calls import CALL_HEADER, CALL_WAITER, NOTIFY_WAITER, OPEN_HEADER, OWNER_HEADER
-from streammesh.wire.limit_options import gate_pairs
+from streammesh.wire.limit_options import check_key
 from streammesh.wire.option_checks import header_fields, seconds
 from streammesh.wire.times import moment
 
@@ -65,6 +65,8 @@ class CallRecords:
         id: str,
         owner: str,
         headers: Mapping[str, str] | None = None,
+        key: str | None = None,
+        trace: Mapping[str, str] | None = None,
         retention: float = 86400.0,
         deadline: float | None = None,
         notify: bool = False,
@@ -74,12 +76,14 @@ class CallRecords:
             raise ValueError(f"invalid call ID {id!r}: expected an ID that the gateway generated for a {offer.kind}")
         kept = max(1, int(seconds(retention, "retention") * 1000))
         pairs = header_fields({**(headers or {}), OWNER_HEADER: owner, CALL_HEADER: owner, OPEN_HEADER: owner})
+        pairs |= {**(trace or {}), "key": check_key(key or owner)}
         pairs["waiters"] = f"{CALL_WAITER}{kept}" + (f" {NOTIFY_WAITER}" if notify else "")
         if deadline is not None:
             pairs["deadline"] = moment(deadline, "deadline")
         if offer.kind == "task":
-            extra = (*gate_pairs(owner, None), *(item for pair in pairs.items() for item in pair))
-            return await self._enqueue(offer.name, id, codec.encode(codec.fields_of(payload)), extra)
+            extra = tuple(item for pair in pairs.items() for item in pair)
+            body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
+            return await self._enqueue(offer.name, id, body, extra)
         pairs["retention"] = str(kept)
         created, confirmed = await self._mesh.journal.start(
             offer.name, payload, id=id, version=offer.version, pairs=pairs
@@ -89,11 +93,15 @@ class CallRecords:
         return created
 
     async def _enqueue(self, capability: str, id: str, body: bytes, extra: tuple[str, ...]) -> bool:
-        verdict = await self._mesh.queue.put(capability, id, body, "normal", extra)
+        values = self._mesh.queue.values
+        sent = await values.stored(body, self._mesh.keys.shard_of(id))
+        verdict = await self._mesh.queue.put(capability, id, sent, "normal", extra)
+        if verdict != "ok":
+            await values.release(sent)
         if verdict.startswith("conflict"):
             # The script compares bytes, but the order of keys makes no difference.
             name, stored = await self._mesh.store.command("HMGET", self._mesh.keys.task(id), "capability", "payload")
-            if name != capability or not codec.same(stored, body):
+            if name != capability or not codec.same(await values.inline(stored), body):
                 raise PayloadConflict(f"task {id} already exists with a different capability or payload")
         elif not verdict.startswith(("ok", "duplicate")):
             raise MeshError(f"task {id} was not enqueued: Redis replied {verdict!r}")
@@ -191,7 +199,7 @@ class CallRecords:
 
         The calls must have the given ``headers``. The records include only the headers named in ``with_headers``.
         """
-        wanted = {**(headers or {}), OPEN_HEADER if open_only else CALL_HEADER: owner}
+        wanted = {**(headers or {}), CALL_HEADER: owner}
         names = (*LISTED_FIELDS, *(f"header.{name}" for name in with_headers))
         found = await self._search(wanted, names, check_limit(limit) + 1, open_only, since, cursor)
         positions = sorted((fields["position"].split(" ") for fields in found.values()), reverse=True)
@@ -240,6 +248,21 @@ class CallRecords:
             return False
         # The index also counts calls that were deleted, or that an agent of an earlier release ended.
         return len(await self._search({OPEN_HEADER: owner}, (), count, open_only=True)) >= count
+
+    async def uncount_abandoned(self, owner: str, age: float, count: int) -> None:
+        """Among ``count`` open calls, make `has_open` ignore those with a question older than ``age`` seconds."""
+        before, keys = datetime.now(UTC) - timedelta(seconds=age), self._mesh.keys
+        for id, fields in (await self._search({OPEN_HEADER: owner}, ("started_at",), count, open_only=True)).items():
+            if id[0] == "r" and datetime.fromisoformat(fields["started_at"]) <= before:
+                questions = await self._questions(id, await self._fields(id, owner))
+                if any(question.since <= before for question, _ in questions):
+                    await self._mesh.store.run("call_uncount", [keys.prefix(keys.shard_of(id))], [id])
+
+    async def stream_key(self, id: str) -> str:
+        """Return the key that signs the call's stream URLs, or an empty string if the call has none."""
+        if not _CALL_ID.fullmatch(id):
+            return ""
+        return await self._mesh.store.command("HGET", self._mesh.keys.attached(id), "key stream") or ""
 
     async def notify(self, id: str) -> bool:
         """Have a delivery enqueued for each later question and for the end. Return False if the call is not open."""

@@ -65,7 +65,7 @@ runs:* slots:* started:* tally:* task:* tasks:* totals:* turns:* unique:* update
 """
 _CALLER_SCRIPTS = (
     *("agent_list", "message_send", "topic_open", "topic_take", "topic_done", "topic_leave", "run_answer"),
-    *("vote_open", "vote_close", "auction_open", "auction_cancel", "call_attach"),
+    *("vote_open", "vote_close", "auction_open", "auction_cancel", "call_attach", "call_uncount"),
 )
 _CALLER_COMMANDS = """
 hlen pttl scard sismember srandmember xclaim xgroup|delconsumer xinfo|consumers xinfo|groups xreadgroup xtrim zcount

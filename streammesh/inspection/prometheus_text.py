@@ -111,7 +111,9 @@ def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:
     for name in sorted(totals):
         kept.setdefault("other" if name in folded else name, Counter()).update(totals[name])
     ends = (("", {"workflow": name, "outcome": end}, kept[name][end]) for name in kept for end in RUN_ENDS)
-    durations = (sample for name in kept for sample in _buckets({"workflow": name}, kept[name], "duration", RUN_BOUNDS))
+    durations = (
+        sample for name in kept for sample in histogram_samples({"workflow": name}, kept[name], "duration", RUN_BOUNDS)
+    )
     return [
         _metric("runs_finished_total", "counter", "Runs that have ended. A retried run counts at each end.", ends),
         _metric("run_duration_seconds", "histogram", "Time from the start of a run to its end.", durations),
@@ -252,14 +254,14 @@ def _histogram(
     """Build a histogram of task times."""
     parts: dict[str, list[Sample]] = {}
     for capability in names:
-        for suffix, labels, value in _buckets({"capability": capability}, totals[capability], what, BOUNDS):
+        for suffix, labels, value in histogram_samples({"capability": capability}, totals[capability], what, BOUNDS):
             parts.setdefault(suffix, []).append((labels, value))
     samples = [(suffix, *sample) for suffix, series in parts.items() for sample in _fold(series, folded, sum)]
     return _metric(name, "histogram", help_text, samples)
 
 
-def _buckets(
-    labels: Mapping[str, str], counts: Mapping[str, int], what: str, bounds: Sequence[float]
+def histogram_samples(
+    labels: Mapping[str, str], counts: Mapping[str, float], what: str, bounds: Sequence[float]
 ) -> Iterator[tuple[str, Mapping[str, str], float]]:
     """Yield one histogram's samples. Prometheus requires cumulative buckets, unlike the stored ones."""
     texts = [f"{bound:g}" for bound in bounds]

@@ -10,7 +10,8 @@
 --      lock       lets the task <value> send for a configuration, for <limit> ms
 --      unlock     ends that lease
 --      sent       records the digest of the last notification that a configuration received
--- Returns 'ok' | 'bound <question>' | 'full' | 'busy' | 'missing'
+--      key        stores a signing key (value) under a name, unless that name has one already
+-- Returns 'ok' | 'bound <question>' | 'key <stored key>' | 'full' | 'busy' | 'missing'
 -- Called by gateway.attachments.Attachments.change
 local ttl = redis.call('PTTL', TAG .. ARGV[1] .. ':' .. ARGV[2])
 if ttl == -2 then return 'missing' end
@@ -36,6 +37,9 @@ elseif operation == 'configure' then
 elseif operation == 'remove' then
   if redis.call('HDEL', key, 'push ' .. name) == 1 then redis.call('HINCRBY', key, 'configurations', -1) end
   redis.call('HDEL', key, 'sent ' .. name)
+elseif operation == 'key' then
+  redis.call('HSETNX', key, 'key ' .. name, value)
+  reply = 'key ' .. redis.call('HGET', key, 'key ' .. name)
 elseif operation == 'sent' then
   redis.call('HSET', key, 'sent ' .. name, value)
 else

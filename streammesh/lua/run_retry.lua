@@ -1,6 +1,6 @@
 #!lua
 -- Atomically reopens a failed run and those of its descendants that the client has chosen (see runs/retry_plan.py).
--- Uses journal, limits, chunks, retry_check, reopened_children
+-- Uses journal, limits, chunks, retry_check, reopened_children, gateway_calls
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operator name  2 token of this request  3 the runs as JSON, the failed run first. Each has:
 --      id; the expected state and journal length; superseded (journal indexes, ascending); read and number (the
@@ -78,6 +78,7 @@ for n, run in ipairs(runs) do
     redis.call('HDEL', key, 'deadline')
   end
   if n == 1 then wake(id, head.capability, head.version, now, head.state) else pause_reopened(id, head, now) end
+  reopen_call(id, head, now)
   event('run.retried', 'run', id, 'workflow', head.capability, 'msg', 'by ' .. by, 'at', at)
 end
 tell_readers(readers)

@@ -14,7 +14,6 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.retry_plan import RetryPlan, plan_retry, rejection
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
-from streammesh.wire.gateway_calls import end_is_final
 from streammesh.wire.names import new_id
 from streammesh.wire.text_checks import check_text
 
@@ -46,11 +45,6 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             raise RunConflict(
                 f"run {id} cannot be retried, because it is only in the archive and no longer in Redis; continue it as "
                 f"a new run with `streammesh run fork {id} --from STEP`"
-            )
-        if end_is_final(head.fields):
-            raise RunConflict(
-                f"run {id} cannot be retried, because it is a gateway call whose caller may already have seen it fail; "
-                f"let the caller start a new call, or continue in a new run: streammesh run fork {id} --from STEP"
             )
         try:
             run = await _reopening(journal, head, await journal.history(id))

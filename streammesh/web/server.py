@@ -55,8 +55,11 @@ def _with_base_path(base: str, app: ASGIApp) -> ASGIApp:
 
 
 @contextlib.asynccontextmanager
-async def served(app: ASGIApp, listening: socket.socket, base: str = "") -> AsyncIterator[None]:
-    """Serve `app` on the socket, under the path prefix `base`, until the context exits."""
+async def served(app: ASGIApp, listening: socket.socket, base: str = "", *, keep_alive: int = 5) -> AsyncIterator[None]:
+    """Serve `app` on the socket, under the path prefix `base`, until the context exits.
+
+    An idle connection is closed after `keep_alive` seconds.
+    """
     if base:
         app = _with_base_path(base, app)
     # The access log is off because URLs contain IDs and one-time login codes.
@@ -67,6 +70,7 @@ async def served(app: ASGIApp, listening: socket.socket, base: str = "") -> Asyn
         log_level="warning",
         access_log=False,
         server_header=False,
+        timeout_keep_alive=keep_alive,
         timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
     )
     server = _Server(config)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 #: Names the caller. Steps and child runs inherit this header.
 OWNER_HEADER = "gateway.owner"
 #: These also name the caller, but only on the call itself, so their index entries list and count calls without steps.
-#: The second header is removed when the call ends.
+#: The second header is removed when the call ends, or when its caller has abandoned a question.
 CALL_HEADER, OPEN_HEADER = "gateway.call", "gateway.open"
 UNINHERITED_HEADERS = frozenset((CALL_HEADER, OPEN_HEADER))
 
@@ -33,5 +33,5 @@ def call_retention(fields: Mapping[str, str]) -> float | None:
 
 
 def end_is_final(fields: Mapping[str, str]) -> bool:
-    """Return whether the record is a call whose caller may have seen its end, which MCP and A2A define as final."""
+    """Return whether the task is a call whose caller may have seen its end, which MCP and A2A define as final."""
     return call_retention(fields) is not None and not fields.get(f"header.{CALL_HEADER}", "").startswith(HOOK_OWNER)

@@ -67,6 +67,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         **dict.fromkeys(("jsonschema", "referencing", "mcp", "mcp_types", "a2a", "google"), "gateway"),
         "httpx": "gateway",
         "httpx2": "gateway",
+        "jwt": "gateway.oauth",
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",

@@ -48,6 +48,7 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
     imported_as = {
         "opentelemetry-api": "opentelemetry",
         "a2a-sdk": "a2a",
+        "pyjwt": "jwt",
         "protobuf": "google",
         "mcp-types": "mcp_types",
     }

@@ -9,7 +9,6 @@ from datetime import date
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.errors import RunConflict
 from streammesh.gateway.callers import Caller, parse_tokens
 from streammesh.inspection.acl_roles import acl_rule
 from tests.gateway.gateways import ADA
@@ -79,18 +78,12 @@ async def test_a_large_result_reaches_the_caller_in_each_protocol(gateways):
         assert [text in str(reply) for reply in replies] == [True] * 3
 
 
-async def test_operator_cannot_retry_or_replay_a_failed_gateway_call(gateways, mesh):
+async def test_operator_cannot_retry_or_replay_a_failed_gateway_task(gateways, mesh):
     await gateways.agent()
     http = gateways.client(await gateways.serve())
     task = (await http.post("/v1/start/crash?wait=30")).json()["id"]
     letter = await mesh.dead.letter(task)
     assert [*await mesh.queue.retry([task]), await mesh.dead.replay(letter)] == ["gateway"] * 2
-    call = (await http.post("/v1/start/approve?wait=30", json={"amount": 1})).json()
-    await http.post(f"/v1/calls/{call['id']}/answers/{call['questions'][0]['key']}/decline")
-    assert (await http.get(f"/v1/calls/{call['id']}?wait=30")).json()["state"] == "failed"
-    with pytest.raises(RunConflict, match="run fork"):
-        await mesh.run(call["id"]).retry()
-    assert [call["state"] for call in (await http.get("/v1/calls")).json()["calls"]] == ["failed"] * 2
 
 
 async def test_requests_get_503_while_redis_is_down(gateways, tmp_path):
@@ -143,4 +136,4 @@ async def test_requests_fuzzed_from_the_openapi_schema_cause_no_5xx_response(gat
     command += ["--max-examples=15", "--no-shrink", "-H", f"Authorization: Bearer {ADA}"]
     done = await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "Tested: 9" in done.stdout, done.stdout
+    assert "Tested: 10" in done.stdout, done.stdout

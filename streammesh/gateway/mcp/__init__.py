@@ -19,7 +19,9 @@ def adapter(gateway: Gateway) -> Adapter:
     """Serve MCP at /mcp. There are no sessions, so any replica can answer any request."""
     key = sha256(b"mcp request state:" + gateway.secret).digest()
     tools = ToolServer(gateway.calls, lambda ctx: caller_of(ctx.request), key, gateway.stopping)
-    sessions = StreamableHTTPSessionManager(tools.server, stateless=True)
+    tools.server.name, tools.server.description = gateway.name, gateway.description
+    tools.server.instructions = gateway.instructions or None
+    sessions = StreamableHTTPSessionManager(tools.server, stateless=True, max_request_body_size=gateway.max_body)
     return Adapter(routes=[Route("/mcp", StreamableHTTPASGIApp(sessions))], lifespan=sessions.run, refuse=_refuse)
 
 

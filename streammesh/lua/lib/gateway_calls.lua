@@ -15,17 +15,30 @@ local function enqueue_delivery(call, happened, now)
     '{"id":"' .. call .. '","event":"' .. happened .. '"}', '', {'key', call, 'deadline', '+86400000'}, now, iso(now))
 end
 
+-- Stops counting the run `id` toward its caller's quota.
+local function uncount_run(id, now)
+  if redis.call('HDEL', TAG .. 'run:' .. id, 'header.gateway.open') == 1 then index_run(id, now) end
+end
+
 -- Extends the retention of a call that has ended, and stops counting it as open. `id` is 'run <id>' or a task ID.
 local function end_call(id, retention_ms, now)
   local run = string.match(id, '^run (.+)$')
   redis.call('PEXPIRE', TAG .. 'attached:' .. (run or id), retention_ms)
   if run then
     -- finish_run sets the expiry.
-    if redis.call('HDEL', TAG .. 'run:' .. run, 'header.gateway.open') == 1 then index_run(run, now) end
+    uncount_run(run, now)
   else
     redis.call('PEXPIRE', TAG .. 'task:' .. id, retention_ms, 'GT')
     if redis.call('HDEL', TAG .. 'task:' .. id, 'header.gateway.open') == 1 then reindex_task(id, now) end
   end
+end
+
+-- Reverses `end_call` if the retried run `id` is a call. `head` is its record.
+local function reopen_call(id, head, now)
+  if not is_gateway_call(head.waiters) then return end
+  redis.call('PERSIST', TAG .. 'attached:' .. id)
+  redis.call('HSET', TAG .. 'run:' .. id, 'header.gateway.open', head['header.gateway.call'], 'changed_at', iso(now))
+  index_run(id, now)
 end
 
 -- Acts on the waiter `unique=<mark>` of a task or run that has ended.
