@@ -15,13 +15,16 @@ from streammesh.errors import PayloadError
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.store import Store
+from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
 from streammesh.wire.text_checks import truncated
 
 Kind = Literal["capability", "workflow"]
 #: A larger schema is not published.
-MAX_SCHEMA_BYTES = 16 * 1024
+MAX_SCHEMA_BYTES = 256 * 1024
 MAX_DESCRIPTION_CHARS = 16_000
+
+_log = logger("streammesh.agent")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,11 +45,18 @@ async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> 
     """Store the interfaces in one round trip. If Redis is out of memory, the old ones remain."""
     commands = []
     for interface in interfaces:
-        schemas = ("input", _encoded(interface.input), "output", _encoded(interface.output))
+        schemas = ("input", _encoded(interface, "input"), "output", _encoded(interface, "output"))
         description = truncated(interface.description, MAX_DESCRIPTION_CHARS)
         key = keys.interface(interface.kind, interface.name)
         commands.append(("HSET", key, *schemas, "description", description, "takes", interface.takes))
     await store.commands(commands)
+
+
+async def unpublish(store: Store, keys: Keys, name: str) -> bool:
+    """Delete the interfaces of a capability and of all versions of a workflow. Return whether there were any."""
+    workflows = await store.command("SMEMBERS", keys.workflows())
+    versions = [keys.interface("workflow", known) for known in workflows if known.partition("@")[0] == name]
+    return bool(await store.command("DEL", keys.interface("capability", name), *versions))
 
 
 async def read_interface(store: Store, keys: Keys, kind: Kind, name: str) -> Interface:
@@ -71,10 +81,19 @@ async def read_interfaces(store: Store, keys: Keys, names: Sequence[tuple[Kind, 
     return interfaces
 
 
-def _encoded(schema: dict[str, Any] | None) -> bytes:
-    with suppress(PayloadError):
+def _encoded(interface: Interface, part: Literal["input", "output"]) -> bytes:
+    schema = getattr(interface, part)
+    try:
         return codec.encode(schema, limit=MAX_SCHEMA_BYTES) if schema else b""
-    return b""
+    except PayloadError:
+        _log.warning(
+            "the %s schema of %s is over %d bytes or is not JSON, so gateways and the console cannot show its fields; "
+            "use smaller types",
+            part,
+            interface.name,
+            MAX_SCHEMA_BYTES,
+        )
+        return b""
 
 
 def _decoded(text: str) -> dict[str, Any] | None:

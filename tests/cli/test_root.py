@@ -64,7 +64,8 @@ def test_group_help_does_not_truncate_summaries(cli: Cli, monkeypatch: pytest.Mo
 
 def test_all_expected_commands_exist() -> None:
     wanted = """agent enqueue call task.ls task.show task.wait task.cancel task.retry task.tail task.explain agents.ls
-        agents.show agents.ping agents.drain caps.ls caps.pause caps.resume dead.ls dead.show dead.replay dead.rm info
+        agents.show agents.ping agents.drain caps.ls caps.pause caps.resume caps.unpublish
+        dead.ls dead.show dead.replay dead.rm info
         top keys doctor dev completion run.start run.ls run.show run.explain run.history run.signal run.wait run.cancel
         run.terminate run.pause run.resume"""
     assert {word.replace(".", " ") for word in wanted.split()} <= {" ".join(path) for path, _ in ALL}

@@ -14,7 +14,7 @@ from streammesh.registry.interfaces import read_interface
 from tests.support.serving import Serve
 from tests.web.browser import Browser
 
-Wide = create_model("Wide", **{f"field_number_{n}": (int, 0) for n in range(400)})  # type: ignore[call-overload]
+Wide = create_model("Wide", **{"x" * 400 + str(n): (int, 0) for n in range(400)})  # type: ignore[call-overload]
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""The `caps` commands, which list, pause and resume capabilities."""
+"""The `caps` commands, which list, pause, resume and unpublish capabilities."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from streammesh.cli.exit_codes import Missing
+from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
+from streammesh.registry import interfaces
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -109,3 +110,19 @@ async def pause(mesh: Mesh, out: Output, capabilities: tuple[str, ...], by: str)
 async def resume(mesh: Mesh, out: Output, capabilities: tuple[str, ...], by: str) -> None:
     """Resume paused capabilities."""
     await _set_paused(mesh, out, capabilities, False, by)
+
+
+@command(caps_command)
+@click.argument("name")
+async def unpublish(mesh: Mesh, out: Output, name: str) -> None:
+    """Stop gateways from offering a removed capability or workflow.
+
+    Its tasks and runs are kept. An agent that starts with this name publishes it again.
+    """
+    for agent in await mesh.agents():
+        workflows = [offered.partition("@")[0] for offered in agent.fields.get("workflows", "").split()]
+        if name in agent.capabilities or name in workflows:
+            raise WrongState(f"agent {agent.id} still offers {name}; stop that agent, or remove {name} from --expose")
+    if not await interfaces.unpublish(mesh.store, mesh.keys, name):
+        raise Missing(f"no capability or workflow named {name} is published; check the spelling")
+    out.lines([{"name": name, "published": False}]) if out.json else out.line(name)
