@@ -4,41 +4,48 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments, _result_annotation, annotation_of
 from streammesh.serialization import codec
 from streammesh.serialization.content import Content
-from streammesh.serialization.json_schema import schema_of
+from streammesh.serialization.interface_schema import SchemaWriter, nullable
 
 
 def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, Any]:
     """Return an object schema with one property for each parameter that callers pass, in declaration order."""
     properties: dict[str, Any] = {}
-    named: dict[str, Any] = {}
+    writer = SchemaWriter()
+    rest: dict[str, Any] = {}
     for name, parameter in signature_of(function).parameters.items():
-        if name not in takes.allowed:
-            continue
-        properties[name] = {}
         # A type without a schema accepts any value here. The agent still validates it.
         with suppress(Exception):
-            schema = schema_of(annotation_of(function, parameter.annotation))
-            named |= schema.pop("$defs", {})
-            if parameter.default is None and schema and "anyOf" not in schema:
-                schema = {"anyOf": [schema, {"type": "null"}]}
-            properties[name] = schema
-            if parameter.default is not parameter.empty:
-                schema["default"] = codec.decode(codec.encode(parameter.default))
+            if parameter.kind is parameter.VAR_KEYWORD and takes.rest is not None:
+                rest = _extra_fields(writer, annotation_of(function, parameter.annotation))
+            elif name in takes.allowed:
+                properties[name] = {}
+                schema = writer.write(annotation_of(function, parameter.annotation))
+                properties[name] = nullable(schema) if parameter.default is None else schema
+                if parameter.default is not parameter.empty:
+                    properties[name]["default"] = codec.decode(codec.encode(parameter.default))
+    with suppress(Exception):
+        # A batch takes the fields of its payload type.
+        properties |= writer.write_resolved(getattr(function, "streammesh_payload_type", Any)).get("properties", {})
     schema = {
         "type": "object",
-        "properties": properties,
-        "required": [name for name in properties if name in takes.required],
-        "additionalProperties": takes.anything,
-        **({"$defs": named} if named else {}),
+        "properties": properties | rest.get("properties", {}),
+        "required": [*(name for name in properties if name in takes.required), *rest.get("required", ())],
+        "additionalProperties": rest.get("additionalProperties", takes.anything),
     }
-    _drop_private_defaults(schema)
-    return schema
+    return _without_private_defaults(writer.document(schema))
+
+
+def _extra_fields(writer: SchemaWriter, annotation: Any) -> dict[str, Any]:
+    """Return the object schema for ``**lines: Line`` or ``**options: Unpack[Options]``."""
+    if getattr(get_origin(annotation), "_name", "") == "Unpack":
+        return writer.write_resolved(get_args(annotation)[0])
+    return writer.write(dict[str, annotation])
 
 
 def output_schema(function: Callable[..., Any]) -> dict[str, Any] | None:
@@ -46,9 +53,8 @@ def output_schema(function: Callable[..., Any]) -> dict[str, Any] | None:
     with suppress(Exception):
         annotation = _result_annotation(function)
         if not _holds_content(annotation):
-            schema = schema_of(annotation)
-            _drop_private_defaults(schema)
-            return schema or None
+            writer = SchemaWriter(output=True)
+            return _without_private_defaults(writer.document(writer.write(annotation))) or None
     return None
 
 
@@ -56,12 +62,18 @@ def _holds_content(annotation: Any) -> bool:
     return annotation is Content or any(map(_holds_content, get_args(annotation)))
 
 
-def _drop_private_defaults(schema: Any) -> None:
+def _without_private_defaults(root: dict[str, Any]) -> dict[str, Any]:
+    enums = {f"#/$defs/{name}" for name, definition in root.get("$defs", {}).items() if "enum" in definition}
+    _drop_private_defaults(root, enums)
+    return root
+
+
+def _drop_private_defaults(schema: Any, enums: set[str]) -> None:
     """Keep only defaults that are numbers, booleans or enum members. Any other default may hold a secret."""
     if not isinstance(schema, dict):
         return
     default = schema.get("default")
-    if not (isinstance(default, int | float) or "enum" in schema or ("$ref" in schema and isinstance(default, str))):
+    if not (isinstance(default, int | float) or "enum" in schema or str(schema.get("$ref")) in enums):
         schema.pop("default", None)
     for keyword, value in schema.items():
         if keyword in ("properties", "patternProperties", "$defs") and isinstance(value, dict):
@@ -69,4 +81,4 @@ def _drop_private_defaults(schema: Any) -> None:
         else:
             children = value if isinstance(value, list) else [value]
         for child in children:
-            _drop_private_defaults(child)
+            _drop_private_defaults(child, enums)

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from streammesh.runs.inbox import Question
 from streammesh.serialization import codec
 from streammesh.tasks.results import is_open
-from streammesh.wire.gateway_calls import CALL_HEADER, UNINHERITED_HEADERS, call_retention
+from streammesh.wire.gateway_calls import CALL_HEADER, UNINHERITED_HEADERS, call_retention, input_problem
 
 _TIMES = ("enqueued_at", "started_at", "changed_at", "finished_at")
 #: The record fields that a listing reads, in addition to those that every index search returns.
@@ -20,6 +20,7 @@ LISTED_FIELDS = (
     "waiters",
     "agent",
     "error",
+    "error_detail",
     "reason",
     "ending",
     "progress",
@@ -34,7 +35,7 @@ class CallRecord:
 
     - ``state``: the value of a `TaskState` or `RunState`.
     - ``started``: whether an agent has ever claimed the call.
-    - ``rejection``: the text of the `Reject` that failed the call, which is meant for the caller.
+    - ``rejection``: a text for the caller, from the `Reject` that failed the call or about its invalid input.
     - ``reason``: the reason code of a dead task.
     - ``retention``: the seconds for which the call is kept after its end.
     - ``questions``: the open questions to the caller, oldest first, by a key that no later question has.
@@ -70,7 +71,10 @@ def call_record(id: str, fields: Mapping[str, str], questions: Iterable[tuple[Qu
     rejection = None
     if state == "failed":
         # Only `Reject` fails a task. Other exceptions make it dead.
-        rejection = codec.decode(fields.get("ending", "{}")).get("rejected") if is_run else fields.get("error", "")
+        ending = codec.decode(fields.get("ending", "{}"))
+        rejection = ending.get("rejected", ending.get("invalid")) if is_run else fields.get("error", "")
+    elif state == "dead":
+        rejection = input_problem(fields)
     times = [datetime.fromisoformat(fields[name]) for name in _TIMES if name in fields]
     headers = {name[7:]: value for name, value in fields.items() if name.startswith("header.")}
     return CallRecord(

@@ -15,10 +15,11 @@ from streammesh.gateway import problems
 from streammesh.gateway.call_labels import CallLabels, trace_fields
 from streammesh.gateway.call_record import CallRecord
 from streammesh.gateway.callers import PLAIN_NAME, UNAUTHENTICATED, Caller, allows, request_of
-from streammesh.gateway.catalog import Catalog, Exposed, validate
+from streammesh.gateway.catalog import Catalog, Exposed
 from streammesh.gateway.offers import Offer
 from streammesh.gateway.quotas import CallerQuotas
 from streammesh.gateway.records import CallRecords
+from streammesh.gateway.validation import validate
 from streammesh.gateway.views import CallView, ChunksLost, view_of
 from streammesh.inspection.paging import Page
 from streammesh.runs.inbox import Question

@@ -1,4 +1,4 @@
-"""Selects the capabilities and workflows that a gateway exposes, and validates their input."""
+"""Selects the capabilities and workflows that a gateway exposes."""
 
 from __future__ import annotations
 
@@ -6,23 +6,14 @@ import asyncio
 import re
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Any, Literal
-
-from jsonschema import Draft202012Validator, FormatChecker, validators
-from referencing import Registry
-from referencing.exceptions import Unresolvable
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.gateway.offers import read_offers
 from streammesh.gateway.outbound.workflows import OUTBOUND_PREFIX
-from streammesh.gateway.problems import InvalidInput
-from streammesh.serialization.json_schema import schema_of
-from streammesh.serialization.scalar_builders import SIMPLE
-from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.text.printable import logger
 
 CACHE_S = 1.0
@@ -93,34 +84,3 @@ class Catalog:
                 offer.name, kind, offer.description, schema, offer.output, rule[1], rule[2], offer.version
             )
         self._cached, self._read_at = found, time.monotonic()
-
-
-def _formats() -> FormatChecker:
-    """Check string formats with the parsers that agents use."""
-    checker = FormatChecker(())
-    for kind, parse in SIMPLE.items():
-        if name := schema_of(kind).get("format"):
-
-            def parses(value: object, parse: Any = parse) -> bool:
-                return not isinstance(value, str) or parse(value) is not None
-
-            checker.checks(name, raises=ValueMismatch)(parses)
-    return checker
-
-
-_FORMATS = _formats()
-# Agents reject 7.0 for an `int`. They deduplicate sets themselves, and `uniqueItems` takes quadratic time.
-_Validator = validators.extend(  # type: ignore[no-untyped-call]
-    Draft202012Validator,
-    {"uniqueItems": lambda *_: None},
-    type_checker=Draft202012Validator.TYPE_CHECKER.redefine("integer", lambda _, value: type(value) is int),
-)
-
-
-def validate(value: Any, schema: Mapping[str, Any], what: str) -> None:
-    """Raise InvalidInput if ``value`` does not match ``schema``. The empty registry never fetches a reference."""
-    # The agent still validates what a remote reference or a pattern in another dialect describes.
-    with suppress(Unresolvable, re.error):
-        for error in _Validator(schema, registry=Registry(), format_checker=_FORMATS).iter_errors(value):
-            message = error.message if len(error.message) < 300 else f"{error.message[:100]}…{error.message[-200:]}"
-            raise InvalidInput(f"invalid {what} at {error.json_path:.200}: {message}")

@@ -52,7 +52,7 @@ class CallView:
 
 
 def view_of(record: CallRecord, *, created: bool = False) -> CallView:
-    """Translate a record. Only the text of a `Reject` becomes the error."""
+    """Translate a record. Only the text of a `Reject` or of invalid input becomes the error."""
     error = ""
     if record.state in ("succeeded", "cancelled"):
         state = record.state

@@ -38,7 +38,7 @@ from streammesh.serialization.annotations import hints_of, is_typed_dict, member
 from streammesh.serialization.numpy_values import is_array
 from streammesh.serialization.pydantic_models import describe_mismatch, fields_of
 from streammesh.serialization.value_builders import shape_of
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, with_caller_text
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
 
@@ -378,7 +378,8 @@ class _Call:
                 payloads.append(batch.build(item.fields))
                 fit.append(item)
             except ValueMismatch as error:
-                self.unfit.append((item, Unfit(f"the payload is invalid: {error}", "invalid_payload")))
+                unfit = Unfit(f"the payload is invalid: {error}", "invalid_payload")
+                self.unfit.append((item, with_caller_text(unfit, error.for_caller())))
             except BaseException as error:
                 self.unfit.append((item, error))
         self.items, self._in_order = fit, [*payloads]
@@ -527,6 +528,8 @@ def one_task(batch: BatchHandler, gives: Collection[Any]) -> Callable[..., Any]:
     wrapper = typing.cast(Any, task)
     wrapper.__signature__ = inspect.Signature([context, *shared, *named, *rest], return_annotation=result)
     wrapper.__annotations__ = {"return": result}
+    # The parameters are untyped, so the published schema takes their types from here.
+    wrapper.streammesh_payload_type = _payload_type(function, batch.payloads)
     wrapper.__doc__ = inspect.getdoc(function)
     wrapper.__module__, wrapper.__qualname__ = function.__module__, getattr(function, "__qualname__", batch.capability)
     return task

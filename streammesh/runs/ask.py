@@ -76,7 +76,7 @@ async def ask(
 
 def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
     """Say why an answer was rejected. A gateway's caller does not get the text of a validator's unexpected error."""
-    if to != "caller" or error.raised is None or isinstance(error.raised, ValueError | AssertionError):
+    if to != "caller" or not error.private:
         return str(error)
     if not commands.loop.replays:
         _log.warning("a validator failed on a caller's answer, so the question is asked again: %s", error)

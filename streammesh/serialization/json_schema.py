@@ -20,7 +20,8 @@ from uuid import UUID
 
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of
-from streammesh.serialization.pydantic_builder import is_pydantic, schema_by_pydantic
+from streammesh.serialization.pydantic_builder import is_pydantic
+from streammesh.serialization.pydantic_schema import schema_by_pydantic
 from streammesh.serialization.value_errors import ValueMismatch
 
 _PLAIN: dict[type, dict[str, Any]] = {
@@ -95,7 +96,7 @@ def _dataclass(kind: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dic
         "type": "object",
         "title": kind.__name__,
         "properties": {
-            field.name: _schema(hints.get(field.name, Any), named, inside) | _default(field) for field in fields
+            field.name: _schema(hints.get(field.name, Any), named, inside) | default_of(field) for field in fields
         },
         "required": [
             field.name
@@ -106,7 +107,7 @@ def _dataclass(kind: Any, named: dict[str, Any], inside: tuple[Any, ...]) -> dic
     }
 
 
-def _default(field: dataclasses.Field[Any]) -> dict[str, Any]:
+def default_of(field: dataclasses.Field[Any]) -> dict[str, Any]:
     """Return the ``default`` keyword of a field, so that a form can show it. A default factory is not called."""
     if not isinstance(field.default, bool | int | float | str | Decimal | Enum) or not codec.is_json(field.default):
         return {}

@@ -215,22 +215,6 @@ def _adapter(annotation: Any) -> Any:
     return TypeAdapter(annotation)
 
 
-def schema_by_pydantic(annotation: Any) -> dict[str, Any]:
-    """Return Pydantic's JSON Schema for an annotation, or {} if it has none."""
-    from pydantic import TypeAdapter
-    from pydantic.json_schema import GenerateJsonSchema
-
-    class MarkDecimals(GenerateJsonSchema):
-        """Without the format, a form could not tell a Decimal from ``float | str``."""
-
-        def decimal_schema(self, schema: Any) -> dict[str, Any]:
-            return {**super().decimal_schema(schema), "format": "decimal"}
-
-    with suppress(Exception):
-        return TypeAdapter(annotation).json_schema(schema_generator=MarkDecimals)
-    return {}
-
-
 def has_serializer(annotation: Any) -> bool:
     """Return whether an `Annotated` type has a custom serializer, which only applies inside a model."""
     return any(type(marker).__name__ in _SERIALIZERS for marker in getattr(annotation, "__metadata__", ()))

@@ -15,7 +15,7 @@ from uuid import UUID
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.rewording import error_message
 
-_EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
+EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 KINDS = {
     dict: "an object",
     list: "an array",
@@ -75,7 +75,7 @@ def _decimal(value: Any) -> Decimal:
 
 def _timedelta(value: Any) -> timedelta:
     with suppress(OverflowError):
-        if isinstance(value, str) and _EXACT_SECONDS.fullmatch(value):
+        if isinstance(value, str) and EXACT_SECONDS.fullmatch(value):
             # Durations over 272 years are strings, because a float would lose microseconds.
             return timedelta(microseconds=int(value.replace(".", "")))
         if type(value) in (int, float):

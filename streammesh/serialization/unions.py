@@ -23,8 +23,10 @@ Build = Callable[[Any], Any]
 
 #: A union's error includes the errors of all members, so its length would double at each level.
 _MAX_ERROR_CHARS = 600
-#: Cache for the outermost union being built: (builder, id(value)) -> (value, result, error message).
-_cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str]] | None] = ContextVar("streammesh_unions", default=None)
+#: Cache for the outermost union being built: (builder, id(value)) -> (value, result, error message, is private).
+_cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str, bool]] | None] = ContextVar(
+    "streammesh_unions", default=None
+)
 
 
 def find_ambiguous_union(annotation: Any, seen: set[type] | None = None) -> str:
@@ -146,17 +148,18 @@ def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
         key = build, id(value)
         if key not in known:
             try:
-                known[key] = value, build(value), ""
+                known[key] = value, build(value), "", False
             except ValueMismatch as error:
                 message = str(error)
                 known[key] = (
                     value,
                     None,
                     message if len(message) <= _MAX_ERROR_CHARS else f"{message[:_MAX_ERROR_CHARS]}…",
+                    error.private,
                 )
-        _, built, problem = known[key]
+        _, built, problem, private = known[key]
         if problem:
-            raise ValueMismatch(problem)
+            raise ValueMismatch(problem, private=private)
         return built
 
     return once

@@ -97,7 +97,7 @@ def _cached(_: str, annotation: Any) -> Shape | None:
 
 _SCALARS = (str, int, bool, float)
 _ANYTHING = (Any, object, typing.Never, typing.NoReturn)
-_ARRAYS = (
+ARRAYS = (
     list,
     abc.Sequence,
     abc.MutableSequence,
@@ -106,7 +106,7 @@ _ARRAYS = (
     abc.Container,
     abc.Reversible,
 )
-_OBJECTS = (dict, abc.Mapping, abc.MutableMapping)
+OBJECTS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class _ShapeCompiler:
@@ -153,7 +153,7 @@ class _ShapeCompiler:
             if any(is_pydantic(type(extra)) for extra in args[1:]):
                 return self._by_pydantic(annotation)
             return self._shape(args[0])
-        if origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar) or _is_read_only(origin):
+        if is_qualifier(origin):
             return self._shape(args[0])
         if isinstance(annotation, typing.NewType):
             return self._shape(annotation.__supertype__)
@@ -191,13 +191,13 @@ class _ShapeCompiler:
         if kind in _SCALARS:
             types_of = (float, int) if kind is float else (kind,)
             return Shape(partial(exactly, types_of, KINDS[kind]), kind, plain=True)
-        if kind in _ARRAYS:
+        if kind in ARRAYS:
             return self._array(list, args)
         if kind in (set, frozenset, abc.Set, abc.MutableSet):
             return self._array(set if kind in (abc.Set, abc.MutableSet) else kind, args)
         if kind is tuple:
             return self._tuple(args)
-        if kind in _OBJECTS:
+        if kind in OBJECTS:
             return self._object(args)
         if not isinstance(kind, type):
             raise self._unsupported(annotation)
@@ -209,7 +209,7 @@ class _ShapeCompiler:
             return self._once(annotation, lambda: self._dataclass(kind, args))
         if is_typed_dict(kind):
             return self._once(annotation, lambda: self._typed_dict(kind, args))
-        if _is_named_tuple(kind):
+        if is_named_tuple(kind):
             self._note_constructor(kind)
             return self._once(annotation, lambda: self._named_tuple(kind, args))
         simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
@@ -217,7 +217,7 @@ class _ShapeCompiler:
             return Shape(simple)
         if issubclass(kind, (*_SCALARS[:2], float, OrderedDict)):
             base = next(builtin for builtin in (str, int, float, dict) if issubclass(kind, builtin))
-            inner = self._class(kind, base, _keys_and_values(kind, args) if base is dict else ())
+            inner = self._class(kind, base, keys_and_values(kind, args) if base is dict else ())
             assert inner is not None
             self._note_constructor(kind)
             return Shape(lambda value: _construct(kind, inner.build(value)))
@@ -330,7 +330,7 @@ class _ShapeCompiler:
         def build(value: Any) -> Any:
             if value is None and optional:
                 return None
-            errors = []
+            errors, private = [], False
             for name, build_member in known:
                 try:
                     return build_member(value)
@@ -338,7 +338,8 @@ class _ShapeCompiler:
                     if len(known) == 1:
                         raise
                     errors.append(f"{name} ({error})")
-            raise _union_error(errors)
+                    private |= error.private
+            raise _union_error(errors, private)
 
         recursive = len(known) > 1 and self._repeats > before
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
@@ -362,17 +363,12 @@ class _ShapeCompiler:
     # -- classes with fields
 
     def _dataclass(self, kind: Any, args: tuple[Any, ...]) -> Build:
-        hints, unresolved = hints_of(kind)
+        hints, unresolved = dataclass_hints(kind, args)
         self._unresolved += unresolved
         known: dict[str, Shape | None] = {}
         required: set[str] = set()
         non_init: set[str] = set()
-        for field in kind.__dataclass_fields__.values():
-            field_type = field._field_type
-            if field_type is dataclasses._FIELD_CLASSVAR:  # type: ignore[attr-defined]
-                continue
-            given = variables_of(kind, args, partial(_has_field, field))
-            hint = with_types(hints.get(field.name, Any), given)
+        for field, hint in hints:
             known[field.name] = self._field(kind, field.name, hint)
             if field.default is None and (shape := known[field.name]) is not None:
                 # Treat `note: str = None` as optional.
@@ -404,17 +400,9 @@ class _ShapeCompiler:
         return build
 
     def _typed_dict(self, kind: Any, args: tuple[Any, ...]) -> Build:
-        hints, unresolved = hints_of(kind)
+        hints, required, unresolved = typed_dict_hints(kind, args)
         self._unresolved += unresolved
-        if args or "__orig_bases__" in vars(kind):
-            for name, hint in hints.items():
-                given = variables_of(kind, args, partial(_has_key, name))
-                hints[name] = with_types(hint, given)
         known = {name: self._field(kind, name, hint) for name, hint in hints.items()}
-        # `__required_keys__` ignores Required and NotRequired in string annotations.
-        marks = {name: _requiredness(hint) for name, hint in hints.items()}
-        required = {name for name in kind.__required_keys__ if marks.get(name) is not typing.NotRequired}
-        required |= {name for name, mark in marks.items() if mark is typing.Required}
 
         def build(value: Any) -> Any:
             if type(value) is not dict or not required <= value.keys():
@@ -424,10 +412,9 @@ class _ShapeCompiler:
         return build
 
     def _named_tuple(self, kind: Any, args: tuple[Any, ...]) -> Build:
-        hints, unresolved = hints_of(kind)
+        hints, unresolved = named_tuple_hints(kind, args)
         self._unresolved += unresolved
-        given = variables_of(kind, args, lambda base: hasattr(base, "_fields"))
-        shapes = [self._field(kind, name, with_types(hints.get(name, Any), given)) for name in kind._fields]
+        shapes = [self._field(kind, name, hint) for name, hint in hints.items()]
         min_length = len(shapes) - len(kind._field_defaults)
 
         def build(value: Any) -> Any:
@@ -446,6 +433,38 @@ class _ShapeCompiler:
             return self._shape(annotation)
         except Unbuildable as error:
             raise Unbuildable(f"{kind.__name__}.{name}: {error}") from None
+
+
+# -- the fields of ``kind[args]``, each followed by the annotations that cannot be resolved
+
+
+def dataclass_hints(kind: Any, args: tuple[Any, ...]) -> tuple[list[tuple[Any, Any]], list[str]]:
+    """Return each field and InitVar with its type."""
+    hints, unresolved = hints_of(kind)
+    return [
+        (field, with_types(hints.get(field.name, Any), variables_of(kind, args, partial(_has_field, field))))
+        for field in kind.__dataclass_fields__.values()
+        if field._field_type is not dataclasses._FIELD_CLASSVAR  # type: ignore[attr-defined]
+    ], unresolved
+
+
+def typed_dict_hints(kind: Any, args: tuple[Any, ...]) -> tuple[dict[str, Any], set[str], list[str]]:
+    """Return the types by key, and the required keys."""
+    hints, unresolved = hints_of(kind)
+    if args or "__orig_bases__" in vars(kind):
+        for name, hint in hints.items():
+            hints[name] = with_types(hint, variables_of(kind, args, partial(_has_key, name)))
+    # `__required_keys__` ignores Required and NotRequired in string annotations.
+    marks = {name: _requiredness(hint) for name, hint in hints.items()}
+    required = {name for name in kind.__required_keys__ if marks.get(name) is not typing.NotRequired}
+    return hints, required | {name for name, mark in marks.items() if mark is typing.Required}, unresolved
+
+
+def named_tuple_hints(kind: Any, args: tuple[Any, ...]) -> tuple[dict[str, Any], list[str]]:
+    """Return the types by field name."""
+    hints, unresolved = hints_of(kind)
+    given = variables_of(kind, args, lambda base: hasattr(base, "_fields"))
+    return {name: with_types(hints.get(name, Any), given) for name in kind._fields}, unresolved
 
 
 # -- building
@@ -474,14 +493,15 @@ def _build_items(items: list[Any], build: Build) -> list[Any]:
     return built
 
 
-def _union_error(errors: list[str]) -> ValueMismatch:
+def _union_error(errors: list[str], private: bool) -> ValueMismatch:
     return ValueMismatch(
         error_message(
             "union",
             "the value matches no member of the union: {members}",
             negated=", no ".join(errors),
             members=", ".join(errors),
-        )
+        ),
+        private=private,
     )
 
 
@@ -552,20 +572,20 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
     )
 
 
-def _keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
+def keys_and_values(kind: Any, args: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the key and value types of an OrderedDict or a subclass, or () if they are not given."""
     for base in vars(kind).get("__orig_bases__", ()):
         origin = typing.get_origin(base) or base
         if isinstance(origin, type) and issubclass(origin, OrderedDict):
             parameters: Any = getattr(kind, "__parameters__", None) or getattr(base, "__parameters__", ())
             given = dict(zip(parameters, args, strict=False))
-            return _keys_and_values(origin, tuple(with_types(arg, given) for arg in typing.get_args(base)))
+            return keys_and_values(origin, tuple(with_types(arg, given) for arg in typing.get_args(base)))
     if kind is OrderedDict:
         return args if len(args) == 2 else ()
-    return _keys_and_values(next(base for base in kind.__bases__ if issubclass(base, OrderedDict)), args)
+    return keys_and_values(next(base for base in kind.__bases__ if issubclass(base, OrderedDict)), args)
 
 
-def _is_named_tuple(kind: Any) -> bool:
+def is_named_tuple(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
 
 
@@ -574,6 +594,11 @@ def _is_built_without_fields(kind: Any) -> bool:
     if not isinstance(kind, type) or kind in (*KINDS, tuple, set, frozenset) or kind.__module__ == abc.__name__:
         return False
     return fields_of(kind) is None and not is_typed_dict(kind)
+
+
+def is_qualifier(origin: Any) -> bool:
+    """Return whether ``origin[X]`` has the same values as X."""
+    return origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar) or _is_read_only(origin)
 
 
 def _is_read_only(origin: Any) -> bool:

@@ -22,6 +22,18 @@ FINAL_CALL = (
     "is a gateway call, which cannot run again after it has ended; its caller can start a new call, or you can "
     "enqueue its payload as a new task"
 )
+_SHOWN = "Shown to the caller: "
+
+
+def caller_line(text: str) -> str:
+    """Return the first line of `error_detail` for a task with an invalid payload. No other line reaches the caller."""
+    return f"{_SHOWN}{' '.join(text.split())}\n".encode(errors="replace").decode() if text else ""
+
+
+def input_problem(fields: Mapping[str, str]) -> str | None:
+    """Return the text that `caller_line` put in the record of a dead task, or None."""
+    line = fields.get("error_detail", "").partition("\n")[0]
+    return line.removeprefix(_SHOWN) if fields.get("reason") == "invalid_payload" and line.startswith(_SHOWN) else None
 
 
 def call_retention(fields: Mapping[str, str]) -> float | None:

@@ -51,7 +51,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "hiredis": "store.direct_socket store.link",
         "obstore": "store.s3_storage",
         "orjson": "serialization.codec",
-        "pydantic": "serialization.pydantic_builder gateway",
+        "pydantic": "serialization.pydantic_builder serialization.pydantic_schema gateway",
         "pydantic_core": "serialization.pydantic_builder",
         "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent gateway.push",
         "anyio": "sync runtime.protected_tasks gateway",

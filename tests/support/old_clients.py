@@ -14,7 +14,7 @@ _VENV = TOOLS / "old-clients"
 
 
 async def run_old_client(script: Path, *arguments: str) -> str:
-    """Run a script, which cannot import streammesh, and return its output. Skips the test if the clients are missing."""
+    """Run a script, which cannot import streammesh, and return its output. Skips the test without the clients."""
     installed = _VENV / "installed.txt"
     if not installed.exists() or installed.read_bytes() != (OLD_CLIENTS / "requirements.txt").read_bytes():
         pytest.skip("the old Python clients are missing or outdated: run tests/gateway/old_clients/install")

@@ -30,7 +30,9 @@ from streammesh.isolation.carried_errors import detail_of
 from streammesh.isolation.process_pool import NOT_LOADED
 from streammesh.runtime import task_control_exceptions as control
 from streammesh.runtime.guarded_call import single_error
+from streammesh.serialization.value_errors import caller_text
 from streammesh.wire.error_text import error_text, reason_text
+from streammesh.wire.gateway_calls import CALL_HEADER, caller_line
 from streammesh.wire.retention import TASK_RETENTION
 from streammesh.wire.text_checks import truncated
 
@@ -100,7 +102,7 @@ class FailureOutcomes:
             case BoundaryError():
                 return self.dead(error_text(error), "boundary", error)
             case Unfit() if inner.reason == "invalid_payload":
-                return await self.invalid_payload(reason_text(inner.args[0]), inner.__cause__)
+                return await self.invalid_payload(reason_text(inner.args[0]), inner)
             case Unfit() if inner.reason == NOT_LOADED:
                 message = reason_text(inner.args[0])
                 return await refused.reassign(claim, message, anybody=True) or self.failed(ConfigError(message))
@@ -108,9 +110,12 @@ class FailureOutcomes:
                 return self.dead(reason_text(inner.args[0]), inner.reason)
         return self.failed(error)
 
-    async def invalid_payload(self, message: str, cause: BaseException | None) -> Outcome:
+    async def invalid_payload(self, message: str, error: BaseException) -> Outcome:
         """Forward the task to an agent with a different signature, or make it a dead letter."""
-        return await self.services.refused.reassign(self.claim, message) or self.dead(message, "invalid_payload", cause)
+        if reassigned := await self.services.refused.reassign(self.claim, message):
+            return reassigned
+        heading = caller_line(caller_text(error)) if CALL_HEADER in self.claim.fields else ""
+        return self.dead(message, "invalid_payload", error.__cause__, heading)
 
     def failed(self, error: BaseException) -> Outcome:
         """Apply the retry policy to ``error``: return another attempt or a dead letter."""
@@ -143,14 +148,14 @@ class FailureOutcomes:
         )
         return Fail(message, int(delay * 1000), detail_of(error))
 
-    def dead(self, message: str, reason: str, error: BaseException | None = None) -> Outcome:
-        """Log the dead letter, with the traceback of ``error`` if given, and return it."""
+    def dead(self, message: str, reason: str, error: BaseException | None = None, heading: str = "") -> Outcome:
+        """Log and return the dead letter, with the traceback of ``error`` if given. ``heading`` leads its detail."""
         claim = self.claim
         if claim.over:
             return Release()
         agent_id = self.services.agent_id
         self._log_context().run(log_dead, agent_id, claim.id, claim.capability, claim.attempt, reason, message, error)
-        return Dead(message, reason, detail_of(error) if error is not None else "")
+        return Dead(message, reason, heading + (detail_of(error) if error is not None else ""))
 
     def _log_context(self) -> Context:
         return copy_context() if self.middleware_context is None else self.middleware_context

@@ -29,6 +29,7 @@ from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
+from streammesh.serialization.value_errors import caller_text, with_caller_text
 
 
 class HandlerCall:
@@ -166,7 +167,7 @@ class ThreadRunner(Runner):
         try:
             arguments = handler.bind(call.arguments) | call.provided
         except PayloadError as error:
-            raise Unfit(str(error), "invalid_payload") from error.__cause__
+            raise with_caller_text(Unfit(str(error), "invalid_payload"), caller_text(error)) from error.__cause__
         if handler.yields:
             assert call.context is not None
             return written_result(handler.function, generate(handler, call.context, arguments))

@@ -32,6 +32,7 @@ from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.run_fork import stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.serialization import codec
+from streammesh.serialization.value_errors import caller_text
 from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text
 
@@ -48,6 +49,9 @@ class Execution:
     ``report`` receives each error that nothing awaits, and ``write`` serializes the result. The methods that return
     iterators work in slices, so that the caller can do other work in between.
     """
+
+    #: Why the input failed validation, in words that a gateway may show to its caller.
+    input_problem = ""
 
     def __init__(
         self,
@@ -170,6 +174,7 @@ class Execution:
     async def _reject_input(self, error: Exception) -> NoReturn:
         """Fail the run as if its code had raised the validation error."""
         self.commands.check_past("", str(error))
+        self.input_problem = caller_text(error)
         raise error
 
     def _reissue(self, what: str, effects: list[Effect]) -> None:
