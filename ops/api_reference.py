@@ -31,7 +31,7 @@ SUBJECTS = {
         ),
     ),
     "workflows.md": ("Workflow code", "Run runs.saga.Saga current_run remote_workflow"),
-    "runs.md": ("Runs and questions", "RunHandle RunRecord RunState runs.inbox.Inbox Question"),
+    "runs.md": ("Runs and questions", "RunHandle RunRecord RunState TokenUsage runs.inbox.Inbox Question"),
     "schedules.md": ("Schedules", "Schedule ScheduleRecord scheduling.schedules.ScheduleOptions"),
     "messaging.md": ("Messaging", "Message Subscription AgentInfo Membership"),
     "voting.md": (

@@ -29,6 +29,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.runs.inbox import Question
     from streammesh.runs.record import RunRecord, RunState
     from streammesh.runs.run import Run, current_run
+    from streammesh.runs.token_usage import TokenUsage
     from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.scheduling.record import ScheduleRecord
     from streammesh.scheduling.schedules import Schedule
@@ -87,6 +88,7 @@ __all__ = [
     "TaskRecord",
     "TaskState",
     "Throttled",
+    "TokenUsage",
     "Unique",
     "Veto",
     "VoteRecord",
@@ -147,6 +149,7 @@ _HOMES = {
     "TaskRecord": "tasks.record",
     "TaskState": "tasks.record",
     "Throttled": "runtime.task_control_exceptions",
+    "TokenUsage": "runs.token_usage",
     "Unique": "wire.deduplication",
     "Veto": "voting.ballot",
     "VoteRecord": "voting.record",

@@ -12,6 +12,7 @@ from streammesh.runs.archive_format import read_record_at
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
+from streammesh.runs.token_usage import token_field
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.large_values import LargeValues
@@ -47,12 +48,12 @@ async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[dict[str
         async for text in run.texts:
             record, size = read_record(text), run.offset() - offset
             limit = codec.MAX_BYTES if kept < KEPT_BYTES or record.get("what") == "end" else SMALL_BYTES
-            for name in VALUE_FIELDS if size > limit else ():
+            for name in (*VALUE_FIELDS, "shown") if size > limit else ():
                 if len(body := codec.encode_record(record.get(name))) > limit:
                     digest, size = sha256(body).hexdigest(), size - len(body)
                     large = ArchivedValue(large_value=None, bytes=len(body), sha256=digest, stored_in="archive")
                     large.read = partial(_archived_value, journal, run.head, len(records), offset, name)
-                    record[name] = large
+                    record |= {name: large, **token_field(record)}
             records.append(record)
             offset, kept = run.offset(), kept + size
     # The last record repeats the result.

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from streammesh.auctions.bid import LONGEST_ID
@@ -16,8 +17,10 @@ from streammesh.inspection.large_value_sizes import sized_field, sized_run
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARKS, is_told, read_record
+from streammesh.runs.model_steps import Reply, is_adapter_step, output_of, reply_of, result_of
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
+from streammesh.runs.token_usage import NO_USAGE, TokenUsage, UsageCounter, usage_of
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, list_of, whole
 from streammesh.store.store import Store
@@ -53,6 +56,20 @@ class Step:
     by: str = ""
     via: str = ""
     note: str = ""
+    #: The position of the step's record in the journal.
+    index: int = 0
+    #: For the step of a framework adapter: its record, and what its models have used.
+    record: Mapping[str, Any] | None = None
+    usage: TokenUsage = NO_USAGE
+
+    @property
+    def output(self) -> Any:
+        """The `value`, without the wrapping that a framework puts around a tool's result."""
+        return output_of(self.record) if self.record else self.value
+
+    @property
+    def reply(self) -> Reply | None:
+        return reply_of(self.record) if self.record else None
 
     @property
     def depth(self) -> int:
@@ -74,6 +91,16 @@ class RunSteps:
     steps: Sequence[Step]
     waits: Sequence[Wait]
     result: Any = None
+    usage: UsageCounter = field(default_factory=UsageCounter)
+
+    @property
+    def replaced(self) -> list[Step]:
+        """The adapters' steps whose outcomes a retry has not reused. They are not in `steps`."""
+        return [
+            _local_step(index, record, None, _ms(record.get("at")))
+            for index, record in enumerate(self.records)
+            if record["what"] == "superseded" and is_adapter_step(record) and index not in self.usage.copied
+        ]
 
     @property
     def input(self) -> Any:
@@ -98,7 +125,10 @@ class RunHistory:
         head, records, result = await (self._whole_run(id) if full else sized_run(self._journal, id))
         with legible(f"run {id}"):
             steps = await self._join(head, _journal_steps(id, records, head))
-            return RunSteps(head, records, steps, _waits(head, steps, records), result)
+            usage = UsageCounter()
+            for record in records:
+                usage.add(record)
+            return RunSteps(head, records, steps, _waits(head, steps, records), result, usage)
 
     async def _whole_run(self, id: str) -> tuple[RunRecord, list[dict[str, Any]], Any]:
         while True:
@@ -157,22 +187,22 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
     steps = []
     for index, record in enumerate(records[1:], 1):
         what = record["what"]
-        at = _ms(record.get("at"))
+        at, step = _ms(record.get("at")), partial(Step, index=index)
         if what == "signal":
-            steps.append(Step("signal", record["name"], "", signals[index], value=record["payload"], began=at))
+            steps.append(step("signal", record["name"], "", signals[index], value=record["payload"], began=at))
         elif what == "cancel":
-            steps.append(Step("cancel", f"by {record['by']}", "", "received", began=at))
+            steps.append(step("cancel", f"by {record['by']}", "", "received", began=at))
         elif what == "step":
-            steps.append(_local_step(record, _time_at(times, record["after"]), at))
+            steps.append(_local_step(index, record, _time_at(times, record["after"]), at))
         elif what == "begin" and record["path"] not in ended:
-            steps.append(Step("step", record["name"], record["path"], "begun", began=_time_at(times, record["after"])))
+            steps.append(step("step", record["name"], record["path"], "begun", began=_time_at(times, record["after"])))
         elif what == "retry":
             ends = [earlier for earlier in records[:index] if earlier.get("was") == "end"]
             error = ends[-1].get("error", "") if ends else ""
-            steps.append(Step("retry", f"by {record['by']}", "", "received", error=error, began=at))
+            steps.append(step("retry", f"by {record['by']}", "", "received", error=error, began=at))
         elif what == "patched" and record["path"] not in RETRY_MARKS:
             state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
-            steps.append(Step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
+            steps.append(step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
         elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):
             original = fork["of"] if fork and index < inherited and record["path"] not in reissued else ""
             owner_life = fork.get("life", "") if fork and original else life
@@ -198,7 +228,8 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
                     if taken
                     else record["run"]
                 )
-            steps.append(_command_step(of, record, answers.get(record["path"]), head, _time_at(times, record["after"])))
+            began = _time_at(times, record["after"])
+            steps.append(_command_step(index, of, record, answers.get(record["path"]), head, began))
     return steps
 
 
@@ -214,11 +245,13 @@ def _notification_times(records: Sequence[Mapping[str, Any]]) -> list[float | No
     return times
 
 
-def _local_step(record: Mapping[str, Any], began: float | None, ended: float | None) -> Step:
+def _local_step(index: int, record: Mapping[str, Any], began: float | None, ended: float | None) -> Step:
     """Build the step for a finished local function call."""
     state, error = "failed" if "error" in record else "succeeded", record.get("error", "")
-    value = record.get("result")
-    return Step("step", record["name"], record["path"], state, value=value, error=error, began=began, ended=ended)
+    step = partial(Step, "step", record["name"], record["path"], state, error=error, began=began, ended=ended)
+    if is_adapter_step(record):
+        return step(value=result_of(record), index=index, record=record, usage=usage_of(record))
+    return step(value=record.get("result"), index=index)
 
 
 def _signals(records: Sequence[Mapping[str, Any]], head: RunRecord) -> dict[int, str]:
@@ -239,12 +272,17 @@ def _signals(records: Sequence[Mapping[str, Any]], head: RunRecord) -> dict[int,
 
 
 def _command_step(
-    id: str, record: Mapping[str, Any], answer: Mapping[str, Any] | None, head: RunRecord, began: float | None
+    index: int,
+    id: str,
+    record: Mapping[str, Any],
+    answer: Mapping[str, Any] | None,
+    head: RunRecord,
+    began: float | None,
 ) -> Step:
     what, path = record["what"], record["path"]
 
     name, to = "sleep" if what == "timer" else record["name"], record.get("to", "")
-    step = Step(what, name, path, "dropped", id=id, began=began, due=record.get("due"), to=to)
+    step = Step(what, name, path, "dropped", id=id, began=began, due=record.get("due"), to=to, index=index)
     if answer is None:
         if path not in head.open:
             return step

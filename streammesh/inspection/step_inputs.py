@@ -1,13 +1,24 @@
-"""Reads the inputs of a run's tasks and child runs, at a bounded cost."""
+"""Reads the inputs of a run's steps.
+
+The journal holds small payloads and what library steps record. Other inputs come from the task or child run, until its
+record expires.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cache, partial
 from typing import Any
 
 from streammesh.errors import PayloadError
+from streammesh.inspection.conversation import RequestedCalls
+from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.run_history import RunSteps, Step
+from streammesh.runs.engine.earlier_calls import Record
+from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.model_steps import is_model_step, parsed, tool_name
+from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import list_of, whole
 from streammesh.store.store import Store
@@ -19,26 +30,66 @@ MAX_INPUT_BYTES = 16 * 1024
 MAX_READS = 120
 
 
-async def step_inputs(store: Store, keys: Keys, run: RunSteps, steps: Iterable[Step]) -> dict[str, Any]:
-    """Return the known inputs of `steps` by journal path.
-
-    The journal holds small payloads. Other inputs come from the task or child run, until its record expires.
-    """
-    commands = {record["path"]: record for record in run.records if record["what"] in ("call", "child")}
-    inputs: dict[str, Any] = {}
-    reads: list[tuple[Step, tuple[Any, ...]]] = []
+async def step_inputs(store: Store, keys: Keys, run: RunSteps, steps: Iterable[Step]) -> dict[int, Any]:
+    """Return the known inputs of `steps` by journal index, at a bounded cost."""
+    inputs: dict[int, Any] = {}
+    elsewhere, requested = [], cache(partial(RequestedCalls, run))
     for step in steps:
-        record = commands.get(step.path, {})
-        if "payload" in record:
-            inputs[step.path] = record["payload"]
-        elif step.what == "child":
-            reads.append((step, ("LRANGE", keys.journal(step.id), 0, 0)))
-        elif 0 < whole(record.get("bytes")) <= MAX_INPUT_BYTES:
-            reads.append((step, ("HMGET", keys.task(step.id), "payload")))
-    del reads[:-MAX_READS]
-    for (step, _), reply in zip(reads, await store.commands(read for _, read in reads), strict=True):
+        record = run.records[step.index]
+        if (input := _in_journal(step, record, requested)) is not None:
+            inputs[step.index] = input
+        elif step.what == "child" or (step.what == "call" and 0 < whole(record.get("bytes")) <= MAX_INPUT_BYTES):
+            elsewhere.append(step)
+    del elsewhere[:-MAX_READS]
+    reads = (
+        ("LRANGE", keys.journal(step.id), 0, 0) if step.what == "child" else ("HMGET", keys.task(step.id), "payload")
+        for step in elsewhere
+    )
+    for step, reply in zip(elsewhere, await store.commands(reads), strict=True):
         for text in filter(None, list_of(reply)):
             with suppress(PayloadError):
                 value = codec.decode_object(text)
-                inputs[step.path] = value.get("input") if step.what == "child" else value
+                if (input := _first_input(value) if step.what == "child" else value) is not None:
+                    inputs[step.index] = input
     return inputs
+
+
+async def full_input(store: Store, keys: Keys, run: RunSteps, step: Step, record: Record) -> tuple[Any, str]:
+    """Return a step's input of any size and '', or None and why it is unknown. A timer, for example, has neither."""
+    if (input := _in_journal(step, record, partial(RequestedCalls, run))) is not None:
+        return input, ""
+    match step.what:
+        case "call":
+            if text := await store.command("HGET", keys.task(step.id), "payload"):
+                return sized_field(text), ""
+            return None, "The input is no longer available. It was too large for the journal, and the task has expired."
+        case "child":
+            async for text in Journal(store, keys).read(step.id, 1):
+                input = _first_input(read_record(text))
+            gone = "The input is not recorded here, and the child run has left Redis or continued as new."
+            return input, gone if input is None else ""
+        case "ask":
+            return None, "The journal records only the start of a question's first line."
+        case "step" if not (is_model_step(record) or tool_name(record)):
+            return None, "The input is not recorded. The journal has only a digest of a local step's arguments."
+        case "step" | "vote" | "collect" | "auction":
+            return None, "The input is not recorded in the journal."
+    return None, ""
+
+
+def _in_journal(step: Step, record: Record, requested: Callable[[], RequestedCalls]) -> Any:
+    match record:
+        case {"payload": payload} if step.path:
+            return payload
+        case {"shown": {"tool": str(), "arguments": arguments}}:
+            return parsed(arguments)
+        case {"shown": shown}:
+            return shown
+        case {"digest": _} if tool_name(record) and (call := requested().executed_by(record)):
+            return call.arguments
+    return None
+
+
+def _first_input(start: Record) -> Any:
+    """Return the input in a child's start record. A later generation does not have the input that the parent gave."""
+    return None if start.get("generation") else start.get("input")

@@ -10,10 +10,12 @@ from typing import Any, Generic, TypeVar, overload
 
 from streammesh.declarations.declared import Given
 from streammesh.errors import ResultTimeout, RunNotFound, UpdateFailed
-from streammesh.runs.engine.journal_records import update_signal
+from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.engine.journal_records import read_record, update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry import retry_run
 from streammesh.runs.run_store import Journal
+from streammesh.runs.token_usage import TokenUsage, UsageCounter, needs_result
 from streammesh.serialization import codec
 from streammesh.tasks.queue import Tasks
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
@@ -129,6 +131,23 @@ class RunHandle(Generic[R]):
         with suppress(RunNotFound):
             return (await self._journal.whole(self.id))[1]
         return []
+
+    async def usage(self) -> TokenUsage:
+        """Return the model requests and tokens that the run's Pydantic AI and OpenAI agents have used so far.
+
+        Requests from before a retry count once. Child runs, the steps that a fork has inherited, and the generations
+        before `Run.continue_as_new` are not included. The call reads the whole journal. Raises RunNotFound.
+        """
+
+        async def count(run: StreamedRun) -> TokenUsage:
+            counter = UsageCounter()
+            async for text in run.texts:
+                if needs_result(record := read_record(text)):
+                    await self._journal.values.fill([record])
+                counter.add(record)
+            return counter.total
+
+        return await self._journal.stream(self.id, count)
 
     async def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
         """Send a signal, which the workflow receives with `Run.signal`.

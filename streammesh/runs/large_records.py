@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.token_usage import token_field
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, encode_with_reference
 from streammesh.store.checked_references import WithReference
@@ -23,7 +24,9 @@ async def record_text(
     for name in VALUE_FIELDS:
         if name in record and len(body := codec.encode(record[name], limit=codec.MAX_VALUE_BYTES)) > codec.MAX_BYTES:
             upload = await values.put(body, shard, known)
-            return WithReference.of(upload, encode_with_reference({**record, name: upload.large}))
+            return WithReference.of(
+                upload, encode_with_reference({**record, name: upload.large, **token_field(record)})
+            )
     return codec.encode_record(record)
 
 

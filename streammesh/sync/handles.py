@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from streammesh.messaging.message import Message as AsyncMessage
 from streammesh.runs.handle import RunHandle as AsyncRunHandle
 from streammesh.runs.record import RunRecord
+from streammesh.runs.token_usage import TokenUsage
 from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task as AsyncTask
 from streammesh.tasks.record import TaskRecord
@@ -121,6 +122,10 @@ class RunHandle(Generic[R]):
     def history(self) -> list[dict[str, Any]]:
         """Return the journal, oldest record first."""
         return self._portal.wait(self._run.history)
+
+    def usage(self) -> TokenUsage:
+        """Return the model requests and tokens that the run has used so far."""
+        return self._portal.wait(self._run.usage)
 
     def signal(self, name: str, payload: Any = None, *, id: str = "") -> str:
         """Send a signal, deduplicated by ``id`` if given. Returns ``"ok"``, ``"duplicate"`` or ``"closed"``."""

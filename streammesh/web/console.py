@@ -30,6 +30,7 @@ from streammesh.inspection.agent_versions import version_of
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
+from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.text.printable import clean, json_text
@@ -118,6 +119,7 @@ class Console:
         environment.filters |= {
             "ago": _ago,
             "brief": lambda value: truncated(json_text(redacted(value)), MAX_PREVIEW_CHARS),
+            "cut": _cut,
             "decoded": sized_field,
             "json": _json,
             "ms": ms_of,
@@ -125,6 +127,7 @@ class Console:
             "size": size_text,
             "span": duration,
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",
+            "tokens": usage_text,
         }
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
         environment.filters["agent_version"] = version_of
@@ -290,7 +293,10 @@ def _ago(ms: float, now: float) -> str:
     return f"{duration((now - ms) / 1000)} ago" if now >= ms else f"in {duration((ms - now) / 1000)}"
 
 
-def _json(value: Any, indent: int | None = 2) -> str:
+def _json(value: Any, indent: int | None = 2, most: int = MAX_VALUE_CHARS) -> str:
     """Format a value as JSON, redacted and truncated."""
-    text = json_text(redacted(value), indent=indent)
-    return text if len(text) <= MAX_VALUE_CHARS else f"{text[:MAX_VALUE_CHARS]}… ({len(text)} characters)"
+    return _cut(json_text(redacted(value), indent=indent), most)
+
+
+def _cut(text: str, most: int) -> str:
+    return text if len(text) <= most else f"{text[:most]}… ({len(text)} characters)"

@@ -24,8 +24,12 @@ async def download(mesh: Mesh, sha256: str, shown: Iterable[Any]) -> Response:
         raise HTTPException(404)
     # The pieces of a value must not stay in the cache that pages share.
     SHARED.set(None)
-    value = await fetched(mesh.journal.values, large)
+    return await json_file(await fetched(mesh.journal.values, large), f"value-{sha256[:12]}")
+
+
+async def json_file(value: Any, name: str) -> Response:
+    """Return a value as a file, with its secrets hidden."""
     # The placeholder for a secret can be longer than the secret.
     body = await in_own_thread(lambda: codec.encode(redacted(value), limit=2 * codec.MAX_VALUE_BYTES))
-    disposition = f'attachment; filename="value-{sha256[:12]}.json"'
+    disposition = f'attachment; filename="{name}.json"'
     return Response(body, media_type="application/json", headers={"content-disposition": disposition})

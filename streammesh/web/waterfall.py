@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from streammesh.inspection.run_history import Step
+from streammesh.runs.model_steps import is_model_step
 
 #: Positions and widths are percentages of the axis.
 MIN_BAR_WIDTH = 0.5
@@ -212,8 +213,10 @@ def _progress_rank(count: tuple[str, int]) -> tuple[int, str]:
 def _groups(steps: Sequence[Step]) -> list[list[int]]:
     """Group the positions of steps that have the same kind, name and nesting level.
 
-    A different step in the workflow's main code ends all groups, so that separate phases stay separate. Each group is
-    sorted by asyncio task, which for `run.map` and `gather` is the order of the items.
+    A different step in the workflow's main code ends all groups, so that separate phases stay separate. So does a
+    model request, so that a conversation stays in order.
+
+    Each group is sorted by asyncio task, which for `run.map` and `gather` is the order of the items.
     """
     groups: list[list[int]] = []
     current: dict[tuple[str, str, int], list[int]] = {}
@@ -222,7 +225,7 @@ def _groups(steps: Sequence[Step]) -> list[list[int]]:
         if not step.path:
             groups.append([n])
             continue
-        if not step.depth:
+        if not step.depth or (step.record and is_model_step(step.record)):
             current = {key: current[key]} if key in current and current[key][-1] == n - 1 else {}
         if key not in current:
             groups.append(current.setdefault(key, []))

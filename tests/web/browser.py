@@ -26,7 +26,7 @@ class Answer:
     @property
     def words(self) -> str:
         """The visible text, without tags and with whitespace collapsed."""
-        main = re.sub(r"(?s).*<main", "<main", self.text)
+        main = re.sub(r"(?s)\A.*<main", "<main", self.text)
         return " ".join(unescape(re.sub(r"(?s)<[^>]*>", " ", main)).split())
 
     @property

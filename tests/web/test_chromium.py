@@ -15,6 +15,7 @@ from streammesh.web.server import listen, served
 from tests.support.chromium import browsing, needs_chromium
 from tests.support.serving import Serve
 from tests.web.test_pages import parked, shop
+from tests.web.test_step_pages import MARKUP, chatting
 
 pytestmark = needs_chromium
 
@@ -106,3 +107,37 @@ async def test_emailed_answer_link_works_from_another_host(mesh: Mesh, serve: Se
             await page.get_by_role("button", name="refund").click()
             await expect(page.get_by_role("status")).to_contain_text("Your answer was recorded")
             assert await context.cookies() == []
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.full
+async def test_model_output_stays_text_and_fits_a_phone_screen(
+    mesh: Mesh, serve: Serve, place: str, context: BrowserContext
+) -> None:
+    await serve(chatting())
+    await (await mesh.start("chat", id="c")).result(20)
+    page = context.pages[0]
+    await page.goto(f"{place}/runs/c")
+    for link, address in (("Conversation", "view=conversation"), (MARKUP, "step=1"), ("Next", "step=2")):
+        await page.get_by_role("link", name=link).click()
+        await page.wait_for_url(f"{place}/runs/c?{address}")
+        await expect(page.locator("main")).to_contain_text("<img src=")
+        assert await page.locator("main img").count() == 0
+        assert await page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.full
+async def test_enter_in_a_note_chooses_no_option_and_the_question_can_be_declined(
+    mesh: Mesh, serve: Serve, place: str, context: BrowserContext
+) -> None:
+    await serve(shop())
+    await mesh.start("refund", order=7, id="r")
+    await parked(mesh, "r", "ask.0")
+    page = context.pages[0]
+    await page.goto(f"{place}/inbox/r/ask.0")
+    await page.get_by_label("Note").press("Enter")
+    await page.get_by_text("Decline this question").click()
+    await page.get_by_label("Reason").fill("not mine")
+    await page.get_by_role("button", name="Decline").evaluate("button => (button.click(), button.click())")
+    await expect(page.locator(".waterfall")).to_contain_text("by ada: not mine", timeout=20_000)

@@ -245,7 +245,7 @@ def _waits(head: RunRecord, now: int) -> str:
 @click.option("--depth", type=click.IntRange(0, 20), default=0, show_default=True, help="Levels of child runs to show.")
 @full_option
 async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int, full: bool) -> None:
-    """Show a run's steps, their agents, and what the run is waiting for."""
+    """Show a run's steps, their agents, its LLM tokens, and what the run is waiting for."""
     from streammesh.cli.views.run import run_json, show_run
 
     now = await mesh.status.now_ms()

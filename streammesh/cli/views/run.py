@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from streammesh.cli.output import Output
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from streammesh.inspection.run_history import RunSteps, Step
     from streammesh.inspection.run_waits import Wait
     from streammesh.runs.record import RunRecord
+    from streammesh.runs.token_usage import TokenUsage
 
 
 COLUMNS = ("STEP", "WHAT", "STATE", "TOOK", "AGENT", "ATTEMPT", "")
@@ -74,6 +76,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
         **({"result": seen.result} if seen.head.state == "succeeded" else {}),
         "input": seen.input,
         "headers": seen.head.headers,
+        "usage": {**_usage_json(seen.usage.total), "complete": not seen.usage.uncounted},
         "steps": [
             {**step, "why": wait_reasons[step["path"]]} if step.get("path") in wait_reasons else step for step in steps
         ],
@@ -81,6 +84,10 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
         "cause": cause.word,
         "text": cause.text,
     }
+
+
+def _usage_json(usage: TokenUsage) -> dict[str, int]:
+    return {**asdict(usage), "total_tokens": usage.total_tokens}
 
 
 def wait_json(wait: Wait) -> dict[str, Any]:
@@ -120,6 +127,7 @@ def show_run(
             ("activation", head.get("attempt")),
             ("generation", head.get("generation")),
             ("retries", head.get("retries")),
+            ("tokens", str(seen.usage) or None),
             ("from_archive", head.get("from_archive")),
             ("parent", head.get("parent")),
             ("forked_of", head.get("forked_of") and f"{head['forked_of']} from {head.get('forked_from', '?')}"),
@@ -143,7 +151,11 @@ def show_run(
 def _step_row(out: Output, step: Step, now: int, wait_reasons: Mapping[str, str]) -> tuple[str, ...]:
     place = "   " * (step.depth - 1) + "└─ " if step.depth else ""
     took = duration(step.seconds) if step.seconds is not None else "-"
-    detail = step.error or ("" if step.value is None else _brief(step.value))
+    detail = step.error or ("" if step.value is None else _brief(step.output))
+    if reply := step.reply:
+        detail = _shortened(reply.summary)
+    if step.usage:
+        detail = f"{step.usage.total_tokens:,} tokens: {detail}"
     if step.state in ("queued", "delayed", "running", "waiting", "parked", "begun") and step.began is not None:
         detail = (
             f"since {duration((now - step.began) / 1000)}" if step.due is None else f"due {out.moment(step.due, now)}"
@@ -183,6 +195,7 @@ def step_json(step: Step) -> dict[str, Any]:
         "via": step.via,
         "note": step.note,
         "error": step.error,
+        "usage": _usage_json(step.usage) if step.usage else None,
         "began": step.began and iso(step.began),
         "ended": step.ended and iso(step.ended),
         "due": step.due and iso(step.due),
@@ -240,5 +253,8 @@ def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:
 
 
 def _brief(value: Any) -> str:
-    text = f"({size_text(value)})" if isinstance(value, LargeValue) else json_text(value)
+    return _shortened(f"({size_text(value)})" if isinstance(value, LargeValue) else json_text(value))
+
+
+def _shortened(text: str) -> str:
     return text if len(text) <= MAX_VALUE_CHARS else text[: MAX_VALUE_CHARS - 1] + "…"

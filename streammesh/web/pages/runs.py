@@ -15,6 +15,7 @@ from streammesh.inspection.run_listing import offered_by
 from streammesh.inspection.run_waits import Wait
 from streammesh.inspection.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
+from streammesh.runs.model_steps import is_model_step
 from streammesh.runs.record import RunState
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
@@ -23,6 +24,7 @@ from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
 from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
 from streammesh.web.pages.failed_runs import retry_one
+from streammesh.web.pages.run_steps import show_conversation, show_step
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
@@ -97,6 +99,10 @@ async def show(console: Console, request: Request) -> Response:
         return history, await RunExplainer(mesh.store, mesh.keys).judge(history)
 
     run, cause = await console.read(("run", id), read_run)
+    if "step" in request.query_params:
+        return await show_step(console, request, run)
+    if request.query_params.get("view") == "conversation":
+        return await show_conversation(console, request, run)
     if wanted := request.query_params.get("download"):
         return await download(mesh, wanted, [run.input, run.result, *(step.value for step in run.steps)])
     await console.overview()
@@ -114,6 +120,7 @@ async def show(console: Console, request: Request) -> Response:
         cause=cause,
         ended=ended,
         drawn=drawn,
+        has_conversation=any(map(is_model_step, run.records)),
         inputs=await step_inputs(mesh.store, mesh.keys, run, drawn.steps),
         headers=redacted(headers),
         waits=_grouped_waits(run),

@@ -28,8 +28,8 @@ const userIsBusy = () =>
   (performance.now() - pointerMovedAt < 4000 && main.querySelector("a:hover, button:hover, summary:hover"));
 
 async function refresh() {
-  // An archived run does not change, and each refresh would download it again.
-  if (main.querySelector("[data-archived]")) return;
+  // An archived run or a finished step does not change, and each refresh would download it again.
+  if (main.querySelector("[data-archived], [data-final]")) return;
   const started = performance.now();
   if (!document.hidden && !userIsBusy()) {
     try {

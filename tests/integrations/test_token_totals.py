@@ -1,0 +1,43 @@
+"""The journal reader agrees with the installed frameworks about what a model said and used."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Mesh, Run, TokenUsage
+from streammesh.inspection.conversation import conversation
+from streammesh.inspection.run_history import RunHistory
+from tests.support.serving import Serve
+
+pytestmark = pytest.mark.full
+
+
+async def test_usage_and_replies_match_both_frameworks(mesh: Mesh, serve: Serve) -> None:
+    import pydantic_ai
+
+    from streammesh.integrations.openai_agents import run_agent
+    from streammesh.integrations.pydantic_ai import MeshDurability
+    from tests.integrations.openai_support import Provider, call, say, support_agents
+    from tests.integrations.pydantic_ai_apps import scripted
+
+    async def track() -> str:
+        return "shipped"
+
+    first = pydantic_ai.Agent(scripted([("track", {})]), name="a", tools=[track], capabilities=[MeshDurability()])
+    second, provider = support_agents(), Provider([[call("lookup", "c", kind="none")], [say("done")]])
+    agent = Agent("host")
+
+    @agent.workflow("ticket")
+    async def ticket(run: Run) -> list[int]:
+        used: list[Any] = [(await first.run("help")).usage]
+        used.append((await run_agent(run, second, "help", run_config=provider.config)).context_wrapper.usage)
+        return [sum(getattr(usage, name) for usage in used) for name in ("requests", "input_tokens", "output_tokens")]
+
+    await serve(agent)
+    handle = await mesh.start("ticket")
+    assert TokenUsage(*await handle.result(60)) == await handle.usage()
+    steps = conversation(await RunHistory(mesh.store, mesh.keys).read(handle.id))
+    said = [step.reply.summary if step.reply else step.output for step in steps]
+    assert said == ["calls track", "shipped", "shipped", "calls lookup", None, "done"]
