@@ -24,6 +24,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.messaging.topics import Subscription
     from streammesh.registry.agent_info import AgentInfo
     from streammesh.registry.membership_events import Membership
+    from streammesh.runs.ask import AnswerDetails
     from streammesh.runs.brainstorming import solve
     from streammesh.runs.handle import RunHandle
     from streammesh.runs.inbox import Question
@@ -49,6 +50,7 @@ if _typing.TYPE_CHECKING:
 __all__ = [
     "Agent",
     "AgentInfo",
+    "AnswerDetails",
     "Auction",
     "AuctionRecord",
     "Ballot",
@@ -129,6 +131,7 @@ _HOMES = {
     "MeshError": "errors",
     "Message": "messaging.message",
     "Page": "inspection.paging",
+    "AnswerDetails": "runs.ask",
     "Question": "runs.inbox",
     "Recount": "voting.record",
     "Refusal": "auctions.bid",

@@ -275,7 +275,7 @@ async def _runs(store: Store, keys: Keys) -> list[Finding]:
             Finding(
                 "stuck runs",
                 "fault",
-                f"{counts.states['stuck']}: the workflow code does not match the journal, or crashes its agents",
+                f"{counts.states['stuck']}: the code does not match the journal, crashes its agents or waits forever",
                 "streammesh run ls --state stuck",
             )
         )

@@ -428,6 +428,13 @@ local function commit_item()
           -- The commit's own effects may have added unread records, such as the result of an existing child.
           if not paused and redis.call('LLEN', journal) > seen + records then
             wake(id, workflow, version, now)
+          elseif not paused and string.sub(value, 1, 1) == '"' and redis.call('HEXISTS', key, 'deadline') == 0 then
+            -- The value is the line at which the code waits, not a list of signals. `tell_run` matches the first words.
+            local why = 'nothing can wake the run: it waits for an event, lock or limiter that none of its code ' ..
+              'will release [' .. cjson.decode(value) .. ']; to wait for a cancellation, await run.signal instead'
+            redis.call('HSET', key, 'state', 'stuck', 'error', why)
+            count_run(id, stream, nil, 'stuck', now)
+            event('run.stuck', 'run', id, 'workflow', workflow, 'msg', why, 'at', at)
           else
             count_run(id, stream, nil, idle_state, now)
           end

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -32,6 +33,15 @@ MAX_NAME_CHARS = 200
 _log = logger("streammesh.agent")
 
 
+@dataclass(frozen=True, slots=True)
+class AnswerDetails:
+    """The result of ``run.ask(…, details=True)``: the answer's ``value``, who gave it (``by``), and their ``note``."""
+
+    value: Any
+    by: str
+    note: str
+
+
 async def ask(
     commands: Commands,
     question: str,
@@ -40,7 +50,7 @@ async def ask(
     to: str,
     timeout: float | timedelta | None,
     label: str = "",
-) -> Any:
+) -> AnswerDetails:
     """Ask a question, wait for the answer, and deserialize it. See `Run.ask`, whose ``name`` is ``label``."""
     body, shape = _checked(question, options, schema, to)
     if label != "":
@@ -63,10 +73,13 @@ async def ask(
         commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
         commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
         answer = await commands.outcome(path, ("ask",))
+        by, note = commands.respondents.pop(path, ("", ""))
         try:
             if reworded and "options" in body and answer not in body["options"]:
                 raise ValueMismatch(f"{answer!r:.80} is no longer one of the options")
-            return answer if shape is None else with_defaults(commands, path, shape.build, answer)
+            return AnswerDetails(
+                answer if shape is None else with_defaults(commands, path, shape.build, answer), by, note
+            )
         except ValueMismatch as error:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(_problem(commands, error, to), MAX_NAME_CHARS)

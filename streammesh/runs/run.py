@@ -395,17 +395,18 @@ class Run:
     async def library_step(
         self,
         name: str,
-        function: Callable[[], Awaitable[Any]],
+        function: Callable[..., Awaitable[Any]],
         *,
         fingerprint: Any = None,
         retry_key: str | Callable[[], str] = "",
         error_data: Callable[[BaseException], Any] | None = None,
         inherit_context: bool = True,
         shown_input: Callable[[], Any] | None = None,
+        state: Any = None,
     ) -> Any:
         """Await ``function()`` as a local step called ``name``, and return its journaled result as plain JSON.
 
-        This is `step` for framework adapters. Nothing is copied, so the function must not change objects that the
+        This is `step` for framework adapters. Except through ``state``, the function must not change objects that the
         workflow reads: a replay would not repeat the change. The step is not retried.
 
         - ``fingerprint``: a JSON value that identifies the call. A replay compares only the name and this value.
@@ -416,6 +417,9 @@ class Run:
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
         - ``shown_input``: returns a JSON value that the console shows as the step's input. It is called just before
           ``function``, and never in a replay. Long strings are cut so that the value fits in 128 KiB.
+        - ``state``: plain data that the step may change. ``function`` receives a copy as its argument. Its changes are
+          journaled and applied to ``state``, even if it raises. If it returns ``NotImplemented``, they are discarded,
+          and the result is None.
 
         Raises StepFailed if the function raises or its result is not JSON.
         """
@@ -425,6 +429,8 @@ class Run:
         options = LibraryStep(error_data, option_checks.switch(inherit_context, "inherit_context"), shown_input)
         fields = {} if fingerprint is None else digested(fingerprint)
         path = self._commands.path(name[:64])
+        if state is not None:
+            options = options._replace(state=self._commands.track(path, state))
 
         def digest() -> Digest:
             key, section = retry_key() if callable(retry_key) else retry_key, current_section.get()
@@ -557,6 +563,7 @@ class Run:
         to: str = "",
         timeout: float | timedelta | None = None,
         name: str = "",
+        details: bool = False,
     ) -> Any:
         """Ask a person and return the first valid answer. Raises Declined, or TimeoutError after ``timeout``.
 
@@ -567,10 +574,13 @@ class Run:
         people filter their inbox. It does not restrict who can answer. A gateway shows its caller only the questions
         with ``to="caller"``, and uses ``name``, such as "confirm", as their key.
 
-        People answer through `Inbox`, the CLI or the console, and the journal records who answered. You can reword a
-        question while runs are waiting for it.
+        People answer through `Inbox`, the CLI or the console, and the journal records who answered. With
+        ``details=True``, you get `AnswerDetails`, with their name and note. You can reword a question while runs
+        are waiting for it.
         """
-        return await ask(self._commands, question, options, schema, to, timeout, name)
+        details = option_checks.switch(details, "details")
+        answer = await ask(self._commands, question, options, schema, to, timeout, name)
+        return answer if details else answer.value
 
     def update(self, name: str) -> Callable[[F], F]:
         """Declare the handler of the updates called ``name``: ``@run.update("add")``.

@@ -184,8 +184,10 @@ def agent() -> Agent:
 def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
     """Provide `run_until_idle` bound to the `mesh` fixture: ``report = await run_until_idle(agent)``."""
 
-    async def run(*agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
-        return await run_until_idle(mesh, *agents, timeout=timeout, timers=timers)
+    async def run(
+        *agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False
+    ) -> Report:
+        return await run_until_idle(mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step)
 
     return run
 
@@ -209,8 +211,12 @@ async def _clear(mesh: Mesh) -> None:
 def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
     """Provide `run_until_idle` bound to the `sync_mesh` fixture: ``report = sync_run_until_idle(agent)``."""
 
-    def run(*agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
-        return sync_mesh.wait(lambda mesh: run_until_idle(mesh, *agents, timeout=timeout, timers=timers))
+    def run(*agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False) -> Report:
+        return sync_mesh.wait(
+            lambda mesh: run_until_idle(
+                mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step
+            )
+        )
 
     return run
 

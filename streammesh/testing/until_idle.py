@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Agent, Mesh
     from streammesh import sync as plain
+from streammesh.integrations.under_test import in_test_worker
 from streammesh.testing.leaks import _keys
 
 #: Far enough ahead to fire every timer.
@@ -38,7 +39,9 @@ class Report:
     expired: int
 
 
-async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, timers: bool = True) -> Report:
+async def run_until_idle(
+    mesh: Mesh, *agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False
+) -> Report:
     """Run agents in this process until they have no queued, running or delayed work and their runs cannot progress.
 
     Delayed tasks, retries and workflow timers fire early, as soon as nothing else is running. Schedules and deadlines
@@ -47,8 +50,26 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
     With ``timers=False``, workflow timers do not fire early. These are sleeps and the timeouts of `Run.ask`,
     `Run.signal` and ``asyncio.timeout``. Use it to stop at a question, so that the test can answer it.
 
+    With ``replay_every_step=True``, each run is dropped from memory and replayed after every step, as if it had lost
+    its agent. Concurrent local steps finish first. A correct workflow gives the same result either way.
+
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
+    with _replaying(mesh, replay_every_step):
+        return await _run_until_idle(mesh, agents, timeout, timers)
+
+
+@contextmanager
+def _replaying(mesh: Mesh, every_step: bool) -> Iterator[None]:
+    before = mesh.store.replays_every_step
+    mesh.store.replays_every_step |= every_step
+    try:
+        yield
+    finally:
+        mesh.store.replays_every_step = before
+
+
+async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float, timers: bool) -> Report:
     await _check_sleep()
     serving = _start(mesh, agents)
     attempts = fired = 0
@@ -102,7 +123,11 @@ async def run_until_idle(mesh: Mesh, *agents: Agent, timeout: float = 30.0, time
 
 def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
     mesh.store.in_test = True
-    return [asyncio.create_task(agent.serve(mesh)) for agent in agents]
+    token = in_test_worker.set(True)
+    try:
+        return [asyncio.create_task(agent.serve(mesh)) for agent in agents]
+    finally:
+        in_test_worker.reset(token)
 
 
 async def _check_sleep() -> None:
@@ -120,12 +145,21 @@ async def _check_sleep() -> None:
 
 
 @asynccontextmanager
-async def working(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> AsyncIterator[None]:
+async def working(
+    mesh: Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False
+) -> AsyncIterator[None]:
     """Run agents in this process for the duration of ``async with working(mesh, agent):``.
 
     The agents are ready when the block starts and are drained when it exits. Raises `TimeoutError` if an agent is not
-    ready after ``timeout`` seconds. Agent startup errors propagate.
+    ready after ``timeout`` seconds. Agent startup errors propagate. ``replay_every_step`` is as in `run_until_idle`.
     """
+    with _replaying(mesh, replay_every_step):
+        async with _working(mesh, agents, timeout):
+            yield
+
+
+@asynccontextmanager
+async def _working(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> AsyncIterator[None]:
     await _check_sleep()
     serving = _start(mesh, agents)
     try:
@@ -143,17 +177,20 @@ async def working(mesh: Mesh, *agents: Agent, timeout: float = 30.0) -> AsyncIte
 
 
 @contextmanager
-def sync_working(mesh: plain.Mesh, *agents: Agent, timeout: float = 30.0) -> Iterator[None]:
+def sync_working(
+    mesh: plain.Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False
+) -> Iterator[None]:
     """Run agents on a synchronous client's thread, like `working`: ``with sync_working(sync_mesh, agent):``."""
-    context = mesh.wait(lambda async_mesh: _entered(async_mesh, agents, timeout))
+    context = mesh.wait(
+        lambda async_mesh: _entered(working(async_mesh, *agents, timeout=timeout, replay_every_step=replay_every_step))
+    )
     try:
         yield
     finally:
         mesh.wait(lambda _: context.__aexit__(None, None, None))
 
 
-async def _entered(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> AbstractAsyncContextManager[None]:
-    context = working(mesh, *agents, timeout=timeout)
+async def _entered(context: AbstractAsyncContextManager[None]) -> AbstractAsyncContextManager[None]:
     await context.__aenter__()
     return context
 

@@ -12,6 +12,7 @@ from streammesh.inspection.run_explain import RunExplainer
 from streammesh.runs.lost_waits import KEYS_PER_CHECK, LostWaits
 from streammesh.testing.until_idle import working
 from tests.support.eventually import eventually
+from tests.support.library import reaches
 
 pytestmark = pytest.mark.anyio
 
@@ -153,7 +154,9 @@ async def test_agent_automatically_resumes_a_run_that_waits_for_a_deleted_task(
         await working
 
 
-async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespace: str) -> None:
+async def test_deadlocked_run_with_a_deadline_stays_parked_and_is_reported_with_its_source_line(
+    url: str, namespace: str
+) -> None:
     agent = Agent("waiter", lease=2.0)
 
     @agent.workflow("waits")
@@ -179,7 +182,7 @@ async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespa
     line = waits.__code__.co_firstlineno  # type: ignore[attr-defined]
     kinds = {"event": "idle", "child": "idle", "timer": "timer", "task": "signal", "signal": "signal"}
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
-        runs = [await mesh.start("waits", what=kind, id=kind) for kind in kinds]
+        runs = [await mesh.start("waits", what=kind, id=kind, deadline=3600) for kind in kinds]
 
         async def parked() -> bool:
             return all([(await run.head()).state == "parked" for run in runs])
@@ -194,6 +197,34 @@ async def test_deadlocked_run_is_reported_with_its_source_line(url: str, namespa
             assert any(f"run {cause.id} waits" in text and f"[{__file__}:{line + at}]" in text for text in found)
         for run in runs:
             await run.terminate()
+
+
+@pytest.mark.parametrize("cancelled", ["directly", "by its parent"])
+async def test_run_that_nothing_can_wake_is_stuck_and_logged_but_handles_its_cancellation(
+    mesh: Mesh, caplog: pytest.LogCaptureFixture, cancelled: str
+) -> None:
+    agent, released = Agent("waiter"), []
+
+    @agent.workflow("waits")
+    async def waits(run: Run) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await run.step(released.append, 1)
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> None:
+        await run.child("waits", id="child")
+
+    async with working(mesh, agent):
+        handle, child = await mesh.start("parent", id="parent"), mesh.run("parent:child")
+        await eventually(lambda: "run=parent:child is stuck: nothing can wake" in caplog.text)
+        head = await child.head()
+        assert (head.state, f"[{__file__}:" in head.fields["error"]) == ("stuck", True)
+        await (child if cancelled == "directly" else handle).cancel()
+        await reaches(child, "cancelled")
+    assert released == [1]
+    assert not [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "stuck runs"]
 
 
 @pytest.mark.parametrize("lost", ["entry", "time"])

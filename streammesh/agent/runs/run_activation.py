@@ -183,6 +183,8 @@ class RunActivation:
         self._storing = False
         #: Whether an operator has paused the run.
         self._paused = False
+        #: In a test that replays every step: the number of notifications that the replay has delivered.
+        self._replayed: int | None = None
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
         self._reserved_bytes = self._announced_bytes = 0
         #: Whether the reservation includes large values, so that it must last until the activation ends.
@@ -278,6 +280,8 @@ class RunActivation:
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
         if self._services.cache.covers(self._execution):
             self._cache_result = "hits" if resumed else "misses"
+        if self._mesh.store.replays_every_step:
+            self._replayed = self._execution.cursor.consumed
         self._services.suspects.limit(self._claim)
         if self._claim.deaths:
             self._steps.suspect_unfinished()
@@ -380,9 +384,10 @@ class RunActivation:
                 self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
 
     def _must_release(self) -> bool:
-        """Return whether a pause or a drain stops the run now. The outcome of a running step may still end the run."""
+        """Return whether a pause, drain or test stops the run now. A running step's outcome may still end the run."""
         if not (self._paused or self._services.slots.draining):
-            return False
+            advanced = self._replayed is not None and self._execution.cursor.consumed > self._replayed
+            return advanced and not self._steps.uncommitted
         return bool(self._execution.outbox.starts) or not (self._execution.done or self._steps.uncommitted)
 
     def _failed_compensation(self) -> str:
@@ -403,6 +408,7 @@ class RunActivation:
             or self._paused
             or self._services.slots.draining
             or self._claim.deaths
+            or self._replayed is not None
         )
 
     async def _step_by_step(self) -> bool:
@@ -453,12 +459,21 @@ class RunActivation:
             token = secrets.token_hex(8)
             parked = ParkedExecution(execution, token, self._journal_bytes, self._last_suffix, self._inherited)
             notes += [Effect("cached", "", (token, self._former_token))] if cache.accepts(parked) else []
-        status, _ = await self._commit("park", encode_waits(execution), notes)
+        status, _ = await self._commit("park", waits := encode_waits(execution), notes)
         if status in ("more", "part"):
             return False
         self._log_unhandled()
+        if waits.startswith('"'):
+            await self._log_if_stuck()
+            return True
         self._parked = parked if notes and status == "ok" else None
         return True
+
+    async def _log_if_stuck(self) -> None:
+        """Log a run that waits for no command or signal. Only Redis knows whether a deadline will wake it."""
+        with contextlib.suppress(MeshError):
+            if (head := await self._mesh.journal.head(self._id)).state == "stuck":
+                _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, head.fields.get("error"))
 
     async def _find_dead_wait(self) -> str:
         """Return the path of a command that the code waits for but that an earlier execution cancelled, or ''."""

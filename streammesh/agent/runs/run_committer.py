@@ -73,7 +73,7 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     if then == "failed" and failure is not None:
         inner = (
             f"\nTraceback of the step {failure.path}:\n{failure.detail}"
-            if type(failure) is StepFailed and failure.detail
+            if isinstance(failure, StepFailed) and failure.detail
             else ""
         )
         return [*notes, Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]

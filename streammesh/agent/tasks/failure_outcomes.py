@@ -108,6 +108,9 @@ class FailureOutcomes:
                 return await refused.reassign(claim, message, anybody=True) or self.failed(ConfigError(message))
             case Unfit():
                 return self.dead(reason_text(inner.args[0]), inner.reason)
+            case _ if (kind := _feedback_class(inner)) and "~" in claim.id and not claim.stopping:
+                # The tilde marks the ID of a run's task.
+                return Rejection(reason_text(f"{kind}: {inner}"), retention_ms(self.handler), kind)
         return self.failed(error)
 
     async def invalid_payload(self, message: str, error: BaseException) -> Outcome:
@@ -159,3 +162,9 @@ class FailureOutcomes:
 
     def _log_context(self) -> Context:
         return copy_context() if self.middleware_context is None else self.middleware_context
+
+
+def _feedback_class(error: BaseException) -> str:
+    """Name the class with which a Pydantic AI tool answers the model. A retry with the same payload would not help."""
+    names = [kind.__name__ for kind in type(error).__mro__ if kind.__module__ == "pydantic_ai.exceptions"]
+    return next((name for name in names if name in ("ModelRetry", "ToolFailed")), "")

@@ -142,6 +142,12 @@ local function tell_run(id, path, record, now, target, caller)
     wake(id, run[2], run[3], now, 'parked')
     return 'woken', run[5]
   end
+  -- A run that is stuck only because it waits for nothing can still handle its cancellation.
+  if state == 'stuck' and string.find(redis.call('HGET', key, 'error') or '', '^nothing can wake') then
+    redis.call('HDEL', key, 'error')
+    wake(id, run[2], run[3], now, 'stuck')
+    return 'woken', run[5]
+  end
   if state == 'running' and run[4] then
     -- The record must not overtake the notification of a pause.
     if caller and run[7] == caller and not run[8] then return 'told', run[5], count end

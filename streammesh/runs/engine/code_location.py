@@ -36,6 +36,23 @@ def _is_own_file(name: str) -> bool:
     return not name.startswith((_PACKAGE_DIR, "<")) and (not name.startswith(_STDLIB_DIR) or "/site-packages/" in name)
 
 
+def is_application_file(name: str, workflow_file: str) -> bool:
+    """Return whether a file is the application's. An installed package is, if it has the workflow's file."""
+    return _is_own_file(name) and _installed_package(name) in ("", _installed_package(workflow_file))
+
+
+def _installed_package(file: str) -> str:
+    return file.rpartition("-packages/")[2].partition("/")[0] if "-packages/" in file else ""
+
+
+def _innermost(lines: list[tuple[CodeType, int | None]]) -> str:
+    """Format the application's last line in a stack, which starts with the workflow, or return ''."""
+    for code, number in reversed(lines):
+        if is_application_file(code.co_filename, lines[0][0].co_filename):
+            return _line(code, number)
+    return ""
+
+
 def _line(code: CodeType, number: int | None) -> str:
     """Format a file and line as valid UTF-8."""
     return f"{utf8_safe(code.co_filename)}:{number}"
@@ -43,23 +60,26 @@ def _line(code: CodeType, number: int | None) -> str:
 
 def place(root: CoroutineType[Any, Any, Any] | None, running: bool) -> str:
     """Return the workflow's running line, else the line at which ``root`` waits, else its definition."""
-    found = inside(sys._getframe(1)) if running else ""
-    if found:
-        return found
+    lines: list[tuple[CodeType, int | None]] = []
     at: Any = root
     while isinstance(at, CoroutineType):
         if _own(at.cr_code) and at.cr_frame is not None:
-            found = _line(at.cr_code, at.cr_frame.f_lineno)
-        at = at.cr_await
-    if not found and root is not None and _own(root.cr_code):
-        found = _line(root.cr_code, root.cr_code.co_firstlineno)
-    return found
+            lines.append((at.cr_code, at.cr_frame.f_lineno))
+        at = None if at.cr_running else at.cr_await
+    if not lines and root is not None and _own(root.cr_code):
+        lines.append((root.cr_code, root.cr_code.co_firstlineno))
+    if running:
+        lines += _stack(sys._getframe(1))
+    return _innermost(lines)
 
 
 def inside(frame: FrameType | None) -> str:
-    """Return the file and line of the innermost workflow code in a stack, or ''."""
-    found = next(own_frames(frame), None)
-    return _line(found.f_code, found.f_lineno) if found is not None else ""
+    """Return the file and line of the innermost application code in a stack, or ''."""
+    return _innermost(_stack(frame))
+
+
+def _stack(frame: FrameType | None) -> list[tuple[CodeType, int | None]]:
+    return [(found.f_code, found.f_lineno) for found in own_frames(frame)][::-1]
 
 
 def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
@@ -75,13 +95,8 @@ def own_frames(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def raised_at(error: BaseException) -> str:
-    """Return the file and line of the innermost workflow code in an error's traceback, or ''."""
-    found, at = "", error.__traceback__
-    while at is not None:
-        if _own(at.tb_frame.f_code):
-            found = _line(at.tb_frame.f_code, at.tb_lineno)
-        at = at.tb_next
-    return found
+    """Return the file and line of the innermost application code in an error's traceback, or ''."""
+    return _innermost([(frame.f_code, line) for frame, line in walk_tb(error.__traceback__) if _own(frame.f_code)])
 
 
 def end_of_traceback(error: BaseException, max_chars: int) -> str:

@@ -22,6 +22,7 @@ from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.signals import Signals
+from streammesh.runs.engine.step_state.working_copies import StepState, WorkingCopy, result_and_changes
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
@@ -52,6 +53,11 @@ class Commands:
         self.holds: dict[str, str] = {}
         #: By path: at-most-once steps that an earlier execution started and did not finish.
         self.doubts: dict[str, dict[str, Any]] = {}
+        #: By path: the states of the library steps whose records have not been delivered.
+        self.states: dict[str, StepState] = {}
+        self._working_copies: dict[int, WorkingCopy] = {}
+        #: By path: who has just answered a question, and their note.
+        self.respondents: dict[str, tuple[str, str]] = {}
         #: The update handlers by name.
         self.updates: dict[str, Any] = {}
         self.status = Status()
@@ -252,7 +258,7 @@ class Commands:
         self,
         path: str,
         name: str,
-        function: Callable[[], Any],
+        function: Callable[..., Any],
         fields: dict[str, Any],
         digest: Callable[[], Digest],
         options: LibraryStep,
@@ -270,7 +276,33 @@ class Commands:
             return
         start = StepStart(path, name, function, (), {}, frozenset(), cursor.consumed, 0, False, fields, None)
         start.library, start.issued_at = options, self.loop.now
+        if options.state is not None:
+            owners = LazyOwnerSearch(self.lifecycle.root, self.loop, id)
+            options.state.exclude(lambda value: owners().outlives(value))
         self.outbox.starts.append(start)
+
+    def track(self, path: str, state: Any) -> StepState:
+        """Let the record of the library step at ``path`` change ``state``."""
+        code = getattr(self.lifecycle.root and self.lifecycle.root.get_coro(), "cr_code", None)
+        tracked = self.states[path] = StepState(state, self._working_copies, code.co_filename if code else "")
+        return tracked
+
+    def apply_changes(self, record: dict[str, Any]) -> Any:
+        """Apply a step's changes to its state, and return the step's result. Raises NonDeterminism."""
+        state = self.states.pop(record["path"], None)
+        if "changes" not in record:
+            return record.get("result")
+        result, changes = result_and_changes(record)
+        try:
+            if state is not None:
+                state.apply(changes)
+        except Exception as error:
+            self.mismatch(
+                f"the step at path {record['path']!r} changed the agent's dependencies or context, but its changes no "
+                f"longer fit them: {error_text(error)}",
+                "keep the fields and classes that open runs use, and import those classes at startup",
+            )
+        return result
 
     def _reuse_step(self, path: str, name: str, fields: dict[str, Any], once: bool = False) -> bool:
         """Record the outcome that a local step had before the run was retried. Return False if it has none."""
@@ -353,6 +385,7 @@ class Commands:
     def close(self) -> None:
         """Drop the references that lead back to the execution."""
         self.timers.clear()
+        self.states.clear()
         self.defers_invalid_values = bool
 
     def _stop_for_sagas(self, path: str, task: tuple[Any, ...]) -> bool:

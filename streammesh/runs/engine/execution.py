@@ -223,9 +223,13 @@ class Execution:
         commands = self.commands
         match record["what"]:
             case "done" if not done:
+                if "via" in record:
+                    commands.respondents[record["of"]] = record.get("by", ""), record.get("note", "")
                 commands.resolve(record["of"], record["result"], None)
             case "step" if not done:
-                commands.resolve(record["path"], record.get("result"), error_of_step(record))
+                tracked = commands.states or "changes" in record
+                result = commands.apply_changes(record) if tracked else record.get("result")
+                commands.resolve(record["path"], result, error_of_step(record))
             case "failed" if not done:
                 commands.resolve(record["of"], None, error_of(record))
             case "fired" if not done:

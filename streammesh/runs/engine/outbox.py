@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
 from streammesh.runs.engine.plain_steps import PlainStep
+from streammesh.runs.engine.step_state.working_copies import StepState
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.rewording import error_message
@@ -50,6 +51,7 @@ class LibraryStep(NamedTuple):
     error_data: Callable[[BaseException], Any] | None
     inherit_context: bool
     shown_input: Callable[[], Any] | None = None
+    state: StepState | None = None
 
 
 @dataclass(slots=True)

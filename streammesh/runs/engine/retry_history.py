@@ -18,7 +18,7 @@ from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 
 #: The fields of a step's record that hold its outcome.
-_STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rejected", "shown", "at"))
+_STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rejected", "shown", "changes", "at"))
 
 
 def _is_detached(effect: Effect | None) -> bool:
