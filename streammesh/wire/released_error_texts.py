@@ -63,6 +63,7 @@ RELEASED_TEXTS = {
     ),
     "json-time-zone": "its zone has an offset only on a given day, so its text would lose it; use a datetime",
     "json-decimal": "{value} has no JSON; use null or a string",
+    "json-binary-field": "{reason}",
     "json-bytes": "use text, such as base64.b64encode(…).decode()",
     "json-type": "use str, int, float, bool, None, list, dict, or a dataclass of such",
     "json-constructor": (
