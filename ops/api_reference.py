@@ -31,7 +31,10 @@ SUBJECTS = {
         ),
     ),
     "workflows.md": ("Workflow code", "Run runs.saga.Saga current_run remote_workflow"),
-    "runs.md": ("Runs and questions", "RunHandle RunRecord RunState TokenUsage runs.inbox.Inbox Question"),
+    "runs.md": (
+        "Runs and questions",
+        "RunHandle RunRecord RunState TokenUsage runs.inbox.Inbox Question AnswerDetails",
+    ),
     "schedules.md": ("Schedules", "Schedule ScheduleRecord scheduling.schedules.ScheduleOptions"),
     "messaging.md": ("Messaging", "Message Subscription AgentInfo Membership"),
     "voting.md": (
@@ -71,23 +74,27 @@ class Entry(NamedTuple):
     module: str
     name: str
     value: Any
+    #: Tells the entry from an earlier one with the same name on its page.
+    qualifier: str = ""
 
     @property
     def heading(self) -> str:
         # Without the prefix, `TaskRecord` and `Task.record` would have the same anchor.
-        return f"class {self.name}" if inspect.isclass(self.value) else self.name
+        return f"{'class ' if inspect.isclass(self.value) else ''}{self.qualifier}{self.name}"
 
 
 @cache
 def entries() -> list[Entry]:
     """Return the entries of all pages. Exits if `streammesh` exports a name that is on no page."""
-    found = {}
+    found: dict[tuple[str, str], Entry] = {}
     for page, (_, paths) in SUBJECTS.items():
         for path in paths.split():
             module_name, _, name = f"streammesh.{path}".rpartition(".")
             module = import_module(module_name)
             for exported in module.__all__ if name == "*" else [name]:
-                found[module_name, exported] = Entry(page, module_name, exported, getattr(module, exported))
+                namesakes = [one for one in found.values() if (one.page, one.name) == (page, exported)]
+                qualifier = f"{module_name.rpartition('.')[2]}." * any(one.module != module_name for one in namesakes)
+                found[module_name, exported] = Entry(page, module_name, exported, getattr(module, exported), qualifier)
     listed = {entry.name for entry in found.values() if entry.module == "streammesh"}
     if missing := set(import_module("streammesh").__all__) - listed - ERRORS:
         raise SystemExit(f"add {', '.join(sorted(missing))} to SUBJECTS in ops/api_reference.py")
@@ -98,7 +105,9 @@ def index() -> Iterator[str]:
     """Yield the table of all pages and their entries."""
     yield "| Page | Entries |\n|---|---|"
     for page, (title, _) in SUBJECTS.items():
-        links = [f"[`{entry.name}`](api/{page}#{_anchor(entry.heading)})" for entry in entries() if entry.page == page]
+        links = [
+            f"[`{one.qualifier}{one.name}`](api/{page}#{_anchor(one.heading)})" for one in entries() if one.page == page
+        ]
         yield f"| [{title}](api/{page}) | {', '.join(links)} |"
 
 

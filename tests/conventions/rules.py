@@ -77,8 +77,8 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
 
 #: For each adapter in streammesh/integrations: the packages that its extra installs and that it may import.
 ADAPTERS = {
-    "pydantic_ai": {"pydantic_ai", "pydantic"},
-    "openai_agents": {"agents", "httpx2", "openai", "pydantic"},
+    "pydantic_ai": {"pydantic_ai", "pydantic", "pydantic_core"},
+    "openai_agents": {"agents", "httpx2", "mcp", "openai", "pydantic"},
     "django": {"django", "django_tasks", "asgiref"},
 }
 
@@ -222,7 +222,7 @@ def workers_use_the_public_interface_only(root: Path) -> list[str]:
 
 
 def adapters_use_only_public_names(root: Path) -> list[str]:
-    """Adapters import only public names of streammesh, and read no private attributes of other objects."""
+    """Adapters import only public names of streammesh, and use a framework's private attributes in one file."""
     public = {f"streammesh.{name}" for name in exported(root)}
     violations = []
     for path, name in sources(root, "streammesh/integrations"):
@@ -236,6 +236,7 @@ def adapters_use_only_public_names(root: Path) -> list[str]:
             f"{name}:{node.lineno}: {node.attr} is private"
             for node in nodes(tree)
             if isinstance(node, ast.Attribute)
+            and path.stem != "private_api"
             and re.match(r"_[^_]", node.attr)
             and ast.unparse(node.value) not in ("self", "cls", "super()")
         ]

@@ -6,6 +6,7 @@ For speed, each page runs in this process. Agents and web applications serve in 
 
 from __future__ import annotations
 
+import gc
 import io
 import runpy
 import shlex
@@ -32,7 +33,7 @@ from streammesh.cli import run
 from streammesh.cli.app_loader import find_agent
 from streammesh.sync import Mesh
 from streammesh.testing import sync_working
-from tests.docs.test_pages import HOWTOS, Page, save, type_into, typed
+from tests.docs.test_pages import HOWTOS, ROOT, Page, save, type_into, typed
 from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
 
@@ -42,7 +43,8 @@ SMALLER = {"20000": "200", "19999": "199"}
 class OneProcess:
     """Types lines into this process; the modules of the page are in its folder."""
 
-    def __init__(self, mesh: Mesh, port: int) -> None:
+    def __init__(self, mesh: Mesh, port: int, replay_every_step: bool = False) -> None:
+        self._replay_every_step = replay_every_step
         self._mesh = mesh
         self._port = port
         self._serving = ExitStack()
@@ -66,7 +68,7 @@ class OneProcess:
         agents = [copy(find_agent(told.app)) for _ in range(told.agents)]
         for agent in agents:
             agent.lease = 2.0
-        self._serving.enter_context(sync_working(self._mesh, *agents))
+        self._serving.enter_context(sync_working(self._mesh, *agents, replay_every_step=self._replay_every_step))
 
     def _serve_asgi(self, app: Any) -> None:
         server = uvicorn.Server(uvicorn.Config(app, port=self._port, log_level="warning"))
@@ -87,7 +89,7 @@ class OneProcess:
         program, *words = shlex.split(command, comments=True)
         if words[:2] == ["inbox", "answer"]:
             # A person answers what was asked.
-            eventually_sync(lambda: any(question.id == words[2] for question in self._mesh.inbox.questions()))
+            eventually_sync(lambda: any(words[2] in (asked.id, asked.run) for asked in self._mesh.inbox.questions()))
         out = io.StringIO()
         with redirect_stdout(out), redirect_stderr(out):
             code = PROGRAMS[program](words)
@@ -159,6 +161,21 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace:
 
 @pytest.mark.parametrize("page", HOWTOS, ids=str)
 def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path, url: str, namespace: str) -> None:
+    follow(page, folder, url, namespace)
+
+
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")
+@pytest.mark.parametrize("name", ["pydantic-ai", "openai-agents", "llm-recipes", "langgraph", "writing-an-adapter"])
+def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, folder, url, namespace, monkeypatch):
+    # One guide turns tracing off for the whole process.
+    monkeypatch.setattr("agents.set_tracing_disabled", bool)
+    import_module("agents").set_trace_processors([])
+    follow(Page(ROOT / "docs" / "integrations" / f"{name}.md"), folder, url, namespace, replay_every_step=True)
+    gc.collect()
+
+
+def follow(page: Page, folder: Path, url: str, namespace: str, *, replay_every_step: bool = False) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     text = page.text
@@ -169,7 +186,7 @@ def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path,
     known = set(sys.modules)
     try:
         with Mesh.connect(url, namespace=namespace) as mesh:
-            wrong = type_into(OneProcess(mesh, port), typed(found))
+            wrong = type_into(OneProcess(mesh, port, replay_every_step), typed(found))
     finally:
         for name in set(sys.modules) - known:
             if str(getattr(sys.modules[name], "__file__", "")).startswith(str(folder)):

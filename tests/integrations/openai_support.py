@@ -33,6 +33,12 @@ def outputs(request: dict[str, Any]) -> list[Any]:
     return [item["output"] for item in request["input"] if item.get("type") == "function_call_output"]
 
 
+def serialized(result: agents.RunResult) -> dict[str, Any]:
+    usage = agents.usage.serialize_usage(result.context_wrapper.usage)
+    responses = [response.to_input_items() for response in result.raw_responses]
+    return {"output": result.final_output, "messages": result.to_input_list(), "responses": responses, "usage": usage}
+
+
 class Provider:
     """Answers Responses API requests from ``script``: a list of turns, or a function of the request."""
 

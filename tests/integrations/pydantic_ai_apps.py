@@ -47,6 +47,24 @@ def scripted(*turns: list[Call], on_request: Callable[..., object] = lambda *_: 
     return FunctionModel(respond)
 
 
+def serialized(result: pydantic_ai.AgentRunResult[Any]) -> dict[str, Any]:
+    """Return a result as JSON, with its output, messages, usage and IDs."""
+    return pydantic.TypeAdapter(pydantic_ai.AgentRunResult[Any]).dump_python(result, mode="json")
+
+
+def durable(model: Any, *tools: Any, name: str = "support", capabilities: Any = (), **options: Any) -> Any:
+    """An LLM agent with ``MeshDurability(**options)``."""
+    capabilities = [*capabilities, MeshDurability(**options)]
+    return pydantic_ai.Agent(model, name=name, tools=tools, capabilities=capabilities, defer_model_check=True)
+
+
+def flow_of(llm: pydantic_ai.Agent[Any, Any]) -> Callable[[Run], Any]:
+    async def flow(run: Run) -> dict[str, Any]:
+        return serialized(await llm.run("help"))
+
+    return flow
+
+
 def hosting(llm: pydantic_ai.Agent[Any, Any], agent: Agent | None = None) -> Agent:
     """An agent whose workflow "ticket" runs ``llm``."""
     agent = agent or Agent("host")

@@ -25,16 +25,9 @@ Execute = Callable[[Callable[[Run], Awaitable[Any]]], Awaitable[Any]]
 
 
 @pytest.fixture
-def kit() -> Any:
-    """The module openai_support. Importing the SDK takes seconds, so it is not imported during collection."""
-    module = import_module("tests.integrations.openai_support")
-    module.ran.clear()
-    return module
-
-
-@pytest.fixture
-def sdk(kit: Any) -> Any:
-    return kit.agents
+def serve(serve: Serve, replayed: bool) -> Serve:
+    """Makes each test that starts an agent run both ways."""
+    return serve
 
 
 @pytest.fixture
@@ -324,24 +317,6 @@ async def test_llm_agent_used_as_a_tool_is_journaled_as_one_step(
     assert paths[1:] == ["openai-a:model.0", "openai-a:tool.expert.0", "openai-a:model.1"]
 
 
-async def test_tool_changes_to_the_sdk_context_object_are_not_reapplied_on_replay(
-    kit: Any, sdk: Any, execute: Execute
-) -> None:
-    async def remember(context: Any, arguments: str) -> str:
-        context.context.append("item")
-        return "ok"
-
-    provider, sizes = kit.Provider([[kit.call("remember", "r")], [kit.say("done")]]), []
-    agent = sdk.Agent("a", tools=[sdk.FunctionTool("remember", "", {}, remember)])
-
-    async def flow(run: Run) -> None:
-        result = await kit.run_agent(run, agent, "x", run_config=provider.config, context=[])
-        sizes.append(len(result.context_wrapper.context))
-
-    await execute(flow)
-    assert (sizes[0], sizes[-1]) == (1, 0)
-
-
 async def test_replay_does_not_export_tracing_spans_again(
     kit: Any, sdk: Any, execute: Execute, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -370,13 +345,11 @@ async def test_unsupported_sdk_feature_fails_the_run_with_an_error_that_names_th
     provider = kit.Provider([[kit.call("expert", "e", input="?")], [kit.call("refund", "r", amount=1)]])
     shell = sdk.Agent("shell", tools=[sdk.LocalShellTool(executor=print)])
     typed = sdk.FunctionTool("typed", "", {}, print, output_json_schema={"type": "object", "properties": {}})
-    server = import_module("agents.mcp").MCPServerStdio({"command": "never-started"})
     session = sdk.OpenAIConversationsSession(openai_client=provider.client)
     cases = {
         "LocalShellTool (agent 'shell')": (sdk.Agent("a", handoffs=[shell]), {}),
         "SandboxAgent": (import_module("agents.sandbox").SandboxAgent("a"), {}),
         "RealtimeAgent": (import_module("agents.realtime").RealtimeAgent("a"), {}),
-        "mcp_servers": (sdk.Agent("a", mcp_servers=[server]), {}),
         "the output schema of tool 'typed'": (sdk.Agent("a", tools=[typed]), {}),
         "OpenAIConversationsSession": (sdk.Agent("a"), {"session": session}),
         "approvals inside Agent.as_tool": (

@@ -1,0 +1,1 @@
+"""The parts that the adapters for LLM frameworks share. Nothing here imports a framework."""

@@ -1,0 +1,56 @@
+"""Presents a mesh capability to a framework as a tool function."""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections.abc import Container, Mapping
+from typing import Any
+
+from streammesh import TaskContext, injected
+from streammesh.errors import ConfigError
+
+
+class MeshTool:
+    """A capability whose payload comes from the model, except for the fields in ``bind``."""
+
+    def __init__(self, capability: Any, bind: Mapping[str, Any] | None) -> None:
+        if not hasattr(capability, "with_options"):
+            raise ConfigError(
+                "as_tool takes a function declared with @agent.capability or @remote_capability, got "
+                f"{capability!r:.80}"
+            )
+        self.capability, self._bind = capability, dict(bind or {})
+        hints = typing.get_type_hints(capability, include_extras=True)
+        self._parameters = {
+            name: parameter.replace(kind=parameter.KEYWORD_ONLY, annotation=hints.get(name, Any))
+            for name, parameter in inspect.signature(capability).parameters.items()
+            if TaskContext not in (hints.get(name), *typing.get_args(hints.get(name)))
+            and parameter.default is not injected
+            and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        }
+        for name, source in self._bind.items():
+            if name not in self._parameters:
+                raise ConfigError(
+                    f"as_tool cannot bind {name!r}, because {capability.__name__} has no such parameter; choose from: "
+                    f"{', '.join(self._parameters) or 'none'}"
+                )
+            if not callable(source) or inspect.iscoroutinefunction(source):
+                raise ConfigError(
+                    f"as_tool cannot bind {name!r} to a {type(source).__name__}; pass a plain function of the tool's "
+                    "context, such as a lambda"
+                )
+
+    def describe(self, function: Any, context_type: Any) -> None:
+        """Give ``function(context, /, **fields)`` the name, docstring and parameters that the model should see."""
+        context = inspect.Parameter("_context", inspect.Parameter.POSITIONAL_ONLY, annotation=context_type)
+        parameters = [context, *(parameter for name, parameter in self._parameters.items() if name not in self._bind)]
+        function.__name__ = function.__qualname__ = self.capability.__name__
+        function.__doc__ = self.capability.__doc__
+        function.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+        function.__signature__ = inspect.Signature(parameters)
+
+    def payload(self, context: Any, fields: Mapping[str, Any], sent: Container[str]) -> dict[str, Any]:
+        """Return the task's payload. It omits the defaults that the model has not ``sent``, so that they can change."""
+        own = {name: value for name, value in fields.items() if name in sent or value != self._parameters[name].default}
+        return own | {name: source(context) for name, source in self._bind.items()}

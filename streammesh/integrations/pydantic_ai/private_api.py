@@ -1,0 +1,80 @@
+"""Everything that the adapter reads or replaces in Pydantic AI for lack of a public hook.
+
+The adapter's tests cover each use, so a release of the framework that changes one fails them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
+from typing import Any
+
+from pydantic_ai import RunContext, _utils
+from pydantic_ai.capabilities import ModelFallback, RetryOnModelErrors
+from pydantic_ai.durable_exec import _model_error_codec
+from pydantic_ai.models import Model
+
+decode_model_error = _model_error_codec.decode_model_error
+encode_model_error = _model_error_codec.encode_model_error
+override_now_utc = _utils.override_now_utc
+
+#: The agent's attributes for ``max_concurrency`` and ``max_tool_concurrency``.
+RUN_LIMITER, TOOL_LIMITER = "_concurrency_limiter", "_max_tool_concurrency"
+
+
+def max_queued(limiter: Any) -> int | None:
+    """Return the queue limit of a ``ConcurrencyLimiter``."""
+    return getattr(limiter, "_max_queued", None)
+
+
+def override_variables(agent: Any) -> dict[str, ContextVar[Any]]:
+    """Return the variables that ``agent.override`` sets, by attribute name."""
+    attributes = vars(agent).items()
+    return {name: value for name, value in attributes if name.startswith("_override_") and type(value) is ContextVar}
+
+
+def overriding_model(agent: Any) -> Any:
+    """Return the model of the active ``agent.override``, or None."""
+    return override.value if agent is not None and (override := agent._override_model.get()) else None
+
+
+def sent_arguments(ctx: RunContext[Any]) -> dict[str, Any]:
+    """Return the arguments of the current tool call as the model has sent them."""
+    return ctx._tool_call.args_as_dict() if ctx._tool_call is not None else {}
+
+
+def can_turn_off_retries(model: Model) -> bool:
+    """Return whether the model accepts the setting ``max_retries``."""
+    return "max_retries" not in model._unsupported_settings()
+
+
+async def handles_model_error(capability: Any, error: Exception) -> bool:
+    """Return whether a capability is responsible for the next attempt after ``error``."""
+    if isinstance(capability, ModelFallback):
+        has_more = capability.passes > 1 or not all(map(capability._already_attempted, capability._remaining))
+        return has_more and await capability._predicates.matches(error)
+    return isinstance(capability, RetryOnModelErrors) and await capability._predicates.matches(error)
+
+
+def wrap_output_functions(agent: Any, wrap: Callable[[Any, Any], Any]) -> None:
+    """Replace each call of an output function, even of one for a single run, by ``wrap(function, call)``."""
+    if "_prepare_output_schema" in vars(agent):
+        return
+    prepare = agent._prepare_output_schema
+
+    def prepare_wrapped(*args: Any, **kwargs: Any) -> Any:
+        output = prepare(*args, **kwargs)
+        tools = output.toolset.processors.values() if output.toolset else ()
+        for schema in _function_schemas([output.text_processor, *tools]):
+            if "call" not in vars(schema):
+                schema.call = wrap(schema.function, schema.call)
+        return output
+
+    agent._prepare_output_schema = prepare_wrapped
+
+
+def _function_schemas(processors: list[Any]) -> Iterator[Any]:
+    for processor in processors:
+        if (schema := getattr(processor, "_function_schema", None)) is not None:
+            yield schema
+        yield from _function_schemas([*getattr(processor, "_processors", {}).values()])
