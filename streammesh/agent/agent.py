@@ -257,7 +257,7 @@ class Agent:
     ) -> None:
         """Declare a concurrency or rate limit that applies across all agents in the mesh.
 
-        Apply it to a capability by name:
+        Apply it to a capability or a workflow by name:
 
             agent.limit("weather-api", concurrency=5, rate=(500, 60))
 
@@ -273,6 +273,8 @@ class Agent:
         - ``strict``: run one task per key at a time in enqueue order, even across retries and crashes.
         - ``on_dead``: with ``"stop"``, a dead letter blocks the later tasks of its key until you retry or skip it.
 
+        On a workflow, the limit counts open runs, and cannot have ``rate`` or ``on_dead``.
+
         The mesh uses the most recent declaration. Operators can override it with ``streammesh limits set``. Raises
         `ConfigError` for an invalid option or a duplicate name.
         """
@@ -287,7 +289,11 @@ class Agent:
         The options are those of `capability`. The capability lasts until the agent stops, and a later `serve` does not
         offer it. Raises `ConfigError` if the agent is not running or already offers the capability.
         """
-        await self._offered().announce(Handler.make(capability, function, **given))
+        from streammesh.agent.workflow_limits import check_unshared
+
+        offered, handler = self._offered(), Handler.make(capability, function, **given)
+        check_unshared(self.workflows.values(), [handler])
+        await offered.announce(handler)
 
     async def withdraw(self, capability: str) -> None:
         """Remove a capability from the running agent, and return once its tasks have finished and the registry shows
@@ -389,7 +395,13 @@ class Agent:
         self.capability(capability or function, **options)(work)
 
     def workflow(
-        self, name: str, *, version: int = 1, retention: float | timedelta = RUN_RETENTION, archive: bool = True
+        self,
+        name: str,
+        *,
+        version: int = 1,
+        retention: float | timedelta = RUN_RETENTION,
+        archive: bool = True,
+        limits: Iterable[str] = (),
     ) -> WorkflowDecorator:
         """Declare the decorated ``async def f(run: Run, **input)`` as the workflow ``name``.
 
@@ -401,6 +413,7 @@ class Agent:
         - ``retention``: how long a finished run is kept, including its journal and ID, in seconds or as a
           ``timedelta``. The default is one week. `Mesh.start` can override it for a single run.
         - ``archive``: False keeps the runs of this workflow version out of the mesh's archive.
+        - ``limits``: the names of concurrency limits (see `limit`). A run holds a slot of each until it ends.
 
         Raises `ConfigError` for an invalid option or function, or if the version is already declared.
         """
@@ -409,7 +422,7 @@ class Agent:
         check_decorator("workflow", name)
 
         def declared(function: Any) -> Any:
-            workflow = Workflow.make(name, version, function, retention, archive)
+            workflow = Workflow.make(name, version, function, retention, archive, limits)
             if workflow.stream in self.workflows:
                 raise ConfigError(
                     f"agent {self.name!r} already has version {version} of workflow {name!r}; pass a different version="

@@ -36,6 +36,7 @@ from streammesh.agent.runs.run_executor import RunExecutor, RunMemory
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
 from streammesh.agent.tasks.task_executor import TaskExecutor
 from streammesh.agent.tasks.task_handover import TaskHandover
+from streammesh.agent.workflow_limits import check_unshared
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around
@@ -43,7 +44,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Lifespan, Resources
 from streammesh.handlers.thread_hooks import check_importable
 from streammesh.isolation.process_pool import Workers
-from streammesh.limits.limit import Limit, gates_word
+from streammesh.limits.limit import Limit, gates_word, run_gates
 from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
@@ -105,6 +106,9 @@ class Declared:
             )
         for handler in self.handlers.values():
             gates_word(handler.capability, handler.limits, handler.fair, self.limits)
+        for workflow in self.workflows.values():
+            run_gates(workflow.name, workflow.limits, self.limits)
+        check_unshared(self.workflows.values(), self.handlers.values())
 
 
 @dataclass(frozen=True, slots=True)

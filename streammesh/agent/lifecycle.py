@@ -26,6 +26,7 @@ from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal
 from streammesh.agent.loop_restarts import run_supervised
+from streammesh.agent.workflow_limits import WorkflowLimits
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
@@ -323,6 +324,7 @@ class AgentRuntime:
     async def _declare(self, parts: Parts) -> None:
         """Store the agent's limits, capability descriptions and schedules in the mesh."""
         await parts.offered.limit(*self._declared.handlers.values())
+        await WorkflowLimits(self._mesh, self._declared.workflows, self._declared.limits).declare()
         await parts.offered.describe(self._declared.workflows.values())
         for schedule in self._declared.schedules.values():
             await schedule.put(self._mesh, self._declared.name)

@@ -12,10 +12,11 @@ import time
 from collections.abc import Sequence
 
 from streammesh.agent.assembly import Declared
+from streammesh.agent.workflow_limits import WorkflowLimits
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ScheduleNotFound
 from streammesh.limits.limit import Limit, gates_word
-from streammesh.limits.limit_store import LimitState
+from streammesh.limits.limit_store import declared_as
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.text.printable import logger
 
@@ -24,6 +25,8 @@ TICK = 1.0
 #: Seconds after a membership change until a second check, which undoes a write that raced with an agent's start. A
 #: schedule must be undeclared for this long before it is reported, so that a restart causes no warning.
 SETTLE = 5.0
+#: Seconds between checks that the overrides of limits on runs have reached all shards.
+COPY_INTERVAL = 10.0
 
 _log = logger("streammesh.agent")
 
@@ -35,6 +38,7 @@ class LiveDeclarations:
         self._mesh = mesh
         self._me = me
         self._declared = declared
+        self._run_limits = WorkflowLimits(mesh, declared.workflows, declared.limits)
         #: Newer agents -> the schedules that they declare, which never change.
         self._schedules_of: dict[str, list[str]] = {}
         #: Schedules that no live agent declares -> when that was first seen (monotonic).
@@ -43,7 +47,7 @@ class LiveDeclarations:
 
     async def loop(self) -> None:
         """Check after each membership change, and once more when the membership has settled."""
-        checked, again = "", float("inf")
+        checked, again, copied = "", float("inf"), time.monotonic()
         while True:
             await asyncio.sleep(TICK)
             cursor = self._mesh.roster.cursor
@@ -51,6 +55,9 @@ class LiveDeclarations:
                 await self._check()
                 pending = cursor != checked or self._undeclared.keys() - self._reported
                 checked, again = cursor, time.monotonic() + SETTLE if pending else float("inf")
+            if time.monotonic() - copied >= COPY_INTERVAL:
+                copied = time.monotonic()
+                await self._run_limits.copy_overrides()
 
     async def _check(self) -> None:
         mesh = self._mesh
@@ -64,6 +71,11 @@ class LiveDeclarations:
                 _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
             for name in await self._own_schedules():
                 await self._restore_schedule(name)
+        if any(await self._run_limits.changed()):
+            await mesh.roster.look()
+            newer = self._newer()
+            if newer is not None and (restored := await self._run_limits.restore(peer.id for peer in newer)):
+                _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(restored))
         if self._newer() == []:
             await self._report_undeclared(await mesh.registry.agents())
         else:
@@ -91,7 +103,7 @@ class LiveDeclarations:
         for name in sorted({name for handler in handlers for name in handler.limits}):
             stored = await mesh.limits.get(name)
             # An agent declares exactly the limits that its capabilities name.
-            if stored and offered_by_newer.isdisjoint(stored.capabilities) and not _same(stored, limits[name]):
+            if stored and offered_by_newer.isdisjoint(stored.capabilities) and not declared_as(stored, limits[name]):
                 changed.append(limits[name])
         stored_gates = await mesh.store.command("HMGET", mesh.keys.gated, *(handler.capability for handler in handlers))
         gates = {}
@@ -139,9 +151,3 @@ class LiveDeclarations:
                     f"run: streammesh schedule rm {schedule.name}"
                 )
                 _log.warning("agent=%s %s", self._me, message)
-
-
-def _same(stored: LimitState, limit: Limit) -> bool:
-    """Return whether ``stored`` was declared as ``limit``, ignoring operator overrides."""
-    declared = (",".join(limit.args()[1:5]), limit.each, limit.strict, limit.stops)
-    return (stored.declared, stored.each, stored.strict, stored.stops) == declared

@@ -34,8 +34,8 @@ from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import options_among, unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.deduplication import Debounce, Unique
-from streammesh.wire.limit_options import TaskKey
-from streammesh.wire.names import check_id, check_name, known_id, new_id
+from streammesh.wire.limit_options import TaskKey, check_key
+from streammesh.wire.names import check_id, check_name, known_id
 from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, switch, whole
 from streammesh.wire.times import moment, when
 
@@ -393,6 +393,8 @@ class Mesh(Services):
         - ``delay``, ``at``: Start the run after this many seconds, or at this datetime.
         - ``deadline``: When the run is cancelled, in seconds from now or as a datetime.
         - ``headers``: String metadata that `runs` can filter on.
+        - ``key``: The run's key in the workflow's per-key limits. Pass the input as a mapping, or use
+          `with_options`. Among keyword inputs, ``key=`` is an input field like any other.
         - ``retention``: How many seconds the run is kept after it finishes.
         - ``durability``: Overrides the level given to `connect` for this call.
 
@@ -405,6 +407,10 @@ class Mesh(Services):
         - ``"again"``: Start a new run only if the existing run has finished, so that one runs at a time.
         """
         if isinstance(workflow, str):
+            if "key" in fields and (not args or args[0] is None):
+                names = (self._start.__kwdefaults__ or {}).keys() - {"key"}
+                options = {name: fields.pop(name) for name in names & fields.keys()}
+                return await self._start(None, workflow, fields, *args[1:], **options)
             return await self._start(None, workflow, *args, **fields)
         call = given("workflow", workflow, args, fields, self._start)
         return await self._start(call, call.name, call.payload, version=call.version, **call.options)
@@ -426,6 +432,7 @@ class Mesh(Services):
         headers: Mapping[str, str] | None = None,
         retention: float | timedelta | None = None,
         durability: str | None = None,
+        key: TaskKey | None = None,
         **fields: Any,
     ) -> RunHandle[Any]:
         options = {"id": id, "delay": delay, "at": at, "deadline": deadline, "headers": headers, "retention": retention}
@@ -435,7 +442,9 @@ class Mesh(Services):
                 pairs["deadline"] = moment(deadline, "deadline")
             if retention is not None:
                 pairs["retention"] = str(int(seconds(retention, "retention") * 1000))
-            id = check_id(id, "run id") if id is not None else new_id()
+            if key is not None:
+                pairs["key"] = check_key(key)
+            id = self.journal.id_for_key(None if id is None else check_id(id, "run id"), pairs.get("key"))
             created, confirmed = await self.journal.start(
                 workflow,
                 codec.either(input, fields),
@@ -587,7 +596,8 @@ class Mesh(Services):
         - ``missed``: Which missed occurrences to start: ``"latest"``, ``"skip"`` (none) or ``"all"`` (the last 100).
           An occurrence is missed if no agent starts it within a minute, or before the next one is due.
         - ``jitter``: The maximum extra delay in seconds. Every agent computes the same delay for an occurrence.
-        - ``key``, ``cost``, ``unique``, ``debounce``: For tasks only. See `enqueue`.
+        - ``key``: The key of each task or run, for per-key limits.
+        - ``cost``, ``unique``, ``debounce``: For tasks only. See `enqueue`.
 
         The call is atomic and safe to repeat. The handle's ``verdict`` is ``"created"``, ``"changed"`` or
         ``"unchanged"``. Raises `InvalidSchedule` if an option is invalid.

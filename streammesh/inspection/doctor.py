@@ -13,6 +13,7 @@ from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.archive_check import examine_archive
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
+from streammesh.inspection.run_limit_explain import examine_run_limits
 from streammesh.inspection.run_listing import RunListing, RunNumbers
 from streammesh.inspection.server_checks import Finding
 from streammesh.inspection.storage_check import examine_storage
@@ -355,11 +356,11 @@ async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Findi
 
 
 async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
-    """Find limits that are missing or that block tasks indefinitely."""
+    """Find limits that are missing or that block tasks or runs indefinitely."""
     found = []
     states = await Limits(store, keys).all()
     for limit in states:
-        if limit.concurrency == 0:
+        if limit.concurrency == 0 and (limit.capabilities or not limit.workflows):
             text = f"{limit.name} blocks all tasks because {limit.by} set it to 0; {_waiting(limit.waiting, 'task')}"
             cure = f"streammesh limits set {limit.name} --concurrency N, or streammesh limits reset {limit.name}"
             found.append(Finding("limit", "fault" if limit.waiting else "note", text, cure))
@@ -372,6 +373,7 @@ async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
             found.append(Finding("limit", "fault", text, f"restart an agent that offers {capability}"))
         if gates.startswith("line"):
             found += await _starving_keys(store, keys, capability)
+    found += await examine_run_limits(store, keys, states)
     return found or ([Finding("limits", "ok", f"{len(states)} defined, none blocked")] if states else [])
 
 

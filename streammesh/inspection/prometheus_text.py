@@ -205,11 +205,13 @@ def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
 def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:
     known = [({"limit": limit.name}, limit) for limit in limits]
     slots = [(labels, limit.concurrency) for labels, limit in known if limit.concurrency is not None and not limit.each]
-    add("limit_slots", "gauge", "Tasks that may run concurrently.", slots)
-    used = ((labels, len(limit.holders)) for labels, limit in known)
-    add("limit_slots_used", "gauge", "Tasks running under the limit.", used)
+    add("limit_slots", "gauge", "Tasks or runs that may run concurrently.", slots)
+    used = ((labels, len(limit.holders) + limit.runs_holding) for labels, limit in known)
+    add("limit_slots_used", "gauge", "Tasks or runs that hold a slot of the limit.", used)
     waiting = ((labels, limit.waiting) for labels, limit in known)
     add("limit_waiting", "gauge", "Tasks waiting in the capabilities that use the limit.", waiting)
+    runs = ((labels, limit.runs_waiting) for labels, limit in known if limit.workflows)
+    add("limit_runs_waiting", "gauge", "Runs waiting for a slot of the limit.", runs)
     pairs = (({**labels, "capability": name}, 1) for labels, limit in known for name in limit.capabilities)
     add("limit_capability", "gauge", "1 for each capability that uses the limit.", pairs)
 

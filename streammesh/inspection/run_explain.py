@@ -11,6 +11,7 @@ from itertools import groupby
 from streammesh.errors import RunNotFound, TaskNotFound
 from streammesh.inspection.overview import MeshOverview
 from streammesh.inspection.run_history import RunHistory, RunSteps
+from streammesh.inspection.run_limit_explain import explain_wait
 from streammesh.inspection.run_listing import RunListing, offered_by, stream_of
 from streammesh.inspection.run_waits import Wait, in_words, signals_of, waited
 from streammesh.inspection.task_explain import TaskExplainer
@@ -40,7 +41,7 @@ class RunCause:
 
     - An ended run: `finished`, `failed` or `cancelled`.
     - A running run: `running` or `lease_lost`.
-    - A parked run, by what it waits for: `signal`, `call`, `ask`, `timer`, `child`, `idle` or `lost`.
+    - A parked run, by what it waits for: `signal`, `call`, `ask`, `timer`, `child`, `limit`, `idle` or `lost`.
     - A queued run: `soon`, or `nobody` if no live agent has its workflow.
     - A run that needs an operator: `stuck` or `paused`.
     """
@@ -142,6 +143,8 @@ class RunExplainer:
         return ""
 
     async def _parked(self, run: RunSteps, now: int) -> tuple[str, str]:
+        if "waits_for" in run.head.fields:
+            return "limit", await explain_wait(self._store, self._keys, run.head)
         if begins := run.head.fields.get("begins"):
             return "timer", f"starts in {duration(max(0.0, number(begins) - now) / 1000)}"
         if (left := number(run.head.fields.get("retry_at")) - now) > 0:

@@ -210,13 +210,13 @@ class RunListing:
 
     async def with_waits(self, runs: Iterable[RunRecord]) -> list[RunRecord]:
         """Return the records with the fields that `waits_of_head` needs for parked runs."""
-        heads = list(runs)
+        heads, wanted = list(runs), ("open ", "begins", "waits_for")
         parked = [place for place, head in enumerate(heads) if head.fields.get("state") == "parked"]
         for start in range(0, len(parked), PAGE_SIZE):
             batch = parked[start : start + PAGE_SIZE]
             replies = await self._store.commands([("HGETALL", self._keys.run(heads[place].id)) for place in batch])
             for index, reply in zip(batch, replies, strict=True):
-                more = {name: text for name, text in fields_of(reply).items() if name.startswith(("open ", "begins"))}
+                more = {name: text for name, text in fields_of(reply).items() if name.startswith(wanted)}
                 heads[index] = RunRecord(heads[index].id, {**heads[index].fields, **more})
         return heads
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from streammesh.inspection.run_limit_explain import bucket_in_words
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, number
@@ -44,7 +45,9 @@ def in_order(waits: Iterable[Wait]) -> list[Wait]:
 
 
 def asked_by_code(head: RunRecord, since: float | None = None) -> list[Wait]:
-    """Return the waits that have no journal entry: expected signals, or the line where the run is idle."""
+    """Return the waits that have no journal entry: a limit, expected signals, or the line where the run is idle."""
+    if head.state == "parked" and "waits_for" in head.fields:
+        return [Wait("limit", head.fields["waits_for"], since)]
     if head.state != "parked" or "waits" not in head.fields:
         return []
     waits = codec.decode(head.fields["waits"], what="names of signals")
@@ -98,6 +101,8 @@ def waited(wait: Wait, now: float) -> str:
     match wait.kind:
         case "signal":
             return f"{'' if wait.update else 'signal '}{wait.name}{since}"
+        case "limit":
+            return f"{bucket_in_words(wait.name)}{since}"
         case "timer":
             left = ((wait.due or now) - now) / 1000
             when = f"in {duration(left)}" if left > 0 else f"due {duration(-left)} ago"

@@ -10,7 +10,7 @@ from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import shown
 
-#: Limits per capability. Each one is checked every time a task starts.
+#: Limits per capability or workflow. Each one is checked every time a task or run starts.
 MAX_LIMITS = 4
 
 
@@ -110,18 +110,43 @@ def gates_word(capability: str, names: Iterable[str], fair: bool, declared: Mapp
 
     Raises ConfigError for an undeclared limit.
     """
-    wanted = list(dict.fromkeys(option_checks.several(names, f"capability {capability!r}: limits")))
-    for name in wanted:
-        if name not in declared:
-            raise ConfigError(
-                f"capability {capability!r} names the limit {shown(name)}, which this agent does not declare; call "
-                f"agent.limit({shown(name)}, concurrency=…) before it starts"
-            )
-    if len(wanted) > MAX_LIMITS:
-        raise ConfigError(
-            f"capability {capability!r} has {len(wanted)} limits; the maximum is {MAX_LIMITS}, so remove some from "
-            "limits="
-        )
+    wanted = _named_limits(f"capability {capability!r}", names, declared)
     if not wanted and not fair:
         return ""
     return " ".join(["fair" if fair else "line", *wanted])
+
+
+def run_gates(workflow: str, names: Iterable[str], declared: Mapping[str, Limit], shards: int = 1) -> str:
+    """Encode a workflow's limit names for the scripts. Raises ConfigError for a limit that runs cannot have.
+
+    All runs join their limits in the same order, so they cannot deadlock. Per-key limits come first, so that one key's
+    backlog does not fill a shared limit.
+    """
+    limits = [declared[name] for name in _named_limits(f"workflow {workflow!r}", names, declared)]
+    for limit in limits:
+        problem = f"workflow {workflow!r} cannot use the limit {limit.name!r}"
+        if limit.rate:
+            raise ConfigError(
+                f"{problem}, because rate= applies only to tasks; put the rate on a capability that the workflow calls"
+            )
+        if limit.stops:
+            raise ConfigError(f"{problem}, because on_dead='stop' applies only to tasks; omit on_dead=")
+        if shards > 1 and not limit.each:
+            raise ConfigError(
+                f"{problem}, because runs cannot be counted across the {shards} shards of this mesh; add each='key', "
+                "or use a mesh with one shard"
+            )
+    return " ".join(limit.name for limit in sorted(limits, key=lambda one: (not one.strict, not one.each, one.name)))
+
+
+def _named_limits(owner: str, names: Iterable[str], declared: Mapping[str, Limit]) -> list[str]:
+    wanted = list(dict.fromkeys(option_checks.several(names, f"{owner}: limits")))
+    for name in wanted:
+        if name not in declared:
+            raise ConfigError(
+                f"{owner} names the limit {shown(name)}, which this agent does not declare; call "
+                f"agent.limit({shown(name)}, concurrency=…) before it starts"
+            )
+    if len(wanted) > MAX_LIMITS:
+        raise ConfigError(f"{owner} has {len(wanted)} limits; the maximum is {MAX_LIMITS}, so remove some from limits=")
+    return wanted

@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.limits.limit import Limit, check_rate, usual_burst
+from streammesh.limits.run_limits import RunLimits
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire import option_checks
@@ -31,6 +32,8 @@ class LimitState:
     - ``holders``: The IDs of the tasks that hold a slot.
     - ``waiting``: The number of tasks in the wait queues of the limit's capabilities.
     - ``tokens``: How many tasks the rate allows to start now. None without a rate, or for a per-key limit.
+    - ``workflows``: The workflows that use the limit, as ``name`` or ``name@version``.
+    - ``runs_holding``, ``runs_waiting``: The number of runs that hold a slot, and of runs that wait for one.
     """
 
     name: str
@@ -47,11 +50,14 @@ class LimitState:
     holders: tuple[str, ...]
     waiting: int
     tokens: int | None
+    workflows: tuple[str, ...] = ()
+    runs_holding: int = 0
+    runs_waiting: int = 0
 
     @property
     def full(self) -> bool:
-        """True if the limit may be blocking tasks now. A per-key limit may block only some keys."""
-        used = len(self.holders)
+        """True if the limit may be blocking tasks or runs now. A per-key limit may block only some keys."""
+        used = max(len(self.holders), self.runs_holding)
         return self.tokens == 0 or (self.concurrency is not None and used >= (1 if self.each else self.concurrency))
 
 
@@ -62,6 +68,7 @@ class Limits:
         self._store = store
         self._keys = keys
         self._shard = [keys.prefix()]
+        self._runs = RunLimits(store, keys)
 
     async def declare(self, limits: Iterable[Limit], capabilities: Mapping[str, str]) -> None:
         """Atomically store ``limits`` and each capability's `gates_word`. Operator overrides are kept."""
@@ -81,7 +88,7 @@ class Limits:
         """Return all limits, sorted by name."""
         prefix = self._keys.prefix()
         lanes = [("ZCARD", self._keys.wait("*", lane)) for lane in LANES]
-        (names, replies), (gated, queue_sizes) = await asyncio.gather(
+        (names, replies), (gated, queue_sizes), users = await asyncio.gather(
             self._store.each(
                 ("SMEMBERS", self._keys.limits),
                 ("HGETALL", f"{prefix}limit:*"),
@@ -89,13 +96,21 @@ class Limits:
                 ("PTTL", f"{prefix}rate:*"),
             ),
             self._store.each(("HKEYS", self._keys.gated), *lanes),
+            self._runs.users(),
         )
         waiting = {name: sum(map(whole, sizes)) for name, sizes in zip(gated, queue_sizes, strict=True)}
-        return [
+        states = [
             _state(str(name), fields_of(fields), holders, rate_ttl_ms, waiting)
             for name, (fields, holders, rate_ttl_ms) in sorted(zip(names, replies, strict=True))
             if fields_of(fields)
         ]
+        return [await self._with_runs(state, users) for state in states]
+
+    async def _with_runs(self, state: LimitState, users: Mapping[str, tuple[str, ...]]) -> LimitState:
+        if state.name not in users:
+            return state
+        holding, waiting = await self._runs.usage(state.name)
+        return replace(state, workflows=users[state.name], runs_holding=holding, runs_waiting=waiting)
 
     async def get(self, name: str) -> LimitState | None:
         """Return the limit ``name``, or None if it does not exist."""
@@ -117,7 +132,7 @@ class Limits:
         waiting = Counter[str]()
         for (capability, _), size in zip(queues, sizes, strict=True):
             waiting[capability] += whole(size)
-        return _state(name, fields, holders, rate_ttl_ms, waiting)
+        return await self._with_runs(_state(name, fields, holders, rate_ttl_ms, waiting), await self._runs.users())
 
     async def lines(self, capabilities: Iterable[str]) -> dict[str, tuple[int, int]]:
         """Map each limited capability to its number of waiting tasks and of stream entries that only wake agents."""
@@ -144,9 +159,9 @@ class Limits:
         burst: int | None = None,
         by: str = "client",
     ) -> None:
-        """Override a limit until `reset`. The change applies to the next task that starts.
+        """Override a limit until `reset`. The change applies to the next task or run that starts.
 
-        ``concurrency=0`` stops all tasks from starting. Raises ConfigError.
+        ``concurrency=0`` stops all starts. A limit on runs cannot have a rate. Raises ConfigError.
         """
         pairs: list[Any] = []
         if concurrency is not None:
@@ -159,11 +174,25 @@ class Limits:
             pairs += ("burst", option_checks.whole(burst, "burst", least=1))
         if not pairs:
             raise ConfigError(f"limit {name!r}: nothing to change; pass concurrency=, rate= or burst=")
+        workflows = (await self._runs.users()).get(check_name(name, "limit"))
+        if (
+            workflows
+            and burst is not None
+            and not await self._store.look("HGET", self._keys.limit(name), "capabilities")
+        ):
+            raise ConfigError(
+                f"limit {name!r} applies to the runs of {', '.join(workflows)}, so it cannot have a rate or a burst; "
+                "change its concurrency instead"
+            )
         await self._act(name, "set", check_name(name, "limit"), check_text(by, "by"), *pairs)
+        if workflows:
+            await self._runs.apply([name])
 
     async def reset(self, name: str, *, by: str = "client") -> None:
         """Remove an override and restore the declared values. Raises ConfigError."""
         await self._act(name, "reset", check_name(name, "limit"), check_text(by, "by"))
+        if name in await self._runs.users():
+            await self._runs.apply([name])
 
     async def close(self, name: str, seconds: float, key: str = "") -> bool:
         """Block new starts for ``seconds``, only for ``key`` if the limit is per key.
@@ -204,6 +233,12 @@ class Limits:
             raise ConfigError(f"there is no limit {name!r} (existing limits: {known}); declare it with agent.limit(…)")
         await self._reopen(reply)
         return reply
+
+
+def declared_as(stored: LimitState, limit: Limit) -> bool:
+    """Return whether ``stored`` was declared as ``limit``, ignoring operator overrides."""
+    declared = (",".join(limit.args()[1:5]), limit.each, limit.strict, limit.stops)
+    return (stored.declared, stored.each, stored.strict, stored.stops) == declared
 
 
 def _state(

@@ -2,6 +2,7 @@
 -- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
 -- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
+-- Uses run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
@@ -103,7 +104,7 @@ local function fire(member)
     if head.err or head[1] ~= 'parked' then return false end
     redis.call('ZREM', due, member)
     redis.call('HDEL', TAG .. 'run:' .. name, 'begins')
-    wake(name, head[2], head[3], now, 'parked')
+    wake_in_turn(name, head[2], head[3], now, 'parked')
     return true, true
   end
   if not HANDLED_BY_CALLER[kind] then

@@ -3,7 +3,7 @@
 -- its slots and notifies its waiters. Each run and task is noted in the erasure's hash, so that a repeated erasure
 -- still finds its remaining data.
 -- Uses streams, journal, replies, deadlines, limits, buckets, statistics, tasks, auction_endings, runs, record_index
--- Uses archive_queue, archive_attempts, debounce_order
+-- Uses archive_queue, archive_attempts, debounce_order, run_limits, run_line_checks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 digest of the filter  2 number of headers in the filter, their fields, their values, then five values per
 --      item: kind, ID, life, place and stamp (see erasure.selection.Item). The stamp is '?' if there was no record.
@@ -63,6 +63,9 @@ local function erase_run(id, life)
   local head = fields(soft('HGETALL', key) or {})
   note_run(id, life, id)
   if head.state and index_group(head.state) == 'open' then stop_run(id, head) end
+  -- An earlier release leaves an ended run in its lines.
+  if head.lines then leave_lines(id, now) end
+  if head.key then forget_limit_key(head.key) end
   if head.parent then soft('HDEL', TAG .. 'run:' .. head.parent, 'keeps ' .. id) end
   if head.state then redis.call('DEL', TAG .. 'attached:' .. id) end
   redis.call('DEL', key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id)

@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Terminates, pauses or resumes a run for an operator.
--- Uses streams, list_updates, journal, runs
+-- Uses streams, list_updates, journal, runs, run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 retention ms
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
@@ -45,7 +45,7 @@ elseif action == 'resume' then
     count_run(id, stream, state, 'parked', now)
   else
     redis.call('HDEL', key, 'begins')
-    wake(id, run[3], run[4], now, state)
+    wake_in_turn(id, run[3], run[4], now, state)
   end
 end
 event('run.' .. action, 'run', id, 'msg', 'by ' .. by, 'at', iso(now))

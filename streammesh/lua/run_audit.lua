@@ -1,7 +1,8 @@
 #!lua flags=allow-oom
 -- Scans the next batch of runs for waits that can never end, such as open commands without a target or lost wake-ups.
 -- Repairs each wait or fails its step. Scripts are atomic, so only data loss or manual deletion causes such waits.
--- Uses journal, tasks
+-- Also checks the next lines of limits on runs.
+-- Uses journal, tasks, run_lines, run_limits, run_line_checks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of keys to scan  2 minimum ms since any agent's last scan  3 maximum number of open
 --      commands to check  4.. IDs of the live agents
@@ -9,6 +10,7 @@
 -- Called by runs.lost_waits.LostWaits.repair
 local now = clock()
 local at = iso(now)
+check_lines(tonumber(ARGV[2]), now)
 local sweep_key = TAG .. 'sweep'
 local last = redis.call('HMGET', sweep_key, 'audit', 'audited')
 if last[2] and math.abs(now - (tonumber(last[2]) or 0)) < tonumber(ARGV[2]) then return {} end
@@ -79,8 +81,13 @@ end
 local page = redis.call('SCAN', last[1] or '0', 'MATCH', TAG .. 'run:*', 'COUNT', ARGV[1])
 for _, key in ipairs(page[2]) do
   local id = string.sub(key, #TAG + 5)
-  local run = redis.pcall('HMGET', key, 'state', 'entry', 'agent', 'capability', 'version')
-  if not run.err and run[1] == 'parked' and budget > 0 then
+  local run = redis.pcall('HMGET', key, 'state', 'entry', 'agent', 'capability', 'version', 'waits_for')
+  if not run.err and run[1] == 'parked' and run[6] then
+    if not place_in_line(run[6], id) then
+      reconsider_run(id, now)
+      note_repair(id, 'it was missing from the line of the limit ' .. limit_name_of(run[6]))
+    end
+  elseif not run.err and run[1] == 'parked' and budget > 0 then
     local open = redis.call('HSCAN', key, '0', 'MATCH', 'open *', 'COUNT', text(budget))[2]
     for i = 1, #open, 2 do
       budget = budget - 1

@@ -3,7 +3,7 @@
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- Uses record_index, child_retention, reopened_children
--- Uses gateway_calls, run_statistics
+-- Uses gateway_calls, run_statistics, run_limits
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      the header, the suffix of the last seen record, the value of the next state (for park: the awaited signal names
@@ -21,7 +21,8 @@
 --        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
 --        stop     'task <id>'. Like drop, but the run is notified when the task ends.
 --        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', number of
---          header pairs, those pairs, default bounds
+--          pairs, those pairs, default bounds. The pairs are the headers, and `key` or else `foreign_key` if the
+--          key belongs to another shard.
 --        new_input no arguments. The next `child` effect replaces the input of a child that a retry has reopened.
 --        status   JSON
 --        redis    `after`, the record's digests as JSON members, number of writes, then for each write: argument
@@ -165,7 +166,7 @@ local function replace_token(key, token, former)
 end
 
 -- Applies one effect and returns the ARGV index of the next. `flow` holds the run's hops, bounds and traceparent,
--- followed by its TRACE_HEADERS and its waiters.
+-- followed by its TRACE_HEADERS, its waiters and its key.
 local function apply_effect(id, key, effect_at, flow)
   local effect_type, path, count = ARGV[effect_at], ARGV[effect_at + 1], tonumber(ARGV[effect_at + 2])
   local arg = effect_at + 3
@@ -231,20 +232,24 @@ local function apply_effect(id, key, effect_at, flow)
     local digest, headers_at, default_bounds = ARGV[arg + 6], arg + 7, ARGV[arg + count - 1]
     local child, life = TAG .. 'run:' .. child_id, current_life(id) or ''
     -- A run with this ID is not the requested child if another parent, or an earlier life of this run, started it.
-    local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
+    local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path', 'waits_for') or {'unusable'}
     local child_state, parent, parent_life, paths = existing[1], existing[2], existing[3], existing[4]
     local foreign, former = child_state and parent ~= id, child_state and parent == id and parent_life ~= life
     local unfinished = former and child_state ~= 'succeeded' and child_state ~= 'failed' and child_state ~= 'cancelled'
     local hops = (tonumber(run_hops) or 0) + 1
     local max_hops = tonumber(string.match(bounds or default_bounds, '^%d+'))
-    local refused_input = new_input == path and child_state and not foreign and not former and
+    local foreign_key = ARGV[arg + count - 3] == 'foreign_key' and ARGV[arg + count - 2]
+    local refused_input = new_input == path and child_state and not foreign and not former and not foreign_key and
       not give_new_input(id, arg, now)
+    redis.call('HSET', key, 'open ' .. path, 'child ' .. child_id .. ' ' .. close_policy .. detached)
     local status = refused_input and 'other input or version' or
+      foreign_key and 'unusable key ' .. foreign_key .. ', which belongs to a different shard than the parent; ' ..
+      "start the key with the parent's key or ID and a colon" or
       foreign and 'conflict ' .. child_state or unfinished and 'conflict ' .. child_state ..
       ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
       not child_state and hops > max_hops and 'refused' or
-      start_run(child_id, workflow, version, input, former and 'replace' or 'attach', 0, 0, headers_at, now, digest)
-    redis.call('HSET', key, 'open ' .. path, 'child ' .. child_id .. ' ' .. close_policy .. detached)
+      start_run(child_id, workflow, version, input, former and 'replace' or 'attach', 0, 0, headers_at, now, digest,
+        {key = flow[7], parent = id, path = path})
     local verdict = string.match(status, '^%a+')
     if verdict == 'conflict' or verdict == 'unusable' or verdict == 'other' or verdict == 'refused' then
       local why = verdict == 'refused' and
@@ -271,6 +276,8 @@ local function apply_effect(id, key, effect_at, flow)
       if value then redis.call('HSETNX', child, name, value) end
     end
     if child_state then resume_reopened(id, child_id, now) end
+    -- A detached child that is awaited now may use this run's slots.
+    if existing[5] then reconsider_run(child_id, now) end
     -- A new child is indexed again, now that it has its headers.
     if status == 'ok' then index_run(child_id, now) else notify_parent(child_id, now) end
   elseif effect_type == 'auction' then
@@ -392,7 +399,7 @@ local function commit_item()
     else
       for j = first_record_at, last_record_at do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
-        TRACE_HEADERS[2], 'waiters')
+        TRACE_HEADERS[2], 'waiters', 'key')
       unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
       local progressed = records > 0

@@ -1,6 +1,6 @@
 #!lua
 -- Atomically reopens a failed run and those of its descendants that the client has chosen (see runs/retry_plan.py).
--- Uses journal, limits, chunks, retry_check, reopened_children, gateway_calls
+-- Uses journal, limits, chunks, retry_check, reopened_children, gateway_calls, run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operator name  2 token of this request  3 the runs as JSON, the failed run first. Each has:
 --      id; the expected state and journal length; superseded (journal indexes, ascending); read and number (the
@@ -65,7 +65,9 @@ for n, run in ipairs(runs) do
   redis.call('HDEL', key, 'error', 'error_at', 'error_detail', 'ending', 'finished_at', 'commit', 'reread', 'rested',
     'waits', 'paused', 'begins', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried', 'answered', 'archive',
     'expires')
-  redis.call('HSET', key, 'retried', token, 'committed_at', text(run.read))
+  -- An agent of an earlier release leaves a failed run in its lines.
+  if head.lines then leave_lines(id, now) end
+  redis.call('HSET', key, 'retried', token, 'committed_at', text(run.read), 'turn', head.attempt or '0')
   redis.call('HINCRBY', key, 'retries', 1)
   -- Chunks are numbered by notification (see run_commit), and those numbers are used again.
   local life, emitted = string.match(head.emitted or '', '^(%S+) (%d+)$')
@@ -77,7 +79,7 @@ for n, run in ipairs(runs) do
   else
     redis.call('HDEL', key, 'deadline')
   end
-  if n == 1 then wake(id, head.capability, head.version, now, head.state) else pause_reopened(id, head, now) end
+  if n == 1 then wake_in_turn(id, head.capability, head.version, now, head.state) else pause_reopened(id, head, now) end
   reopen_call(id, head, now)
   event('run.retried', 'run', id, 'workflow', head.capability, 'msg', 'by ' .. by, 'at', at)
 end

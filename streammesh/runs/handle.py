@@ -252,7 +252,7 @@ class RunHandle(Generic[R]):
 
         Raises StepNotFound, which lists the valid paths, RunNotFound or RunConflict.
         """
-        id = new_id() if id is None else check_run_id(id)
+        id = await self._journal.id_for_fork(self.id, None if id is None else check_run_id(id))
         if input is not None and self._call is not None:
             self._call.declaration.payload((), dict(codec.fields_of(input)))
         created = await self._journal.fork(self.id, from_step, id=id, input=input)

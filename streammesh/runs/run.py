@@ -686,11 +686,13 @@ class Run:
           is rejected. With ``wait=False``, the rejection appears in the agent's log and in ``run explain``.
         - ``headers``: add to or override the headers that the child inherits. Pass the input as a mapping, or use
           ``with_options``. Among keyword inputs, ``headers=`` is an input field like any other.
+        - ``key``: replaces the key for per-key limits that the child inherits. Pass it in the same way as ``headers``.
 
+        An awaited child runs within the slots of limits that this run holds.
         When this run continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
         """
         if isinstance(workflow, str):
-            if "headers" in input and (not args or args[0] is None):
+            if ("headers" in input or "key" in input) and (not args or args[0] is None):
                 options = {name: input.pop(name) for name in ("id", "version", "wait", "close") if name in input}
                 return await self._child(workflow, input, **options)
             return await self._child(workflow, *args, **input)
@@ -709,11 +711,13 @@ class Run:
         wait: bool = True,
         close: Close | None = None,
         headers: Mapping[str, str] | None = None,
+        key: TaskKey | None = None,
         **input: Any,
     ) -> Any:
         fields = codec.either(payload, input)
         own_headers = option_checks.sent_headers(headers)
-        pairs = self._with_inherited(own_headers)
+        own_key = gate_pairs(key, None)
+        pairs = (*self._with_inherited(own_headers), *own_key)
         wait = option_checks.switch(wait, "wait")
         if close is None:
             close = "cancel" if wait else "abandon"
@@ -728,32 +732,16 @@ class Run:
         if not wait:
             record["detached"] = close_policy
         body = commands.encode(fields)
-        arguments = partial(payload_digest, fields, id=id, headers=_header_dict(own_headers), version=version - 1)
+        arguments = partial(
+            payload_digest, fields, id=id, headers=_header_dict(own_headers), version=version - 1, key=own_key
+        )
         commands.identify(path, "child", workflow, record, arguments)
         child = record.pop("run", None) or self._child_id(path, retry=record.get("retry", 0))
         # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode(fields, sort=True, limit=codec.MAX_VALUE_BYTES)) if id else ""
-        commands.issue(
-            "child",
-            workflow,
-            {"run": child, **record},
-            Effect(
-                "child",
-                path,
-                (
-                    child,
-                    workflow,
-                    version,
-                    body,
-                    close_policy,
-                    "" if wait else "detached",
-                    digest,
-                    len(pairs) // 2,
-                    *pairs,
-                ),
-            ),
-            path,
-        )
+        terms = (child, workflow, version, body, close_policy, "" if wait else "detached", digest)
+        effect = Effect("child", path, (*terms, len(pairs) // 2, *pairs))
+        commands.issue("child", workflow, {"run": child, **record}, effect, path)
         if not wait:
             return commands.child(path, child)
         return await with_type(commands.outcome(path, (f"child {child} {close_policy}",)))

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 from streammesh.errors import (
     HistoryFull,
+    InvalidName,
     InvalidPayload,
     MeshError,
     PayloadConflict,
@@ -120,6 +121,18 @@ class Journal:
         except Unconfirmed as error:
             return [UnconfirmedReply(reply) for reply in error.written]
         return replies
+
+    def id_for_key(self, id: str | None, key: str | None) -> str:
+        """Return ``id``, or a new run ID in the shard of ``key``. Raises InvalidName if ``id`` is in another shard."""
+        if key is None:
+            return id or new_id()
+        shard = self._keys.shard_of(key)
+        if id is not None and self._keys.shard_of(id) != shard:
+            raise InvalidName(
+                f"run ID {id} is in a different shard than its key {key!r}; omit the ID, or start it with the key and "
+                f"a colon, such as {key}:{id}"
+            )
+        return id or self._keys.new_id(shard)
 
     async def start(
         self,
@@ -243,6 +256,10 @@ class Journal:
         )
         return await self._closed_if_archived(id, reply)
 
+    async def id_for_fork(self, of: str, id: str | None) -> str:
+        """Like `id_for_key`, for a fork, which keeps the key of the run ``of``. Raises RunNotFound."""
+        return self.id_for_key(id, (await self.head(of)).fields.get("key") if self._keys.shards > 1 else None)
+
     async def fork(self, of: str, path: str, *, id: str, input: Mapping[str, Any] | None = None) -> bool:
         """Fork the run ``of`` at ``path`` into the run ``id``. Return False if this fork already exists.
 
@@ -275,7 +292,8 @@ class Journal:
             [id, start["workflow"], start["version"], start.get("generation", ""), of, path, first, len(inherited)]
             + inherited
             + ([] if input is None else ["input", _digest_of(input)])
-            + headers,
+            + headers
+            + (["key", fields["key"]] if "key" in fields else []),
         )
         if reply.startswith("conflict"):
             raise RunConflict(f"run {id} already exists ({reply.partition(' ')[2]}); give the fork a different ID")
@@ -606,6 +624,8 @@ class Journal:
                             at = index[stream] = len(keys)
                         rest = (at, *rest[1:])
                     elif effect.verb == "child":
+                        if rest[-2] == "key" and self._keys.shard_of(str(rest[-1])) != shard:
+                            rest = (*rest[:-2], "foreign_key", rest[-1])
                         rest = (*rest, self.boundaries.for_task())
                     args += (effect.verb, effect.path, len(rest), *rest)
             replies: list[list[str]] = await self._store.run("run_commit", keys, args, self._store.writes)

@@ -59,6 +59,8 @@ class Workflow:
     retention: float = RUN_RETENTION
     #: Whether finished runs are written to the archive, if the mesh has one.
     archive: bool = True
+    #: The names of the limits in which each run holds a slot.
+    limits: tuple[str, ...] = ()
 
     @staticmethod
     def make(
@@ -67,12 +69,14 @@ class Workflow:
         function: Callable[..., Any],
         retention: float | timedelta = RUN_RETENTION,
         archive: bool = True,
+        limits: Iterable[str] = (),
     ) -> Workflow:
         """Check a workflow when it is declared. Raises ConfigError."""
         name = check_name(name, "workflow")
         version = option_checks.whole(version, f"workflow {name!r}: version", least=1)
         retention = option_checks.seconds(retention, f"workflow {name!r}: retention")
         archive = option_checks.switch(archive, f"workflow {name!r}: archive")
+        limits = tuple(check_name(one, "limit") for one in option_checks.several(limits, f"workflow {name!r}: limits"))
         check_function(f"workflow {name!r}", function)
         if not inspect.iscoroutinefunction(function):
             raise ConfigError(
@@ -99,7 +103,7 @@ class Workflow:
                     "the input is validated again whenever the run resumes, and may no longer be valid by then. "
                     "Annotate the parameter with datetime, date or Path, and check the value before you start the run"
                 )
-        return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive)
+        return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive, limits)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
         """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""

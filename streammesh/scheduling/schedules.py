@@ -177,6 +177,11 @@ class Schedules:
                 f"the unique key {dedup.key!r} belongs to a different shard than the schedule {name}, but both must "
                 f"be in the same shard; use the key {name!r}, or a key that starts with '{name}:'"
             )
+        if task is None and options["key"] and self._keys.shard_of(options["key"]) != self._keys.shard_of(name):
+            raise InvalidSchedule(
+                f"the key {options['key']!r} belongs to a different shard than the schedule {name}, but its runs must "
+                f"be in the shard of both; use the key {name!r}, or a key that starts with '{name}:'"
+            )
         now, stored = await self._read_fields(name)
         # An interval restarts only if its length changes.
         anchor = whole(stored.get("anchor")) if whole(stored.get("every")) * 1000 == recurrence.every else 0
@@ -406,8 +411,8 @@ def task_options(
     fields = dict.fromkeys(("key", "cost", "unique", "debounce"), "")
     if key is None and cost is None and unique is None and debounce is None:
         return fields, None
-    if task is None:
-        raise InvalidSchedule("key=, cost=, unique= and debounce= apply only to task=; omit them for a workflow")
+    if task is None and not (cost is None and unique is None and debounce is None):
+        raise InvalidSchedule("cost=, unique= and debounce= apply only to task=; omit them for a workflow")
     gates = gate_pairs(key, cost)
     fields |= zip(gates[::2], gates[1::2], strict=True)
     if unique is None and debounce is None:

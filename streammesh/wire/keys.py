@@ -56,6 +56,12 @@ and build the same names.
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
+    {mesh}:started:~limit:workflows HASH   workflow -> the names of its limits, in the order in which a run joins them
+    {mesh}:started:~limit:line:<bucket> ZSET  run -> arrival number, negative if it holds a slot of `<limit>[:<key>]`
+    {mesh}:started:~limit:lines    ZSET    the buckets that have a line, sorted by name
+    {mesh}:started:~limit:runs:<limit> ZSET  `<run> <bucket>` -> ms since which it waits; negative if it holds a slot
+    {mesh}:started:~limit:backlog  HASH    workflow that has just got limits -> the last wake-up that was lined up
+    {mesh}:started:~limit:state    HASH    the last arrival number, and the progress of the checks of the lines
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
     {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs and other run metrics
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
@@ -71,7 +77,7 @@ and build the same names.
     {mesh}:history:<capability>    HASH    agent name -> the outcomes of the work that it won; TTL
     {mesh}:gated                   HASH    capability -> its order (line or fair) and the names of its limits
     {mesh}:limits                  SET     names of the limits
-    {mesh}:limit:<name>            HASH    a limit as declared in code, and an operator's overrides
+    {mesh}:limit:<name>            HASH    a limit as declared in code, and overrides; copied to all shards for runs
     {mesh}:slots:<limit>           SET     IDs of the tasks running under the limit; per key: `slots:<limit>:<key>`
     {mesh}:rate:<limit>            STRING  ms until which the limit's tokens are spent (also per key); TTL
     {mesh}:rate:~state:<limit>     STRING  the limit's pause, and the queues that share it (also per key); TTL
@@ -251,6 +257,19 @@ class Keys:
 
     def limit(self, name: str) -> str:
         return f"{self.prefix()}limit:{name}"
+
+    def limited_workflows(self, shard: int = 0) -> str:
+        """The keys of limits on runs start with `started:`, so that existing ACL rules cover them."""
+        return self.started("~limit:workflows", shard)
+
+    def limited_runs(self, limit: str, shard: int = 0) -> str:
+        return self.started(f"~limit:runs:{limit}", shard)
+
+    def run_line(self, bucket: str, shard: int = 0) -> str:
+        return self.started(f"~limit:line:{bucket}", shard)
+
+    def halted_runs(self, shard: int = 0) -> str:
+        return f"{self.prefix(shard)}halted-runs"
 
     def slots(self, limit: str) -> str:
         return f"{self.prefix()}slots:{limit}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -45,6 +46,18 @@ def _rate(limit: LimitState) -> str:
     return f"{limit.rate[0]:g} in {limit.rate[1]:g} s" if limit.rate else ""
 
 
+def _in_use(limit: LimitState) -> int:
+    return len(limit.holders) + limit.runs_holding
+
+
+def _waiting(limit: LimitState) -> int:
+    return limit.waiting + limit.runs_waiting
+
+
+def _users(limit: LimitState) -> str:
+    return " ".join([*limit.capabilities, *(f"run:{name}" for name in limit.workflows)])
+
+
 def _json(limit: LimitState) -> dict[str, Any]:
     return {
         "limit": limit.name,
@@ -55,10 +68,11 @@ def _json(limit: LimitState) -> dict[str, Any]:
         "strict": limit.strict,
         "on_dead": "stop" if limit.stops else "next",
         "capabilities": list(limit.capabilities),
+        "workflows": list(limit.workflows),
         "set_by": limit.by or None,
         "set_at": limit.at or None,
-        "in_use": len(limit.holders),
-        "waiting": limit.waiting,
+        "in_use": _in_use(limit),
+        "waiting": _waiting(limit),
     }
 
 
@@ -76,21 +90,24 @@ def _declared(limit: LimitState) -> str:
 
 @command(limits_command, looks=True)
 async def ls(mesh: Mesh, out: Output) -> None:
-    """List all limits with their usage and number of waiting tasks."""
+    """List all limits with their usage and number of waiting tasks or runs.
+
+    The CAPABILITIES column also lists workflows (run:NAME).
+    """
     found = await mesh.limits.all()
     if not out.listed(found, _json, lambda limit: limit.name):
         rows = []
         for limit in found:
             maximum = "-" if limit.concurrency is None else f"{limit.concurrency}{' per key' * limit.each}"
-            used = str(len(limit.holders))
+            used = str(_in_use(limit))
             rows.append(
                 (
                     limit.name,
                     used,
                     maximum,
                     _rate(limit),
-                    str(limit.waiting),
-                    " ".join(limit.capabilities),
+                    str(_waiting(limit)),
+                    _users(limit),
                     _remarks(limit),
                 )
             )
@@ -108,24 +125,41 @@ async def _get(mesh: Mesh, name: str) -> LimitState:
 
 @command(limits_command, looks=True)
 @click.argument("name")
-async def show(mesh: Mesh, out: Output, name: str) -> None:
-    """Show a limit and the tasks that hold it."""
+@click.option("--key", metavar="KEY", help="For a per-key limit on runs: list only this key.")
+async def show(mesh: Mesh, out: Output, name: str, key: str | None) -> None:
+    """Show a limit and the tasks or runs that hold it.
+
+    For a per-key limit on runs, lists up to 20 keys, starting with those whose runs have waited longest.
+    """
+    from streammesh.inspection.run_limit_explain import line_of, lines_of
+    from streammesh.wire.limit_options import check_key
+
     limit = await _get(mesh, name)
+    if key is None:
+        lines = await lines_of(mesh.store, mesh.keys, limit)
+    elif limit.each and limit.workflows:
+        lines = [await line_of(mesh.store, mesh.keys, f"{name}:{check_key(key)}")]
+    else:
+        raise click.UsageError(f"{name} is not a per-key limit on runs; omit --key")
     if out.json:
-        out.object({**_json(limit), "holders": list(limit.holders)})
+        out.object({**_json(limit), "holders": list(limit.holders), "runs": [asdict(line) for line in lines]})
         return
     maximum = "unlimited" if limit.concurrency is None else str(limit.concurrency)
-    out.line(f"{limit.name}: {len(limit.holders)} in use of {maximum}" + (f", {_rate(limit)}" if limit.rate else ""))
+    out.line(f"{limit.name}: {_in_use(limit)} in use of {maximum}" + (f", {_rate(limit)}" if limit.rate else ""))
     if _remarks(limit):
         out.line(_remarks(limit))
-    out.line(f"{limit.waiting} waiting: {' '.join(limit.capabilities) or 'no capability uses this limit'}")
-    for id in limit.holders:
+    out.line(f"{_waiting(limit)} waiting: {_users(limit) or 'no capability or workflow uses this limit'}")
+    for id in (*limit.holders, *(id for line in lines if line.key is None for id in line.holders)):
         out.line(f"  {id}")
+    if rows := [(line.key, str(line.in_use), str(line.waiting), " ".join(line.holders)) for line in lines if line.key]:
+        out.table(("KEY", "IN USE", "WAITING", "HELD BY"), rows, right=["IN USE", "WAITING"])
 
 
 @command(limits_command)
 @click.argument("name")
-@click.option("--concurrency", type=click.IntRange(0), metavar="N", help="Maximum concurrent tasks. 0 blocks all.")
+@click.option(
+    "--concurrency", type=click.IntRange(0), metavar="N", help="Maximum concurrent tasks or runs. 0 blocks all."
+)
 @click.option("--rate", type=_Rate(), metavar="N/TIME", help="Maximum start rate, such as 500/min, 10/s or 100/10s.")
 @click.option(
     "--burst",

@@ -61,6 +61,7 @@ def run_command() -> None:
 @click.option(
     "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header for `run ls --header`. Repeatable."
 )
+@click.option("--key", metavar="KEY", help="Key for the workflow's per-key limits, such as a chat or customer ID.")
 @click.option("--retention", type=DURATION, metavar="DURATION", help="How long to keep the run after it finishes.")
 @click.option("--wait", "waits", is_flag=True, help="Wait for the run to finish and print its result.")
 @click.option(
@@ -79,6 +80,7 @@ async def start(
     delay: float | None,
     deadline: float | datetime | None,
     headers: tuple[str, ...],
+    key: str | None,
     retention: float | None,
     waits: bool,
     timeout: float | None,
@@ -98,6 +100,7 @@ async def start(
         delay=delay,
         deadline=deadline,
         headers=header_pairs(headers),
+        key=key,
         retention=retention,
     )
     if not handle.created:

@@ -15,12 +15,6 @@ local function schedule_check(id, auction, due)
   soft('ZADD', TAG .. 'due', text(at), 'auction ' .. id)
 end
 
-local function split_words(value)
-  local list = {}
-  for word in string.gmatch(value or '', '%S+') do list[#list + 1] = word end
-  return list
-end
-
 -- Extracts the number `name` from the JSON of a bid or of the weights, or returns nil.
 local function number_in(json, name) return tonumber(string.match(json, '"' .. name .. '":([^,}"]+)') or '') end
 

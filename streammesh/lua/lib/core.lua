@@ -71,6 +71,12 @@ local function fields(flat)
   return t
 end
 
+local function split_words(value)
+  local list = {}
+  for word in string.gmatch(value or '', '%S+') do list[#list + 1] = word end
+  return list
+end
+
 -- Returns a record's key. `id` is 'run <id>', 'auction <id>', 'vote <id>', 'update <id>' or a plain task ID.
 local function key_of(id)
   local kind, rest = string.match(id, '^(%l+) (.*)')

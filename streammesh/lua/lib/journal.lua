@@ -120,7 +120,7 @@ end
 local function tell_run(id, path, record, now, target, caller)
   local key = TAG .. 'run:' .. id
   local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins', 'agent',
-    'paused')
+    'paused', 'waits_for')
   local state = run and run[1]
   if not state or state == 'succeeded' then return 'closed' end
   local closed = state == 'failed' or state == 'cancelled'
@@ -132,7 +132,8 @@ local function tell_run(id, path, record, now, target, caller)
   -- The write failed, so the command stays open.
   if not count then return 'closed' end
   if path ~= '' then redis.call('HDEL', key, 'open ' .. path) end
-  if state == 'parked' then
+  -- A run that waits for a limit reads the record when its turn comes.
+  if state == 'parked' and not run[9] then
     if run[6] then
       -- The run has a delayed start.
       if (finite(run[6]) or 0) > now then return 'told', run[5] end

@@ -1,6 +1,6 @@
 -- A retry reopens a failed child in the state 'paused'. The child continues only when its parent asks for it again, so
 -- it runs in its turn, and with the input that the parent gives it now. See runs/engine/earlier_calls.py.
--- Uses journal, list_updates
+-- Uses journal, list_updates, run_limits
 
 local function superseded(record) return (string.gsub(record, '"what": ?"', '"what":"superseded","was":"', 1)) end
 
@@ -20,7 +20,7 @@ local function resume_reopened(parent, id, now)
   local child = redis.call('HMGET', key, 'state', 'capability', 'version')
   if child[1] ~= 'paused' then return end
   redis.call('HDEL', key, 'paused')
-  wake(id, child[2], child[3], now, 'paused')
+  wake_in_turn(id, child[2], child[3], now, 'paused')
 end
 
 -- Gives a paused child another input. The workflow starts again, and its earlier results go to equal calls. `headers`

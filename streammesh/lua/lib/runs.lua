@@ -1,6 +1,6 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
--- Uses run_statistics, child_retention, late_outcomes
+-- Uses run_statistics, child_retention, late_outcomes, run_lines, run_limits
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -48,9 +48,10 @@ end
 
 -- Starts a run. `records_at` and `pairs_at` are ARGV indexes, and each record gets a timestamp. `policy` handles an
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
--- the caller chose the ID, and is '' or nil otherwise.
+-- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
+-- `path`, on which its limits depend.
 local finish_run
-local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest)
+local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive')
   if existing.err then return 'unusable ' .. key end
@@ -101,7 +102,8 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   for j = records_at, records_at + records - 1 do
     append_journal(id, string.sub(ARGV[j], 1, -2) .. ',"at":"' .. at .. '"}')
   end
-  local times, head = {}, {}
+  local times, head, limit_key = {}, {}, origin and origin.key
+  if limit_key then head = {'key', limit_key} end
   if pairs_at > 0 then
     for j = pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at]), 2 do
       local name, value = ARGV[j], ARGV[j + 1]
@@ -110,11 +112,18 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
         times[name] = span and now + tonumber(span) or tonumber(value)
         value = text(times[name])
         if span and name == 'begins' then redis.call('HSET', key, 'delay', span) end
+      elseif name == 'key' then
+        limit_key = value
       end
       head[#head + 1], head[#head + 2] = name, value
     end
   end
   if digest and digest ~= '' then head[#head + 1], head[#head + 2] = 'input', digest end
+  -- Orders the starts of one millisecond, in case the workflow's limits are declared later.
+  if limit_key then head[#head + 1], head[#head + 2] = 'arrival', text(next_arrival()) end
+  if origin and origin.parent and run_gates(stream) then
+    redis.call('HSET', key, 'parent', origin.parent, 'path', origin.path)
+  end
   if #head > 0 then redis.call('HSET', key, unpack(head)) end
   local begins = times.begins
   if times.deadline then soft('ZADD', TAG .. 'due', text(times.deadline), 'end ' .. id) end
@@ -127,7 +136,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     redis.call('HSET', key, 'state', 'parked')
     count_run(id, stream, nil, 'parked', now)
   else
-    wake(id, workflow, version, now)
+    wake_in_turn(id, workflow, version, now)
   end
   return 'ok'
 end
@@ -152,6 +161,22 @@ local function notify_parent(id, now)
     end
   end
   return awaited
+end
+
+-- Requests cancellation of a run. The run ends immediately if none of its code has run, which means that its delayed
+-- start is still ahead, that it waits for a limit, or that it is `late` and no agent has claimed it.
+local function cancel_run(id, by, now, late)
+  local record = '{"what":"cancel","by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}'
+  local head = redis.call('HMGET', TAG .. 'run:' .. id, 'begins', 'agent', 'state', 'capability', 'version', 'entry',
+    'lines')
+  local unclaimed = late and not head[2] and (head[3] == 'queued' or head[3] == 'parked')
+  if unclaimed or (finite(head[1]) or 0) > now or head[7] and is_before_its_turn(id) then
+    if head[3] == 'queued' then ack_and_delete(runs_of(head[4], head[5]), {head[6] or nil}) end
+    append_journal(id, record)
+    finish_run(id, 'cancelled', 'cancelled by ' .. by .. ' before it began', '604800000', now)
+  else
+    tell_run(id, '', record, now)
+  end
 end
 
 -- Cancels the work that an open command started.
@@ -190,6 +215,7 @@ local function release_command(id, path, target, now)
         finish_run(child, 'cancelled', 'terminated with its parent', '604800000', now)
       end
     elseif close ~= 'abandon' then
+      if is_before_its_turn(child) then return cancel_run(child, 'its parent', now) end
       tell_run(child, '', '{"what":"cancel","by":"its parent","at":"' .. iso(now) .. '"}', now)
     end
   end
@@ -278,6 +304,7 @@ finish_run = function(id, state, value, retention_ms, now)
   end
   retain_children(id, head, state == 'succeeded' and 0 or expires, now)
   release_all(id, head, now)
+  if head.lines then leave_lines(id, now) end
   fail_updates(id, head, ' has ended without an answer', {}, now)
   if head.parent and not notify_parent(id, now) and state == 'succeeded' and not head.detached then
     -- The parent's journal does not have this result.
@@ -297,19 +324,4 @@ finish_run = function(id, state, value, retention_ms, now)
   end
   redis.call('PEXPIRE', key, retention_ms)
   redis.call('PEXPIRE', TAG .. 'journal:' .. id, retention_ms)
-end
-
--- Requests cancellation of a run. The run ends immediately if none of its code has run, which means that its delayed
--- start is still ahead, or that it is `late` and no agent has claimed it.
-local function cancel_run(id, by, now, late)
-  local record = '{"what":"cancel","by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}'
-  local head = redis.call('HMGET', TAG .. 'run:' .. id, 'begins', 'agent', 'state', 'capability', 'version', 'entry')
-  local unclaimed = late and not head[2] and (head[3] == 'queued' or head[3] == 'parked')
-  if unclaimed or (finite(head[1]) or 0) > now then
-    if head[3] == 'queued' then ack_and_delete(runs_of(head[4], head[5]), {head[6] or nil}) end
-    append_journal(id, record)
-    finish_run(id, 'cancelled', 'cancelled by ' .. by .. ' before it began', '604800000', now)
-  else
-    tell_run(id, '', record, now)
-  end
 end

@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, journal, tasks, deduplication, runs
+-- Uses streams, journal, tasks, deduplication, runs, run_limits
 
 -- Returns whether the schedule's most recent task or run is unfinished.
 local function last_is_running(schedule)
@@ -15,7 +15,8 @@ end
 local function start_occurrence(name, schedule, id, occurrence, now)
   local at = iso(now)
   if schedule.workflow then
-    local status = start_run(id, schedule.workflow, schedule.version, schedule.input, 'attach', 1, 0, 0, now)
+    local status = start_run(id, schedule.workflow, schedule.version, schedule.input, 'attach', 1, 0, 0, now, nil,
+      {key = schedule.key})
     if string.sub(status, 1, 8) == 'unusable' then return false end
     if status == 'ok' then
       redis.call('HSET', TAG .. 'run:' .. id, 'schedule', name, 'occurrence', occurrence)
@@ -44,7 +45,9 @@ end
 
 -- Cancels the schedule's most recent task or run, which `id` replaces. A run compensates its sagas before it ends.
 local function cancel_last(schedule, id, retention_ms, now)
-  if schedule.workflow then
+  if schedule.workflow and is_before_its_turn(schedule.last) then
+    cancel_run(schedule.last, id .. ', which takes its place', now)
+  elseif schedule.workflow then
     tell_run(schedule.last, '',
       '{"what":"cancel","by":"' .. id .. ', which takes its place","at":"' .. iso(now) .. '"}', now)
   else

@@ -1,4 +1,4 @@
-"""The limits page: usage, blocked tasks, and operator overrides."""
+"""The limits page: usage, blocked tasks and runs, and operator overrides."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.limit_explain import Holder, backlog_of, holders_of
+from streammesh.inspection.run_limit_explain import lines_of
 from streammesh.limits.limit_store import LimitState
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
@@ -29,6 +30,7 @@ async def listing(console: Console, request: Request) -> Response:
         title="Limits",
         limits=limits,
         backlogs={limit.name: backlog for limit, backlog in zip(limits, backlogs, strict=True)},
+        lines={limit.name: await lines_of(mesh.store, mesh.keys, limit) for limit in limits},
         dead={name: [holder for holder in holders if holder.state == "dead"] for name, holders in held.items()},
         command=["limits", "ls"],
         acting=["limits", "set", limits[0].name, "--concurrency", "N"] if limits else (),
