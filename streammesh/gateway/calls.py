@@ -19,6 +19,7 @@ from streammesh.gateway.catalog import Catalog, Exposed
 from streammesh.gateway.offers import Offer
 from streammesh.gateway.quotas import CallerQuotas
 from streammesh.gateway.records import CallRecords
+from streammesh.gateway.run_placement import placed, started_as
 from streammesh.gateway.validation import validate
 from streammesh.gateway.views import CallView, ChunksLost, view_of
 from streammesh.inspection.paging import Page
@@ -124,6 +125,12 @@ class Calls:
         prefix = "t-" if offer.kind == "capability" else "r-"
         return prefix + (secrets.token_hex(16) if key is None else _digest(caller, key))
 
+    async def earlier_id(self, caller: Caller, name: str, key: str | None) -> str:
+        """Return the ID of the call that has used an idempotency key. A run with limits may differ from `call_id`."""
+        id = self.call_id(caller, await self.offer(caller, name), key)
+        with public_errors():
+            return (id.startswith("r-") and await started_as(self.mesh, id)) or id
+
     async def submit(
         self,
         caller: Caller,
@@ -141,10 +148,12 @@ class Calls:
         id, version = self.call_id(caller, exposed, key), exposed.version
         with public_errors():
             await _check(payload, exposed.input, "input")
+            is_task, limit_key = exposed.kind == "capability", self._labels.key(caller, name, payload)
+            if not is_task:
+                id = await placed(self.mesh, id, name, version, limit_key, repeatable=key is not None)
             earlier = await self.records.read(id, caller.name) if key is not None else None
             if earlier is None and quota:
                 await self._quotas.check_call(caller)
-            is_task = exposed.kind == "capability"
             if earlier is not None and not is_task:
                 # A retry must not conflict because a newer version was deployed in between.
                 version = int((await self.mesh.run(id).head()).fields.get("version", 1))
@@ -154,7 +163,7 @@ class Calls:
                 id=id,
                 owner=caller.name,
                 headers={**self._labels.headers(caller, name, payload), **(headers or {})},
-                key=self._labels.key(caller, name, payload),
+                key=limit_key,
                 trace=trace_fields(caller, tracing=self.mesh.spans is not None),
                 retention=self._retention,
                 deadline=TASK_DEADLINE_S if is_task else None,

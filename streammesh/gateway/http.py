@@ -105,7 +105,7 @@ class HttpApi:
             id = (await self._calls.submit(sender, name, {"event": event}, key=key, quota=False)).id
         except KeyConflict:
             # A redelivery may differ in details, such as Stripe's count of pending webhooks.
-            id = self._calls.call_id(sender, await self._calls.offer(sender, name), key)
+            id = await self._calls.earlier_id(sender, name, key)
         return _json({"id": id}, 202)
 
     async def list(self, request: Request) -> Response:
