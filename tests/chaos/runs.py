@@ -1,7 +1,7 @@
 """Chaos runs with ten-step workflows, while agents and Redis are killed, frozen and disconnected.
 
 Start one with `python -m tests.chaos.runs --runs 500 --faults 40 --seed 7`, or call `play` from a test. `workflows.py`
-has the workflows, and `run_checks.py` checks the results.
+has the workflows, and `run_checks.py` checks the results. `limited_runs.py` adds runs with limits.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ import redis
 
 from streammesh import Mesh, MeshError
 from streammesh.inspection.run_statistics import run_totals
-from tests.chaos import faults
+from tests.chaos import faults, limited_runs
 from tests.chaos.history import read_history
 from tests.chaos.run_checks import Judgement, Tale, judge, leftovers, read_runs
 from tests.chaos.stage import NAMESPACE, Stage
 from tests.chaos.workflows import deeds, make_tale
+from tests.limits.chats import lines_left
 
 __all__ = ["Setting", "play"]
 
@@ -114,10 +115,10 @@ class Teller:
     async def once_more(self) -> None:
         """Start and signal everything again: what is known is not new."""
         for one in self._tales:
-            await self._surely(lambda one=one: self._mesh.start("tale", self._input(one), id=one.id))  # type: ignore[misc]
+            await self.surely(lambda one=one: self._mesh.start("tale", self._input(one), id=one.id))  # type: ignore[misc]
             await asyncio.gather(*(self._send(one, number) for number in range(one.words.count("signal"))))
             if one.pause is not None:
-                await self._surely(lambda one=one: self._mesh.run(one.id).resume(by="chaos"))  # type: ignore[misc]
+                await self.surely(lambda one=one: self._mesh.run(one.id).resume(by="chaos"))  # type: ignore[misc]
 
     @staticmethod
     def _input(one: Tale) -> dict[str, object]:
@@ -125,10 +126,10 @@ class Teller:
 
     async def _send(self, one: Tale, number: int) -> None:
         # With an id: however often it is sent, it is one signal.
-        await self._surely(lambda: self._mesh.run(one.id).signal("go", number, id=f"go-{number}"))
+        await self.surely(lambda: self._mesh.run(one.id).signal("go", number, id=f"go-{number}"))
 
     async def _tell(self, one: Tale) -> None:
-        await self._surely(lambda: self._mesh.start("tale", self._input(one), id=one.id))
+        await self.surely(lambda: self._mesh.start("tale", self._input(one), id=one.id))
         self.started += 1
         handle = self._mesh.run(one.id)
         async with asyncio.TaskGroup() as group:
@@ -148,9 +149,9 @@ class Teller:
 
     async def _later(self, seconds: float, act: Callable[[], object]) -> None:
         await asyncio.sleep(seconds)
-        await self._surely(act)
+        await self.surely(act)
 
-    async def _surely(self, act: Callable[[], object]) -> None:
+    async def surely(self, act: Callable[[], object]) -> None:
         while True:
             try:
                 await act()  # type: ignore[misc]
@@ -163,6 +164,8 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
     """Run it, and judge what came of it; the folder keeps everything."""
     began = time.monotonic()
     tales = make_tales(setting)
+    # A server that loses acknowledged starts cannot keep their order.
+    turns = limited_runs.make_turns(setting.seed, setting.runs // 2 if setting.fsync == "always" else 0)
     plan = faults.schedule(setting.seed, setting.faults, setting.agents, setting.shares)
     stage = Stage(
         setting.folder,
@@ -180,7 +183,10 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
                 await asyncio.sleep(0.05)
         async with Mesh.connect(stage.producer.url, namespace=NAMESPACE, patience=0.3, name="teller") as mesh:
             teller = Teller(mesh, tales, setting.faults * GAP * 0.8, setting.seed)
-            telling = asyncio.create_task(teller.run())
+            telling = asyncio.gather(
+                teller.run(),
+                limited_runs.play_turns(mesh, turns, setting.faults * GAP * 0.5, setting.folder, teller.surely),
+            )
             try:
                 async with asyncio.TaskGroup() as group:
                     for number, fault in enumerate(plan, 1):
@@ -205,16 +211,19 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
                 telling.cancel()
                 await asyncio.gather(telling, return_exceptions=True)
         await stage.gone()
-        left = await leftovers(stage.inspector)
+        left = await leftovers(stage.inspector) + await lines_left(stage.inspector)
+        marks = await stage.inspector.store.command("LRANGE", stage.inspector.keys.user("marks"), 0, -1)
         with redis.Redis.from_url(stage.server.url, decode_responses=True) as client:
             found = await asyncio.to_thread(read_runs, client, NAMESPACE)
         totals = await run_totals(stage.inspector.store, stage.inspector.keys)
         await stage.dismiss()
     hits = sum(counts.get("cache_hits", 0) for counts in totals.values())
+    found = [one for one in found if one.head["capability"] not in limited_runs.WORKFLOWS]
     judgement = judge(
         tales, found, deeds(setting.folder), read_history(setting.folder), setting.lease, setting.fsync == "everysec"
     )
     judgement.violations += [f"left over: {one}" for one in left] + stage.surprises
+    judgement.violations += limited_runs.violations(turns, marks)
     if setting.cache and not hits:
         judgement.violations.append("no run continued from the run cache")
     if settled is None:
@@ -227,6 +236,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         ),
         "faults: " + ", ".join(f"{kind} {count}" for kind, count in sorted(stage.done.items())),
         f"run cache hits {hits}",
+        f"limited runs {len(turns)}, at most {max(map(len, limited_runs.in_progress(marks)), default=0)} in progress",
     ]
     return judgement
 

@@ -26,6 +26,7 @@ from streammesh.agent.runs import execution_cache
 from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.errors import StepFailed, StepInDoubt
 from streammesh.runs.workflow import Workflow
+from tests.chaos import limited_runs
 
 __all__ = ["WORKFLOWS", "Deed", "Notebook", "deeds", "make_tale"]
 
@@ -186,6 +187,7 @@ def make_agent(name: str, *, slots: int, lease: float, grace: float, notebook: N
     process = f"{name}-{os.getpid()}"
     for workflow in WORKFLOWS.values():
         agent.workflow(workflow.name)(workflow.function)  # type: ignore[arg-type]
+    limited_runs.declare(agent)
 
     @agent.capability("double")
     async def double(ctx: TaskContext, n: int, ms: int) -> dict[str, Any]:
