@@ -16,6 +16,7 @@ from ops.bench.counts.callgrind import Callgrind, instructions
 from ops.bench.counts.server_counts import ServerCounts
 from ops.bench.process import Server
 from streammesh import Agent, Mesh, Run
+from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.store.server_binary import find_server
 from streammesh.testing import working
 
@@ -41,6 +42,8 @@ async def measure(server: Server, callgrind: Callgrind, keys: int) -> dict[str, 
             await mesh.start("turn", {}, key=f"{key:05}", id=f"{key:05}:{number:02}")
 
         await limited_agent("turn").serve(mesh, burst=True)
+        # The first sweep of a mesh reads every record once, which is not an idle cost.
+        await sweep_indexes(mesh.store, mesh.keys, 0, interval=0)
         for number in range(WAITING_PER_KEY + 1):
             for first in range(0, keys, 100):
                 await asyncio.gather(*(start(key, number) for key in range(first, first + 100)))
