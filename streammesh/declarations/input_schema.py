@@ -31,7 +31,7 @@ def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, An
                     properties[name]["default"] = codec.decode(codec.encode(parameter.default))
     with suppress(Exception):
         # A batch takes the fields of its payload type.
-        properties |= writer.write_resolved(getattr(function, "streammesh_payload_type", Any)).get("properties", {})
+        properties |= writer.write_fields(getattr(function, "streammesh_payload_type", Any)).get("properties", {})
     schema = {
         "type": "object",
         "properties": properties | rest.get("properties", {}),
@@ -44,7 +44,7 @@ def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, An
 def _extra_fields(writer: SchemaWriter, annotation: Any) -> dict[str, Any]:
     """Return the object schema for ``**lines: Line`` or ``**options: Unpack[Options]``."""
     if getattr(get_origin(annotation), "_name", "") == "Unpack":
-        return writer.write_resolved(get_args(annotation)[0])
+        return writer.write_fields(get_args(annotation)[0])
     return writer.write(dict[str, annotation])
 
 

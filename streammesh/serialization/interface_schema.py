@@ -1,6 +1,6 @@
 """Generates the JSON Schemas that agents publish, for every annotation that `value_builders` supports.
 
-An input schema accepts what deserialization accepts, apart from the coercions of Pydantic and of enums.
+An input schema accepts what deserialization accepts, apart from some coercions (see `SchemaWriter.write`).
 An output schema accepts what the codec writes for a value of the annotated type.
 
 Questions use the smaller schemas of `json_schema`. A question has a size limit, so a schema that grew could fail the
@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, Flag
 from functools import partial
 from itertools import count
 from pathlib import PurePath
@@ -33,6 +33,8 @@ from streammesh.serialization.scalar_builders import EXACT_SECONDS
 
 Schema = dict[str, Any]
 
+_STRICT_CONTAINERS = (typing.Annotated, typing.Union, UnionType, list, abc.Sequence)
+
 
 def nullable(schema: Schema) -> Schema:
     """Return a schema that also accepts null."""
@@ -46,6 +48,7 @@ class SchemaWriter:
 
     def __init__(self, *, output: bool = False) -> None:
         self._output = output
+        self._lenient = False
         self._definitions: dict[str, Schema] = {}
         #: The classes and aliases that are being written, and the names of those that contain themselves.
         self._inside: list[Any] = []
@@ -55,9 +58,23 @@ class SchemaWriter:
         """Add the definitions to the top-level schema."""
         return {**root, "$defs": self._definitions} if self._definitions else root
 
-    def write(self, annotation: Any) -> Schema:
-        """Return the schema of an annotation. {} allows any value."""
+    def write(self, annotation: Any, *, lenient: bool = False) -> Schema:
+        """Return the schema of an annotation. {} allows any value.
+
+        No schema describes the coercions of Pydantic and of enums. Callers can rely on them everywhere except in a
+        parameter, a list or a dataclass. In the other, ``lenient`` places, such a type also allows any other value.
+        """
         kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
+        strict = kind in _STRICT_CONTAINERS or (dataclasses.is_dataclass(kind) and not args)
+        outer = self._lenient
+        self._lenient = outer or lenient or not strict
+        try:
+            schema = self._write(annotation, kind, args)
+        finally:
+            self._lenient = outer
+        return _or_coerced(schema) if (outer or lenient) and not self._output and _coerces(kind, args) else schema
+
+    def _write(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Schema:
         if lacks_a_name(annotation) or is_bare_model(kind):
             return {}
         if isinstance(kind, typing.TypeVar):
@@ -65,7 +82,7 @@ class SchemaWriter:
         if kind is typing.Self:
             return self.write(self._inside[-1]) if self._inside else {}
         # The codec writes a value by its runtime type, so markers do not affect a result.
-        if kind is typing.Annotated and not self._output and any(is_pydantic(type(arg)) for arg in args[1:]):
+        if kind is typing.Annotated and not self._output and _coerces(kind, args):
             return self._by_pydantic(annotation)
         if kind is typing.Annotated or builders.is_qualifier(kind):
             return self.write(args[0] if args else Any)
@@ -85,10 +102,14 @@ class SchemaWriter:
             return schema_of(str)
         return schema_of(type(None) if kind is None else annotation)
 
-    def write_resolved(self, annotation: Any) -> Schema:
-        """Return the schema of an annotation itself, and never a reference to it."""
-        schema = self.write(annotation)
-        return self._definitions.get(schema.get("$ref", "").rpartition("/")[2], schema)
+    def write_fields(self, annotation: Any) -> Schema:
+        """Return the object schema of a class whose fields callers pass as parameters."""
+        is_model = _coerces(annotation, ())
+        schema = self.write(annotation, lenient=not is_model)
+        schema = self._definitions.get(schema.get("$ref", "").rpartition("/")[2], schema)
+        if is_model:
+            return {"properties": {name: _or_coerced(field) for name, field in schema.get("properties", {}).items()}}
+        return schema
 
     def _any_of(self, members: tuple[Any, ...]) -> Schema:
         return {"anyOf": [self.write(member) for member in members]}
@@ -197,6 +218,18 @@ class SchemaWriter:
             return self._merged(generate, attempt + 1)
         self._definitions |= added
         return schema
+
+
+def _coerces(kind: Any, args: tuple[Any, ...]) -> bool:
+    if kind is typing.Annotated:
+        return any(is_pydantic(type(arg)) for arg in args[1:])
+    if isinstance(kind, type) and issubclass(kind, Enum):
+        return any("_missing_" in vars(base) for base in kind.__mro__ if base not in (Enum, Flag))
+    return isinstance(kind, type) and is_pydantic(kind)
+
+
+def _or_coerced(schema: Schema) -> Schema:
+    return {"anyOf": [schema, {"description": "A value that converts to the first type."}]}
 
 
 def _positions(items: list[Schema], least: int) -> Schema:

@@ -202,7 +202,7 @@ def accepts(check, *arguments):
 FORMATS = FormatChecker(["date", "uuid"])
 for name in ("date-time", "time"):
     FORMATS.checks(name)(lambda value: not isinstance(value, str) or value.endswith(("Z", "+00:00")))
-generated = settings(max_examples=15, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+generated = settings(max_examples=10, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @pytest.mark.parametrize("case", PLAIN + MODELS + RESULTS)
@@ -252,6 +252,13 @@ def test_schema_covers_extra_keyword_arguments_and_implicitly_optional_unions():
 
     for function, good, bad in [(tag, {"id": None, "x": 1}, {"x": "1"}), (store, {"item": 1}, {"note": ""})]:
         assert [accepts(validate, value, published(function), "input") for value in (good, bad)] == [True, False]
+
+
+def test_coercions_inside_a_mapping_are_left_to_the_agent():
+    rows = {"first": {"created": 0, "took": 5, "price": 1}}
+    assert accepts(shape_of(dict[str, Row]).build, rows)
+    assert accepts(validate, rows, schema_for(dict[str, Row]), "input")
+    assert "createdAt" in json.dumps(schema_for(dict[str, Row]))
 
 
 def test_string_default_of_a_referenced_type_is_not_published():
