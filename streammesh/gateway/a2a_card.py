@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from streammesh.gateway.application import Gateway
 
 _MODES = ("application/json", "text/plain")
-_INTERFACES = (("JSONRPC", "1.0"), ("HTTP+JSON", "1.0"))
+_INTERFACES = (("JSONRPC", "1.0"), ("HTTP+JSON", "1.0"), ("JSONRPC", "0.3"))
 #: A2A requires at least one skill.
 _NO_SKILL = a2a.AgentSkill(
     id="private", name="private", description="Authenticate and get the extended card to see the skills.", tags=["none"]

@@ -22,9 +22,10 @@ from streammesh import Chunk, Restarted
 from streammesh.gateway import a2a_messages as convert
 from streammesh.gateway import push
 from streammesh.gateway.a2a_card import card_for
+from streammesh.gateway.a2a_responses import STATUS_NAMES, exchange
 from streammesh.gateway.attachments import Attachments, PushConfig, digest
 from streammesh.gateway.callers import Caller, caller_of
-from streammesh.gateway.calls import StreamItem
+from streammesh.gateway.calls import StreamItem, public_errors
 from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota, Unavailable, UnknownCall
 from streammesh.gateway.push_guard import PushTargets
@@ -48,13 +49,15 @@ def _protocol_errors(params: Any) -> Iterator[None]:
     """Validate a request and translate errors. The SDK would send the text of any other exception to the caller."""
     try:
         validate_proto_required_fields(params)
-        yield
+        with public_errors():
+            yield
     except errors.A2AError:
         raise
     except UnknownCall:
         raise errors.TaskNotFoundError from None
     except (OverQuota, Unavailable) as error:
-        raise errors.InternalError(message=str(error)) from None
+        exchange.get().error = error
+        raise errors.InternalError(message=str(error), data={"status": STATUS_NAMES[error.status]}) from None
     except CallError as error:
         raise errors.InvalidParamsError(message=str(error)) from None
     except Exception:
@@ -76,9 +79,13 @@ class A2aHandler(RequestHandler):
         request = _request(context)
         with _protocol_errors(params):
             view = await self._accept(params, request)
-            if not (params.configuration.return_immediately or view.final or view.state == "asking"):
-                view = await self._wait(request, view)
-            return await self._task(view, params.configuration)
+            exchange.get().waiting = True
+            # The call has started, so the caller needs its ID even if Redis fails now.
+            with suppress(CallError), public_errors():
+                if not (params.configuration.return_immediately or view.final or view.state == "asking"):
+                    view = await self._wait(request, view)
+                return await self._task(view, params.configuration)
+            return convert.task_of(view)
 
     async def on_message_send_stream(
         self, params: a2a.SendMessageRequest, context: ServerCallContext
@@ -153,7 +160,7 @@ class A2aHandler(RequestHandler):
     ) -> a2a.TaskPushNotificationConfig:
         with _protocol_errors(params):
             await self._configs(params.task_id, context)
-            config = await self._checked_config(params)
+            config = await self._checked_config(params, _request(context))
             await push.register(self._gateway.mesh, params.task_id, config)
             return _shown(params.task_id, config)
 
@@ -193,9 +200,10 @@ class A2aHandler(RequestHandler):
         message, caller = params.message, caller_of(request)
         validate_history_length(params.configuration)
         convert.check_message(message)
+        convert.check_json(params.metadata)
         config = None
         if params.configuration.HasField("task_push_notification_config"):
-            config = await self._checked_config(params.configuration.task_push_notification_config)
+            config = await self._checked_config(params.configuration.task_push_notification_config, request)
         if message.task_id:
             view = await self._answer(params, request)
         else:
@@ -225,6 +233,10 @@ class A2aHandler(RequestHandler):
             raise InvalidInput(
                 "the message's contextId differs from the task's contextId; send the task's contextId, or omit "
                 "contextId"
+            )
+        if view.human:
+            raise errors.UnsupportedOperationError(
+                message="only a person may answer this task's questions, in the application; follow it with GetTask"
             )
         attached = await self._attachments.read(view.id)
         if attached.has_message(message.message_id):
@@ -331,7 +343,11 @@ class A2aHandler(RequestHandler):
         await self._calls.view(caller_of(_request(context)), id)
         return (await self._attachments.read(id)).configs()
 
-    async def _checked_config(self, given: a2a.TaskPushNotificationConfig) -> PushConfig:
+    async def _checked_config(self, given: a2a.TaskPushNotificationConfig, request: Request) -> PushConfig:
+        if (request.headers.get("a2a-version") or "0.3").startswith("0."):
+            raise errors.PushNotificationNotSupportedError(
+                message="push notifications are sent only in the format of A2A 1.0; use a 1.0 client, or poll the task"
+            )
         # An ID derived from the URL makes a repeated request replace its own configuration.
         id, authentication = given.id or digest(given.url), given.authentication
         config = PushConfig(id, given.url, given.token, authentication.scheme, authentication.credentials)

@@ -9,7 +9,7 @@ from typing import Any
 
 from a2a.types import a2a_pb2 as a2a
 from a2a.utils.errors import ContentTypeNotSupportedError
-from google.protobuf.json_format import MessageToDict, ParseDict  # type: ignore[import-untyped]
+from google.protobuf.json_format import Error, MessageToDict, ParseDict  # type: ignore[import-untyped]
 
 from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import InvalidInput
@@ -137,9 +137,14 @@ def check_message(message: a2a.Message) -> None:
         raise InvalidInput("a part of the message is empty; every part needs text or data")
     if kinds - {"text", "data"}:
         raise ContentTypeNotSupportedError(message="file parts are not supported: send the file's URL in a data part")
+    check_json(message)
+
+
+def check_json(value: Any) -> None:
+    """Reject a protobuf value that has no JSON form."""
     try:
-        fits = _fits_protobuf(MessageToDict(message))
-    except (ValueError, TypeError):
+        fits = _fits_protobuf(MessageToDict(value))
+    except (ValueError, TypeError, Error):
         fits = False
     if not fits:
         raise InvalidInput(

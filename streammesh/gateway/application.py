@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 #: Protocol -> the extra that installs it. A2A is last, because one of its routes matches every path.
 PROTOCOLS = {"http": "web", "mcp": "mcp", "a2a": "a2a"}
 #: The keyword arguments that adapters read from `Gateway.options`.
-OPTIONS = ("signals", "hooks", "push_to")
+OPTIONS = ("signals", "hooks", "push_to", "pending_after")
 HEALTH_TIMEOUT_S = 2.0
 #: How long a signal is held back from the server, so that waiting requests can respond.
 DRAIN_TIMEOUT_S = 2.0
@@ -69,7 +69,8 @@ class Gateway:
 
     - ``tokens`` maps bearer tokens to callers. Alternatively, ``identify(request)`` returns the caller, or None.
     - ``oauth`` accepts the access tokens of an issuer, alone or in addition to one of those.
-    - ``secret`` seals state that MCP clients hold. All replicas need the same secret.
+    - ``pending_after`` is the number of seconds after which an MCP request returns a pending result (default: 45).
+    - ``secret`` is optional. It seals the state that MCP clients hold, and must then be the same on all replicas.
     - ``url`` is the public URL. Its host, loopback and ``hosts`` are accepted in `Host` and `Origin`.
     - ``max_calls`` and ``max_streams`` limit each caller's open calls, and its streams on this replica.
     - ``signals`` lists the signals that callers may send. ``hooks`` maps ``NAME[:SCHEME]`` to webhook secrets.
@@ -114,7 +115,7 @@ class Gateway:
         self.mesh, self.url = mesh, url.rstrip("/")
         self.name, self.description, self.instructions = name, description, instructions
         self.max_body = whole(max_body, "max_body", least=1, most=codec.MAX_VALUE_BYTES)
-        self.options: Mapping[str, Any] = options
+        self.options: Mapping[str, Any] = {**options, "sealed": secret is not None}
         self.hooks = parse_hooks(options.get("hooks") or {})
         self.calls = Calls(
             mesh,

@@ -27,6 +27,7 @@ from streammesh.runs.inbox import Question
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.text.printable import logger
+from streammesh.wire.gateway_calls import HUMAN_HEADER
 from streammesh.wire.option_checks import seconds
 
 #: How long a task may stay unfinished.
@@ -157,6 +158,8 @@ class Calls:
             if earlier is not None and not is_task:
                 # A retry must not conflict because a newer version was deployed in between.
                 version = int((await self.mesh.run(id).head()).fields.get("version", 1))
+            if exposed.human:
+                headers = {**(headers or {}), HUMAN_HEADER: "true"}
             created = await self.records.submit(
                 Offer("task" if is_task else "run", name, version),
                 payload,

@@ -17,7 +17,7 @@ from streammesh.gateway.outbound.workflows import OUTBOUND_PREFIX
 from streammesh.text.printable import logger
 
 CACHE_S = 1.0
-_RULE = re.compile(r"([a-z0-9._*?-]+)(?::(auto|inline|task|required))?(:public)?")
+_RULE = re.compile(r"([a-z0-9._*?-]+)(?::(auto|inline|task|required))?((?::(?:public|detach|human))*)")
 _log = logger("streammesh.gateway")
 
 
@@ -33,10 +33,14 @@ class Exposed:
     mode: str = "auto"
     public: bool = False
     version: int = 1
+    #: An MCP client's disconnection does not cancel a call.
+    detached: bool = False
+    #: A model may not answer a call's questions.
+    human: bool = False
 
 
 class Catalog:
-    """The offers that match the rules in ``expose``, each of the form ``PATTERN[:MODE][:public]``."""
+    """The offers that match the rules in ``expose``, each of the form ``PATTERN[:MODE][:FLAG]...``."""
 
     def __init__(self, mesh: Mesh, expose: Iterable[str]) -> None:
         self._mesh = mesh
@@ -44,9 +48,10 @@ class Catalog:
         for rule in [expose] if isinstance(expose, str) else expose:
             if not (parts := _RULE.fullmatch(rule)):
                 raise ConfigError(
-                    f"cannot expose {rule!r}: expected PATTERN[:auto|inline|task|required][:public], such as 'digest*'"
+                    f"cannot expose {rule!r}: expected PATTERN[:auto|inline|task|required][:public][:detach][:human], "
+                    "such as 'digest*'"
                 )
-            self._rules.append((parts[1], parts[2] or "auto", bool(parts[3])))
+            self._rules.append((parts[1], parts[2] or "auto", parts[3].split(":")))
         # An exact name overrides a wildcard.
         self._rules.sort(key=lambda rule: "*" in rule[0] or "?" in rule[0])
         self._unchecked = {rule[0] for rule in self._rules}
@@ -80,7 +85,18 @@ class Catalog:
                 continue
             kind: Literal["capability", "workflow"] = "capability" if offer.kind == "task" else "workflow"
             schema = offer.input or {"type": "object"}
+            # Naming a workflow again, for example to set its mode, must not lift a restriction.
+            human = any("human" in flags and fnmatchcase(offer.name, pattern) for pattern, _, flags in self._rules)
             found[offer.name] = Exposed(
-                offer.name, kind, offer.description, schema, offer.output, rule[1], rule[2], offer.version
+                offer.name,
+                kind,
+                offer.description,
+                schema,
+                offer.output,
+                mode=rule[1],
+                public="public" in rule[2],
+                version=offer.version,
+                detached="detach" in rule[2],
+                human=human,
             )
         self._cached, self._read_at = found, time.monotonic()

@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.gateway.call_record import CallRecord
+from streammesh.wire.gateway_calls import HUMAN_HEADER
 
 _BROKEN = ("poison", "no_capable_agent", "invalid_result")
 
@@ -49,6 +50,11 @@ class CallView:
     changed_at: datetime
     retention: float
     headers: dict[str, str]
+
+    @property
+    def human(self) -> bool:
+        """Whether only a person may answer the call's questions."""
+        return HUMAN_HEADER in self.headers
 
 
 def view_of(record: CallRecord, *, created: bool = False) -> CallView:

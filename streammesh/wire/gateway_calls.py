@@ -10,6 +10,8 @@ OWNER_HEADER = "gateway.owner"
 #: The second header is removed when the call ends, or when its caller has abandoned a question.
 CALL_HEADER, OPEN_HEADER = "gateway.call", "gateway.open"
 UNINHERITED_HEADERS = frozenset((CALL_HEADER, OPEN_HEADER))
+#: Marks a call whose questions a model may not answer, so that gateways with other rules also enforce this.
+HUMAN_HEADER = "gateway.human"
 
 #: Entries of the record's `waiters` field. The first is followed by the call's retention in ms.
 CALL_WAITER, NOTIFY_WAITER = "unique=~call/", "unique=~notify"

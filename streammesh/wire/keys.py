@@ -28,6 +28,7 @@ and build the same names.
     {mesh}:ended:<state>:<capability>  LIST  IDs of at least the last 200 tasks that ended in this state
     {mesh}:chunks:<id>             STREAM  streamed chunks of a task or of `run <id>`, bounded; TTL
     {mesh}:attached:<call>         HASH    a gateway call's message history and push configurations; TTL as its record
+    {mesh}:attached:mcp-<digest>   HASH    the call, cancellation or form outcome of an MCP request; TTL up to 1 day
     {mesh}:inboxes                 ZSET    agent ID -> ms at which its inbox or mail stream in this shard was created
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
     {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import httpx
@@ -19,6 +20,9 @@ from a2a.types import a2a_pb2 as a2a
 from google.protobuf.json_format import ParseDict
 
 from streammesh import Agent, Run, TaskContext
+from streammesh.errors import StoreUnavailable
+from streammesh.gateway import a2a_responses
+from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys
 from tests.gateway.gateways import ADA, BOB, Gateways, on_both
@@ -285,3 +289,57 @@ async def test_the_typescript_client_in_the_docs_answers_a_question(gateways: Ga
     source = (Path(__file__).parents[2] / "docs/gateway/a2a.md").read_text().split("```text\n")[1].split("```")[0]
     await gateways.agent()
     assert "yes" in await run_script(source, await gateways.serve(protocols=["a2a"]), ADA, binding)
+
+
+async def test_quotas_outages_and_nan_are_not_reported_as_a_crash(gateways: Gateways, monkeypatch: Any) -> None:
+    await gateways.agent()
+    http = gateways.client(await gateways.serve(protocols=["a2a"], max_calls=1, max_streams=1))
+    http.headers.update({**VERSION, "content-type": "application/json"})
+    id = (await send(http, message("gated"), **NOW))["id"]
+    for path in ("/a2a/message:send", "/a2a/message:stream"):
+        reply = await http.post(path, json={"message": message("gated")})
+        assert (reply.status_code, reply.headers["retry-after"]) == (429, "1")
+    assert "RESOURCE_EXHAUSTED" in str((await send(http, message("gated")))["data"])
+    async with aclosing(subscribe(http, id)) as events:
+        await anext(events)
+        assert (await http.get(f"/a2a/tasks/{id}:subscribe")).status_code == 429
+    for number in ("NaN", "1e999"):
+        for body in ({"message": message("add", {"a": "?"})}, {"message": message("add"), "metadata": {"a": "?"}}):
+            reply = await http.post("/a2a/message:send", content=json.dumps(body).replace('"?"', number))
+            assert reply.status_code == 400
+
+    monkeypatch.setattr(Attachments, "read", AsyncMock(side_effect=StoreUnavailable("redis.internal is down")))
+    reply = await http.get(f"/a2a/tasks/{id}")
+    assert (reply.status_code, "redis.internal" in reply.text) == (503, False)
+
+
+async def test_blocking_message_sends_bytes_while_it_waits_and_is_still_json(
+    gateways: Gateways, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(a2a_responses, "KEEP_ALIVE_S", 0.01)
+    await gateways.agent()
+    http, body = gateways.client(await gateways.serve(protocols=["a2a"])), b""
+    async with http.stream("POST", "/a2a/message:send", json={"message": message("slow")}, headers=VERSION) as reply:
+        async for part in reply.aiter_bytes():
+            if len(body := body + part) > 1:
+                gateways.release()
+    assert json.loads(body)["task"]["status"]["state"] == "TASK_STATE_COMPLETED"
+
+
+async def test_another_agent_cannot_answer_a_question_for_a_person(gateways: Gateways) -> None:
+    await gateways.agent()
+    http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["approve:human"]))
+    id = (await send(http, message("approve", {"amount": 5})))["id"]
+    assert (await send(http, message(text="yes", taskId=id)))["code"] == -32004
+    assert await gateways.mesh.inbox.count() == 1
+
+
+async def test_a2a_0_3_push_is_rejected_and_its_token_is_not_logged(gateways: Gateways, caplog: Any) -> None:
+    await gateways.agent()
+    target = await gateways.serve()
+    http = gateways.client(await gateways.serve(protocols=["a2a"], push_to=[target]))
+    id, method = (await send(http, message("gated"), **NOW))["id"], "tasks/pushNotificationConfig/set"
+    for config, code in [({"url": target}, -32003), ({"token": "hush-1"}, -32602)]:
+        body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": {"taskId": id, "pushNotificationConfig": config}}
+        assert (await http.post("/a2a", json=body)).json()["error"]["code"] == code
+    assert "hush-1" not in caplog.text

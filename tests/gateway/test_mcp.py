@@ -2,12 +2,11 @@
 
 import asyncio
 import json
-import sys
 from dataclasses import dataclass
 
 import httpx2
 import pytest
-from mcp import Client, StdioServerParameters
+from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
 from mcp_types import ElicitResult
 
@@ -129,16 +128,6 @@ async def test_typescript_mcp_clients_can_answer_a_workflow_question(shop):
     assert results == {"sdk": "small", "client": "large", "tasks": "small", "updated": True}
 
 
-@pytest.mark.full
-@pytest.mark.every_case
-@pytest.mark.parametrize("mode", ["legacy", "auto"])
-async def test_mcp_host_answers_a_question_over_stdio(shop, url, namespace, mode):
-    arguments = ["-m", "streammesh", "--url", url, "--namespace", namespace, "mcp", "--expose", "order"]
-    host = StdioServerParameters(command=sys.executable, args=arguments)
-    async with Client(host, mode=mode, elicitation_callback=choose_large) as mcp:
-        assert (await mcp.call_tool("order")).structured_content == {"result": "large"}
-
-
 async def test_form_is_shown_again_after_an_invalid_answer_and_accepts_json_for_nested_fields(shop, gateways):
     state = (await call(shop.http, "ship"))["requestState"]
     again = await call(shop.http, "ship", requestState=state, inputResponses={"parcel": accept(weights="heavy")})
@@ -258,3 +247,43 @@ async def test_call_started_on_a_killed_gateway_can_be_finished_on_another_gatew
     for state, size in zip(states, ["small", "large"] * 50, strict=True):
         done = await call(http, "order", requestState=state, inputResponses={"size": accept(answer=size)})
         assert done["structuredContent"] == {"result": size}
+
+
+async def test_detached_call_survives_a_disconnection_and_the_model_can_find_it(shop, gateways):
+    http = gateways.client(await gateways.serve(protocols=["mcp"], expose=["hold:inline:detach"]))
+    request = asyncio.create_task(call(http, "hold"))
+    await asyncio.wait_for(shop.started.wait(), 30)
+    request.cancel()
+    await call(shop.http, "add", arguments={"a": 1, "b": 2})
+    (found,) = (await call(http, "mesh_continue"))["structuredContent"]["calls"]
+    shop.release.set()
+    assert (await call(http, "mesh_continue", {}, {"id": found["id"]}))["structuredContent"] == {"result": "released"}
+
+
+async def test_form_can_be_answered_on_another_gateway_without_a_shared_secret(shop, gateways):
+    first, second = [await gateways.serve(protocols=["mcp"], expose=EXPOSED, secret=None) for _ in range(2)]
+    state = (await call(gateways.client(first), "order"))["requestState"]
+    retry = {"requestState": state, "inputResponses": {"size": accept(answer="small")}}
+    assert (await call(gateways.client(second, BOB), "order", **retry))["code"] == -32602
+    assert (await call(gateways.client(second), "ship", **retry))["code"] == -32602
+    assert (await call(gateways.client(second), "order", **retry))["structuredContent"] == {"result": "small"}
+
+
+async def test_model_cannot_answer_or_decline_a_question_for_a_person_on_any_gateway(shop, gateways):
+    strict = gateways.client(await gateways.serve(protocols=["mcp"], expose=["*:human", "order:inline"]))
+    id = (await call(strict, "order", {}))["structuredContent"]["pending"]["id"]
+    for http in (strict, shop.http):
+        for answer in ("large", None):
+            assert (await call(http, "mesh_continue", {}, {"id": id, "answers": {"size": answer}}))["isError"]
+    waiting = asyncio.create_task(call(strict, "mesh_continue", {}, {"id": id}))
+    state = (await call(strict, "mesh_continue", FORMS, {"id": id}))["requestState"]
+    form = {"requestState": state, "inputResponses": {"size": accept(answer="small")}}
+    await call(strict, "mesh_continue", FORMS, {"id": id}, **form)
+    assert (await waiting)["structuredContent"] == {"result": "small"}
+
+
+async def test_repeated_answer_returns_the_result_and_says_that_it_was_ignored(shop):
+    id = (await call(shop.http, "order", {}))["structuredContent"]["pending"]["id"]
+    for answer, ignored in [("small", False), ("large", True)]:
+        reply = await call(shop.http, "mesh_continue", {}, {"id": id, "answers": {"size": answer}})
+        assert (reply["structuredContent"], "ignored" in str(reply["content"])) == ({"result": "small"}, ignored)

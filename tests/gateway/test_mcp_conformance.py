@@ -2,14 +2,11 @@
 
 import json
 import re
-from itertools import cycle
 
-import httpx
 import pytest
-from starlette.responses import StreamingResponse
 
 from streammesh.gateway.mcp import server
-from streammesh.web.server import listen, served
+from tests.gateway.balancer import balanced
 from tests.gateway.mcp_conformance_agent import EXPOSED, agent
 from tests.support.node import PACKAGES, node, require_packages, run_node
 
@@ -67,24 +64,12 @@ async def check_score(url, revision, folder):
 @pytest.mark.every_case
 @pytest.mark.parametrize("revision", SCORES)
 async def test_conformance_suite_gets_the_expected_score(gateways, tmp_path, revision):
-    url = await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone)
+    url = await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone, secret=None)
     await check_score(url, revision, tmp_path)
 
 
 @pytest.mark.slow
 async def test_conformance_suite_gets_the_same_score_if_requests_alternate_between_two_gateways(gateways, tmp_path):
-    urls = cycle([await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone) for _ in range(2)])
-
-    async def proxy(scope, receive, send):
-        body, more = b"", True
-        while more:
-            message = await receive()
-            body, more = body + message.get("body", b""), message.get("more_body", False)
-        headers = [(name, value.strip()) for name, value in scope["headers"]]
-        async with client.stream(scope["method"], next(urls) + scope["path"], headers=headers, content=body) as reply:
-            kept = {name: value for name, value in reply.headers.items() if name == "content-type"}
-            await StreamingResponse(reply.aiter_raw(), reply.status_code, kept)(scope, receive, send)
-
-    with listen("127.0.0.1", 0) as listening:
-        async with httpx.AsyncClient(timeout=60, trust_env=False) as client, served(proxy, listening, ""):
-            await check_score(f"http://127.0.0.1:{listening.getsockname()[1]}", "2026-07-28", tmp_path)
+    urls = [await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone) for _ in range(2)]
+    async with balanced(urls) as url:
+        await check_score(url, "2026-07-28", tmp_path)

@@ -8,6 +8,7 @@ import signal
 import click
 
 from streammesh.cli.exit_codes import Ended
+from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Session, command
 
 
@@ -16,10 +17,16 @@ from streammesh.cli.session import Session, command
     "--expose",
     multiple=True,
     required=True,
-    metavar="PATTERN[:MODE]",
+    metavar="PATTERN[:MODE][:human]",
     help="Offer the matching capabilities and workflows as tools. Repeatable.",
 )
-def mcp(session: Session, expose: tuple[str, ...]) -> int:
+@click.option(
+    "--pending-after",
+    type=DURATION,
+    metavar="DURATION",
+    help="Report an MCP call as pending after this time (default: 45s).",
+)
+def mcp(session: Session, expose: tuple[str, ...], pending_after: float | None) -> int:
     """Serve MCP tools over standard input and output."""
     try:
         from streammesh.gateway.calls import Calls
@@ -32,7 +39,7 @@ def mcp(session: Session, expose: tuple[str, ...]) -> int:
 
     async def main() -> int:
         async with session.mesh() as mesh:
-            await serve_stdio(Calls(mesh, expose))
+            await serve_stdio(Calls(mesh, expose), pending_after)
         return 0
 
     return asyncio.run(main())

@@ -47,7 +47,13 @@ KEEP_ALIVE_S = 75
 )
 @click.option("--public-url", default="", metavar="URL", help="The URL at which callers reach the gateway.")
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="Accept this Host or Origin. Repeatable.")
-@click.option("--secret-file", metavar="FILE", help="File with a secret that all replicas share, for MCP.")
+@click.option(
+    "--pending-after",
+    type=DURATION,
+    metavar="DURATION",
+    help="Report an MCP call as pending after this time (default: 45s).",
+)
+@click.option("--secret-file", metavar="FILE", help="Optional secret that seals MCP state. All replicas must share it.")
 @click.option("--signal", "signals", multiple=True, metavar="NAME", help="Let callers send this signal. Repeatable.")
 @click.option(
     "--hook",

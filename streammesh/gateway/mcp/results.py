@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
 from mcp_types import INTERNAL_ERROR
+from mcp_types.version import LATEST_MODERN_VERSION
 
 from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.mcp.forms import answer_schema, form_of
@@ -20,11 +22,10 @@ CONTINUE = "mesh_continue"
 CONTINUE_SCHEMA: Json = {
     "type": "object",
     "properties": {
-        "id": {"type": "string", "description": "The ID of the pending call."},
+        "id": {"type": "string", "description": "The ID of the pending call. Omit it to list the open calls."},
         "answers": {"type": "object", "description": "Answers by question key. null declines a question."},
         "cancel": {"type": "boolean", "description": "Cancel the call."},
     },
-    "required": ["id"],
     "additionalProperties": False,
 }
 CONTINUE_TOOL: Json = {
@@ -43,6 +44,9 @@ def tool_of(offer: Exposed) -> Json:
         output = {keyword: value for keyword, value in offer.output.items() if keyword != "$defs"}
         # Clients validate every result that is not an error, so the schema must also allow a pending call.
         shapes = [_holding("result", output), _holding("pending", {"type": "object"})]
+        # Agents do not enforce return annotations, and clients keep a schema across deployments. An error after the
+        # work is done would only make the model repeat the work.
+        shapes.append({"type": "object", "description": "A result that differs from the tool's declared type."})
         if output.get("type", "object") == "object":
             shapes.insert(0, output)
         definitions = {"$defs": offer.output["$defs"]} if "$defs" in offer.output else {}
@@ -59,16 +63,30 @@ def error_result(message: str) -> Json:
     return {"resultType": "complete", "content": [_text(message)], "isError": True}
 
 
-def result_of(view: CallView) -> Json:
+def result_of(view: CallView, version: str = LATEST_MODERN_VERSION) -> Json:
     """Return the tool result of a call. If the call has not ended, the result explains how to continue."""
     if not view.final:
         return _pending(view)
     if view.state != "succeeded":
         return error_result(failure_of(view))
     if contents := contents_of(view.result):
-        return {"resultType": "complete", "content": [_block(content, view.id) for content in contents]}
+        return {"resultType": "complete", "content": [_block(content, view.id, version) for content in contents]}
     structured = view.result if isinstance(view.result, dict) else {"result": view.result}
     return {"resultType": "complete", "content": [_text(view.result)], "structuredContent": structured}
+
+
+def listing_of(views: Iterable[CallView]) -> Json:
+    """Return the tool result that lists open calls."""
+    calls = [{"id": v.id, "name": v.name, "state": v.state, "created_at": v.created_at.isoformat()} for v in views]
+    return {"resultType": "complete", "content": [_text({"calls": calls})], "structuredContent": {"calls": calls}}
+
+
+def with_ignored(result: Json, keys: list[str]) -> Json:
+    """Tell the model which of its answers had no effect."""
+    if not keys or "content" not in result:
+        return result
+    note = f"These answers were ignored, because no question with their key is open: {', '.join(keys):.500}"
+    return {**result, "content": [*result["content"], _text(note)]}
 
 
 def failure_of(view: CallView) -> str:
@@ -83,11 +101,17 @@ def _pending(view: CallView) -> Json:
         for question in view.questions
     ]
     pending = {"pending": {"id": view.id, "state": view.state, "status": status_of(view), "questions": questions}}
-    advice = (
-        f"The call needs input. Ask the user, then call {CONTINUE} with this ID and the answers by question key."
-        if questions
-        else f"The call is still running. Do not repeat it. Call {CONTINUE} with this ID to wait for the result."
-    )
+    if not questions:
+        advice = f"The call is still running. Do not repeat it. Call {CONTINUE} with this ID to wait for the result."
+    elif view.human:
+        advice = (
+            "The call needs a person's answer, which you cannot give or relay. Tell the user to answer in the "
+            f"application, then call {CONTINUE} with only this ID to wait for the result."
+        )
+    else:
+        advice = (
+            f"The call needs input. Ask the user, then call {CONTINUE} with this ID and the answers by question key."
+        )
     return {"resultType": "complete", "content": [_text(advice), _text(pending)], "structuredContent": pending}
 
 
@@ -95,9 +119,11 @@ def _text(value: Any) -> Json:
     return {"type": "text", "text": value if isinstance(value, str) else codec.encode_record(value).decode()}
 
 
-def _block(content: Content, id: str) -> Json:
+def _block(content: Content, id: str, version: str) -> Json:
     media_type = content.media_type or "application/octet-stream"
     if content.url is not None:
+        if version < "2025-06-18":
+            return _text(content.url)  # These revisions have no links.
         link = {"type": "resource_link", "uri": content.url, "name": content.name or content.url}
         return {**link, "mimeType": media_type} if content.media_type else link
     if content.base64 is None:

@@ -1,0 +1,150 @@
+"""Holds a tool request open while its call runs. Sends progress, and the forms of revisions before 2026-07-28."""
+
+from __future__ import annotations
+
+import time
+from contextlib import aclosing
+from dataclasses import replace
+from typing import Any
+
+import anyio
+from mcp import MCPError
+from mcp.server import ServerRequestContext
+from pydantic import ValidationError
+
+from streammesh.gateway.callers import Caller
+from streammesh.gateway.calls import Calls
+from streammesh.gateway.mcp import forms, results
+from streammesh.gateway.mcp.elicitation import declares_forms, new_form_id, question_of, submit_forms
+from streammesh.gateway.mcp.request_stream import STREAM, RequestStream, ResumePoint
+from streammesh.gateway.mcp.sessions import NOT_SHOWN
+from streammesh.gateway.problems import Unavailable
+from streammesh.gateway.views import CallView
+
+#: How often a request checks whether its form has failed. A valid answer wakes the request immediately.
+FORM_POLL_S = 1.0
+#: How long a request waits for the result after a form that has used up its time.
+AFTER_FORM_S = 3.0
+
+Context = ServerRequestContext[Any, Any]
+
+
+def stream_of(ctx: Context) -> RequestStream | None:
+    """Return the event stream of a request in an HTTP session."""
+    return None if ctx.request is None else ctx.request.scope.get(STREAM)
+
+
+def has_forms(ctx: Context) -> bool:
+    stream = stream_of(ctx)
+    return stream.session.has_forms if stream else declares_forms(ctx.session.client_capabilities)
+
+
+class WaitingRequest:
+    """One request that waits for a call.
+
+    ``seconds`` covers the whole request, including reconnections, because a client cancels a request at its timeout.
+    Only an open form holds the request for longer.
+    """
+
+    def __init__(self, calls: Calls, caller: Caller, ctx: Context, view: CallView, seconds: float) -> None:
+        self._calls, self._caller, self._ctx, self._view = calls, caller, ctx, view
+        self._stream = stream_of(ctx)
+        self._point = ResumePoint(request=ctx.request_id or 0, call=view.id, until=time.time() + seconds)
+        if self._stream and (resumed := self._stream.resumed):
+            self._point.until, self._point.form = min(resumed.until, self._point.until), resumed.form
+        self._asks = has_forms(ctx) and bool(self._stream or ctx.session.can_send_request)
+        self._progress, self._status = float("-inf"), ""
+
+    async def wait(self, *, past_questions: bool = False) -> CallView:
+        """Wait for the end or a question that this request cannot ask. ``past_questions`` skips the open ones."""
+        if self._stream and not self._view.final:
+            await self._stream.emit(self._point)
+        try:
+            await self._follow(self._keys() if past_questions else [])
+            while self._asks and (self._view.questions or self._point.form) and not self._calls.stopping.is_set():
+                if not await self._ask():
+                    return self._view
+                self._point.until = max(self._point.until, time.time() + AFTER_FORM_S)
+                await self._follow([])
+        except Unavailable:
+            pass  # The client still needs the ID to continue later.
+        if self._asks and self._view.questions:
+            # The next request shows the form. An outage or a deployment must not give the question to the model.
+            await self._withdraw_form()
+            return replace(self._view, state="working", questions=())
+        return self._view
+
+    def _keys(self) -> list[str]:
+        return [question.key for question in self._view.questions]
+
+    async def _follow(self, known: list[str]) -> None:
+        """Send progress notifications until the call ends or asks a question that is not ``known``, or time is up."""
+
+        def done() -> bool:
+            return self._view.final or any(key not in known for key in self._keys())
+
+        if done():
+            return
+        with anyio.move_on_after(self._point.until - time.time()):
+            async with aclosing(self._calls.changes(self._caller, self._view.id)) as changes:
+                async for view in changes:
+                    self._view = view
+                    if done():
+                        return
+                    await self._report_progress()
+
+    async def _report_progress(self) -> None:
+        status = results.status_of(self._view)
+        done, total = ((self._view.progress or {}).get(name) for name in ("done", "total"))
+        if not isinstance(done, int | float):
+            done, total = max(self._progress, 0) + 1, None
+        # The protocol requires increasing values, but a retried task starts again.
+        if status != self._status and done > self._progress:
+            self._progress, self._status = done, status
+            await self._ctx.session.report_progress(done, total if type(total) in (int, float) else None, status)
+
+    async def _ask(self) -> bool:
+        """Show the form of one question. Return False if the client fails to show it or to fill it in."""
+        key = question_of(self._point.form)[1] if self._point.form else self._keys()[0]
+        problem = ""
+        # A program would send the same invalid answer forever.
+        for _ in range(2):
+            if key not in self._keys():
+                await self._withdraw_form()
+                return True
+            form = forms.form_of(self._view.questions[self._keys().index(key)], problem)
+            problem = await (self._on_stream(self._stream, key, form) if self._stream else self._directly(key, form))
+            if problem in ("", NOT_SHOWN):
+                break
+        return not problem
+
+    async def _directly(self, key: str, form: dict[str, Any]) -> str:
+        """Ask over the client's own connection, as on stdio, and return the outcome."""
+        try:
+            reply = await self._ctx.session.elicit_form(form["message"], form["requestedSchema"], self._ctx.request_id)
+        except (MCPError, ValidationError):
+            return NOT_SHOWN
+        problems = await submit_forms(self._calls, self._caller, self._view, {key: reply})
+        self._view = await self._calls.view(self._caller, self._view.id)
+        return problems.get(key, "")
+
+    async def _on_stream(self, stream: RequestStream, key: str, form: dict[str, Any]) -> str:
+        """Send the form unless the client already shows it, and wait until some replica has taken the reply."""
+        point, outcome = self._point, None
+        if not point.form:
+            point.form = new_form_id(point.call, key)
+            await stream.emit(point, {"id": point.form, "method": "elicitation/create", "params": form})
+        while key in self._keys() and not outcome and not self._calls.stopping.is_set():
+            self._view = await self._calls.wait(
+                self._caller, point.call, FORM_POLL_S, until=lambda view: all(q.key != key for q in view.questions)
+            )
+            outcome = await stream.session.outcome(point.form)
+        if outcome is None:
+            await self._withdraw_form()
+        point.form = ""
+        return outcome or ""
+
+    async def _withdraw_form(self) -> None:
+        form, self._point.form = self._point.form, ""
+        if form and self._stream:
+            await self._stream.emit(self._point, {"method": "notifications/cancelled", "params": {"requestId": form}})
