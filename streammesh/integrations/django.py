@@ -340,8 +340,8 @@ def _refusal_or_failure(ctx: TaskContext, unknown: LookupError, timeout: float) 
 def _own_record(ctx: TaskContext) -> TaskRecord | None:
     """Return the running task's record, or None if it cannot be read. An outage must not fail the task."""
     try:
-        return ctx.run(ctx.mesh.task(ctx.id).record(large_values=False))
-    except (MeshError, RuntimeError):
+        return ctx.run(ctx.mesh.task(ctx.id).record(large_values=False), timeout=10)
+    except (MeshError, RuntimeError, TimeoutError):
         # After a shutdown, the thread may outlive the agent's event loop.
         return None
 
