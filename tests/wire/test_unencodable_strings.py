@@ -92,6 +92,7 @@ READ = {
     "audit",
     "head",
     "history",
+    "usage",
     "status",
     "next",
     "steps",
