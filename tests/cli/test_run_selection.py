@@ -64,13 +64,13 @@ async def test_a_dry_run_lists_exactly_what_the_real_command_retries(cli: Cli, m
     await outage.reaches("d-1", "failed")
     outage.down = False
     dry = await run(cli, "retry", "--all", "--dry-run", "--json")
-    assert (dry.code, sorted(line["id"] for line in dry.objects)) == (0, ["d-1", "d-1:pay", "o-1", "p-1"])
-    for words in ("4 would be retried", "2 would be rejected", "1 left to", "gateway call", "compensations"):
+    assert (dry.code, sorted(line["id"] for line in dry.objects)) == (0, ["call", "d-1", "d-1:pay", "o-1", "p-1"])
+    for words in ("5 would be retried", "1 would be rejected", "1 left to", "compensations"):
         assert words in dry.err
     assert await outage.retries("o-1", "o-1:pay", "p-1", "d-1", "d-1:pay") == [0] * 5
     real = await run(cli, "retry", "--all", "--yes", "--json")
     assert (real.code, real.objects) == (6, dry.objects)
-    assert "2 of 6 runs could not be retried" in real.err
+    assert "1 of 6 runs could not be retried" in real.err
 
 
 @pytest.mark.leaves_work

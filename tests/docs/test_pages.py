@@ -396,7 +396,9 @@ def test_docs_have_exactly_one_benchmark_figures_block() -> None:
 
 @every_page
 def test_every_code_block_has_a_known_language(page: Page) -> None:
-    assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid"}
+    # tests/gateway runs these blocks in Chromium and nginx.
+    run_elsewhere = {"docs/gateway/browsers.md": {"html"}, "docs/gateway/deployment.md": {"nginx"}}.get(str(page), ())
+    assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid", *run_elsewhere}
     assert page.text.count("\n```") == 2 * len(page.blocks)
 
 

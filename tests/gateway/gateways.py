@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from contextlib import AsyncExitStack
@@ -26,10 +27,21 @@ EXPOSED = ("add", "echo", "count", "slow", "crash", "reject", "on_event", "appro
 on_both = pytest.mark.parametrize("url", ["server", pytest.param("cluster", marks=pytest.mark.full)], indirect=True)
 
 
+def unused_port() -> int:
+    with listen("127.0.0.1", 0) as listening:
+        return listening.getsockname()[1]
+
+
+def documented(page: str, language: str) -> str:
+    """Return the first code block in that language on a page of docs/gateway."""
+    text = (Path(__file__).parents[2] / "docs" / "gateway" / f"{page}.md").read_text()
+    return text.split(f"```{language}\n")[1].partition("```")[0]
+
+
 class GatewayProcess:
     """A `streammesh` process."""
 
-    url = ""
+    url = metrics_url = ""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -56,12 +68,12 @@ class Gateways:
     async def agent(self, agent: Agent | None = None) -> str:
         return await self._serve(agent or example_agent())
 
-    async def serve(self, mesh: Mesh | None = None, **options: Any) -> str:
+    async def serve(self, mesh: Mesh | None = None, port: int = 0, **options: Any) -> str:
         tokens = {} if "identify" in options else {"tokens": {ADA: "ada", BOB: "bob"}}
         gateway = self.last = Gateway(
             mesh or self.mesh, **{"expose": EXPOSED, "secret": SHARED_SECRET, **tokens, **options}
         )
-        listening = self._stack.enter_context(listen("127.0.0.1", 0))
+        listening = self._stack.enter_context(listen("127.0.0.1", port))
 
         # One task enters and exits the lifespans, as their task groups require.
         async def run() -> None:
@@ -79,8 +91,20 @@ class Gateways:
 
     def _start(self, *words: str) -> GatewayProcess:
         command = [sys.executable, "-m", "streammesh", "--url", self.mesh.url, "-N", self.mesh.namespace, *words]
+        return self.program(command)
+
+    def mounted(self) -> GatewayProcess:
+        """Start uvicorn with mounted_app.py. Requests wait in the socket's backlog until it is ready."""
+        env = {**os.environ, "STREAMMESH_REDIS_URL": self.mesh.url, "STREAMMESH_NAMESPACE": self.mesh.namespace}
+        with listen("127.0.0.1", 0) as listening:
+            command = [sys.executable, "-m", "uvicorn", "tests.gateway.mounted_app:app", f"--fd={listening.fileno()}"]
+            started = self.program(command, env=env, pass_fds=[listening.fileno()])
+            started.url = f"http://127.0.0.1:{listening.getsockname()[1]}/mesh"
+        return started
+
+    def program(self, command: list[str], **options: Any) -> GatewayProcess:
         started = GatewayProcess(
-            subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[2])
+            subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[2], **options)
         )
         self._stack.callback(lambda: started.process.stdout.closed or started.kill())
         return started
@@ -91,7 +115,8 @@ class Gateways:
         files = ("--tokens-file", str(self._folder / "tokens"), "--secret-file", str(self._folder / "secret"))
         exposed = (f"--expose={name}" for name in expose)
         started = self._start("--json", "serve", "--port", "0", "--protocols", "http", *files, *exposed, *words)
-        started.url = json.loads(await asyncio.to_thread(started.process.stdout.readline))["gateway"]
+        urls = json.loads(await asyncio.to_thread(started.process.stdout.readline))
+        started.url, started.metrics_url = urls["gateway"], urls.get("metrics", "")
         return started
 
     async def agent_process(self, app: str = "tests.gateway.example_agent:agent", *words: str) -> GatewayProcess:
@@ -104,8 +129,8 @@ class Gateways:
         await eventually(ready)
         return started
 
-    def client(self, url: str, token: str | None = ADA) -> httpx.AsyncClient:
+    def client(self, url: str, token: str | None = ADA, **options: Any) -> httpx.AsyncClient:
         headers = {"authorization": f"Bearer {token}"} if token else {}
-        client = httpx.AsyncClient(base_url=url, headers=headers, timeout=90, trust_env=False)
+        client = httpx.AsyncClient(base_url=url, headers=headers, timeout=90, trust_env=False, **options)
         self._stack.push_async_callback(client.aclose)
         return client

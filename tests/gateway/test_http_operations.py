@@ -38,8 +38,11 @@ async def test_gateway_works_with_a_redis_user_that_has_only_the_caller_acl_role
             assert (await http.get("/healthz")).status_code == 200
             call = (await http.post("/v1/start/approve?wait=30", json={"amount": 1})).json()
             path = f"/v1/calls/{call['id']}"
+            await gateways.last.calls.records.uncount_abandoned("ada", 0, 1)
+            assert not await gateways.last.calls.records.has_open("ada", 1)
+            signed = (await http.post(f"{path}/stream-url")).json()["url"]
             assert (await http.post(f"{path}/answers/{call['questions'][0]['key']}", json="no")).status_code == 204
-            assert "event: end" in (await http.get(f"{path}/stream")).text
+            assert "event: end" in (await http.get(signed)).text
             slow = (await http.post("/v1/start/slow")).json()["id"]
             await eventually(lambda: redis.hget(mesh.keys.task(slow), "progress"))
             assert (await http.post(f"/v1/calls/{slow}/cancel")).status_code == 200

@@ -73,7 +73,7 @@ def test_release_script_starts_a_new_progress_folder_when_the_code_changes(tmp_p
 
 ON_PATH = ["git", "redis-server", "redis-cli", "chromium", "promtool", "openssl", "systemd-analyze", "cc", "valgrind"]
 IN_CACHE = [
-    *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node")),
+    *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node", "nginx")),
     "redis8/bin/redis-server",
 ]
 

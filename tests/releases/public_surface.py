@@ -238,7 +238,7 @@ def gateway_routes() -> Iterator[str]:
 
 def routes_of(app: Any) -> Iterator[str]:
     while not hasattr(app, "routes"):
-        app = app._app
+        app = getattr(app, "app", None) or app._app
     for route in app.routes:
         path = re.sub(r"\{\w+(:path)?\}", "{}", route.path)
         yield from (f"{method} {path}" for method in getattr(route, "methods", None) or ["GET"] if method != "HEAD")

@@ -35,9 +35,10 @@ end
 
 -- Reverses `end_call` if the retried run `id` is a call. `head` is its record.
 local function reopen_call(id, head, now)
-  if not is_gateway_call(head.waiters) then return end
+  local owner = is_gateway_call(head.waiters) and head['header.gateway.call']
+  if not owner then return end
   redis.call('PERSIST', TAG .. 'attached:' .. id)
-  redis.call('HSET', TAG .. 'run:' .. id, 'header.gateway.open', head['header.gateway.call'], 'changed_at', iso(now))
+  redis.call('HSET', TAG .. 'run:' .. id, 'header.gateway.open', owner, 'changed_at', iso(now))
   index_run(id, now)
 end
 

@@ -1,0 +1,113 @@
+"""Inbound webhooks: signature schemes, replay windows, deduplication, and who else may call a handler."""
+
+import base64
+import hmac
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from streammesh.errors import ConfigError
+from streammesh.gateway import Caller, webhooks
+from streammesh.gateway.problems import BadRequest
+from tests.gateway.gateways import ADA, BOB
+from tests.gateway.protocols import PROTOCOLS, start_by
+
+SECRET = "whsec_" + "c3Nz" * 8
+BODY, SIGNED_AT = b'{"id":"evt_1"}', 1800000000
+STANDARD = {
+    "id": "msg_1",
+    "timestamp": "1800000000",
+    "signature": "v1,b2xk v1,ovtBKlbVCQxSJWTXbFXal9B0LQc4y1WEzXrconc+Q1g=",
+}
+STRIPE = "t=1800000000,v1=00,v1=17705b81a78f76cfa45bb435c49c70bda992c4c52481053d8343bbadb3badde2"
+#: The packages `stripe` and `standardwebhooks` computed the last signature of each. The first stands for an old secret.
+SIGNED = [
+    ("stripe", {"stripe-signature": STRIPE}),
+    *(("standard", {f"{prefix}-{name}": value for name, value in STANDARD.items()}) for prefix in ("webhook", "svix")),
+]
+
+
+async def deliver(http, scheme, id, body):
+    now = str(int(time.time()))
+    if scheme == "stripe":
+        headers = {
+            "stripe-signature": f"t={now},v1={hmac.digest(SECRET.encode(), f'{now}.{body}'.encode(), 'sha256').hex()}"
+        }
+    elif scheme == "standard":
+        signature = base64.b64encode(hmac.digest(b"s" * 24, f"{id}.{now}.{body}".encode(), "sha256")).decode()
+        headers = {"webhook-id": id, "webhook-timestamp": now, "webhook-signature": f"v1,{signature}"}
+    else:
+        signature = hmac.digest(SECRET.encode(), body.encode(), "sha256").hex()
+        headers = {"x-github-delivery": id, "x-hub-signature-256": f"sha256={signature}"}
+    headers |= {"content-type": "application/json; charset=utf-8", "x-github-event": "push"}
+    return await http.post("/v1/hooks/on_event", content=body, headers=headers)
+
+
+@pytest.mark.parametrize(("scheme", "headers"), SIGNED)
+def test_signatures_of_the_senders_libraries_are_valid_only_unchanged_and_for_five_minutes(
+    scheme, headers, monkeypatch
+):
+    def accepted(headers=headers, body=BODY, age=0):
+        monkeypatch.setattr(webhooks, "time", SimpleNamespace(time=lambda: SIGNED_AT + age))
+        try:
+            webhooks.parse_hooks({f"paid:{scheme}": SECRET})["paid"].verify(headers, body)
+        except BadRequest:
+            return False
+        return True
+
+    assert [accepted(age=age) for age in (-301, -300, 0, 300, 301)] == [False, True, True, True, False]
+    assert not accepted(body=BODY + b" ")
+    assert not accepted({name: value.replace("1800000000", "1800000001") for name, value in headers.items()})
+    for name, value in headers.items():
+        assert not any(accepted({**headers, name: wrong}) for wrong in ("", "é", value[:-1], f"{value}0"))
+
+
+@pytest.mark.parametrize(
+    ("scheme", "first", "repeat", "other"),
+    [
+        ("stripe", ("", '{"id":"a","pending":2}'), ("", '{"id":"a","pending":1}'), ("", '{"id":"b"}')),
+        ("standard", ("a", "{}"), ("a", '{"attempt":2}'), ("b", "{}")),
+        ("github", ("a", "{}"), ("a", "{}"), ("b", "{}")),
+        ("hmac", ("a", "{}"), ("b", "{}"), ("a", '{"n":2}')),
+    ],
+)
+async def test_each_delivery_starts_one_task_even_during_a_backlog(gateways, mesh, scheme, first, repeat, other):
+    await gateways.agent()
+    await mesh.pause("on_event")
+    options = {"hooks": {f"on_event:{scheme}": SECRET}, "call_headers": {"event": "{header.X-GitHub-Event}"}}
+    http = gateways.client(await gateways.serve(expose=[], max_calls=1, **options), None)
+    ids = [(await deliver(http, scheme, *delivery)).json()["id"] for delivery in (first, repeat, other)]
+    assert ids[0] == ids[1] != ids[2]
+    assert {task.id for task in await mesh.tasks(header={"event": "push"})} == {*ids}
+    assert (await deliver(http, "hmac" if scheme == "stripe" else "stripe", *first)).status_code == 403
+
+
+async def test_only_a_token_that_names_a_webhook_handler_can_call_it_without_a_signature(gateways, mesh):
+    await gateways.agent()
+    tokens = {ADA: Caller("ada", ("on_event",)), BOB: Caller("bob", ("*", "on_*"))}
+    url = await gateways.serve(
+        expose=["*", "on_event:public"], hooks={"on_event": SECRET}, tokens=tokens, protocols=PROTOCOLS
+    )
+    ada, bob, stranger = (gateways.client(url, token) for token in (ADA, BOB, None))
+    for protocol in PROTOCOLS:
+        for http in (ada, bob):
+            await start_by(protocol, http, "on_event", {"event": {}})
+    assert (len(await mesh.tasks()), len(await mesh.tasks(header={"gateway.owner": "ada"}))) == (3, 3)
+    assert "on_event" not in (await bob.get("/openapi.json")).text
+    assert "on_event" not in (await stranger.get("/.well-known/agent-card.json")).text
+
+
+@pytest.mark.parametrize(
+    "hooks", [{"a:paypal": SECRET}, {"a:standard": f"{SECRET}!"}, {"a": SECRET, "a:stripe": SECRET}, {"a": "c3Nz"}]
+)
+def test_invalid_webhook_settings_raise_without_showing_the_secret(hooks):
+    with pytest.raises(ConfigError) as raised:
+        webhooks.parse_hooks(hooks)
+    assert "c3Nz" not in str(raised.value)
+
+
+async def test_misspelled_webhook_name_is_logged(gateways, caplog):
+    await gateways.agent()
+    await gateways.client(await gateways.serve(hooks={"on_evnt": SECRET})).get("/openapi.json")
+    assert "on_evnt" in caplog.text
