@@ -156,10 +156,10 @@ async def test_wrong_oauth_settings_are_reported_at_startup(gateways, mesh, issu
 
 
 @pytest.mark.full
-async def test_python_mcp_clients_sign_in_to_serve_knowing_only_its_url(gateways, issuer):
+async def test_python_mcp_clients_sign_in_to_serve_knowing_only_its_url(gateways, issuer, mesh):
     await gateways.agent()
     url = f"http://127.0.0.1:{(port := unused_port())}/mesh"
-    oauth = (f"--oauth-issuer={issuer.url}", "--oauth-scope=shop=add,approve")
+    oauth = (f"--oauth-issuer={issuer.url}", "--oauth-scope=shop=add,approve,slow")
     await gateways.process(f"--port={port}", f"--public-url={url}", "--protocols=mcp", *oauth)
     browser, visits, expected = gateways.client(url, None), [], [3, {"amount": 5, "answer": "yes"}]
 
@@ -174,6 +174,15 @@ async def test_python_mcp_clients_sign_in_to_serve_knowing_only_its_url(gateways
         Client(streamable_http_client(f"{url}/mcp", http_client=http), elicitation_callback=agree) as client,
     ):
         results = [await client.call_tool("add", {"a": 1, "b": 2}), await client.call_tool("approve", {"amount": 5})]
+        slow = asyncio.create_task(client.call_tool("slow"))
+        await eventually(lambda: mesh.tasks("running"))
+        slow.cancel()
+        await eventually(lambda: mesh.tasks("cancelled"))
     assert [json.loads(result.content[0].text) for result in results] == expected
     assert len(await asyncio.gather(*visits)) == 1
     assert json.loads(await run_old_client(OLD_CLIENTS / "mcp_oauth.py", f"{url}/mcp")) == expected
+
+    async def both_cancelled():
+        return len(await mesh.tasks("cancelled")) == 2
+
+    await eventually(both_cancelled)

@@ -1,4 +1,4 @@
-"""Signs in with `mcp` 1.x, which knows only the gateway's URL, and prints the results of a call and a form."""
+"""Signs in with `mcp` 1.x, which knows only the gateway's URL. It makes a call, fills in a form and cancels."""
 
 import asyncio
 import json
@@ -9,7 +9,7 @@ from mcp import ClientSession
 from mcp.client.auth import OAuthClientProvider
 from mcp.client.streamable_http import streamable_http_client
 from mcp.shared.auth import OAuthClientMetadata
-from mcp.types import ElicitResult
+from mcp.types import CancelledNotification, ClientNotification, ElicitResult
 
 
 class User:
@@ -50,6 +50,14 @@ async def main(url):
     ):
         await session.initialize()
         results = [await session.call_tool("add", {"a": 1, "b": 2}), await session.call_tool("approve", {"amount": 5})]
+        running = asyncio.Queue()
+        slow = asyncio.create_task(session.call_tool("slow", progress_callback=lambda *update: running.put(update)))
+        id = session._request_id
+        await running.get()
+        await session.send_notification(ClientNotification(CancelledNotification(params={"requestId": id})))
+        # This client sends in order, so the notification has arrived when the ping returns.
+        await session.send_ping()
+        slow.cancel()
     sys.stdout.write(json.dumps([json.loads(result.content[0].text) for result in results]))
 
 
