@@ -60,7 +60,7 @@ and build the same names.
     {mesh}:started:~limit:workflows HASH   workflow -> the names of its limits, in the order in which a run joins them
     {mesh}:started:~limit:line:<bucket> ZSET  run -> arrival number, negative if it holds a slot of `<limit>[:<key>]`
     {mesh}:started:~limit:lines    ZSET    the buckets that have a line, sorted by name
-    {mesh}:started:~limit:runs:<limit> ZSET  `<run> <bucket>` -> ms since which it waits; negative if it holds a slot
+    {mesh}:started:~limit:usage:<limit> ZSET `<run> <bucket>` -> ms since which it waits; negative if it holds a slot
     {mesh}:started:~limit:backlog  HASH    workflow that has just got limits -> the last wake-up that was lined up
     {mesh}:started:~limit:state    HASH    the last arrival number, and the progress of the checks of the lines
     {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
@@ -264,7 +264,7 @@ class Keys:
         return self.started("~limit:workflows", shard)
 
     def limited_runs(self, limit: str, shard: int = 0) -> str:
-        return self.started(f"~limit:runs:{limit}", shard)
+        return self.started(f"~limit:usage:{limit}", shard)
 
     def run_line(self, bucket: str, shard: int = 0) -> str:
         return self.started(f"~limit:line:{bucket}", shard)

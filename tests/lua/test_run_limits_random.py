@@ -85,7 +85,7 @@ def test_random_operations_admit_the_runs_that_the_model_admits(shard: Shard, se
                 assert head["state"] in (("parked", "paused") if needs else ("queued", "running", "paused"))
     for id in model.needs:
         runs.act("terminate", id)
-    assert shard.redis.keys(shard.key("started:~limit:[lr]*")) == []
+    assert shard.redis.keys(shard.key("started:~limit:[lu]*")) == []
 
 
 def test_changed_limit_reaches_more_runs_than_one_call_visits(shard: Shard) -> None:

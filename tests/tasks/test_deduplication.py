@@ -167,7 +167,7 @@ async def test_invalid_deduplication_options_raise_with_a_fix(mesh: Mesh, serve:
     with pytest.raises(InvalidPayload, match="one field, whose value is a list"):
         await mesh.enqueue("index", docs=[1], more=2, debounce=Debounce(1, collect=True))
     with pytest.raises(InvalidSchedule, match="only to task="):
-        await mesh.schedule("s", workflow="year", every=60, key="ada")
+        await mesh.schedule("s", workflow="year", every=60, unique="ada")
     if mesh.keys.shards > 1:
         await _other_shards(mesh, serve)
 

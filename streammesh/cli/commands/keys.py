@@ -105,6 +105,12 @@ READ_COMMANDS_BY_SUFFIX = {
     "~archive:excluded": ["HGETALL {key}"],
     "~storage": ["HGETALL {key}"],
     "~erase:<filter>": ["HGETALL {key}"],
+    "~limit:workflows": ["HGETALL {key}"],
+    "~limit:line:<bucket>": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~limit:lines": ["ZRANGE {key} 0 9"],
+    "~limit:usage:<limit>": ["ZRANGE {key} 0 9 WITHSCORES"],
+    "~limit:backlog": ["HGETALL {key}"],
+    "~limit:state": ["HGETALL {key}"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
 
@@ -129,7 +135,7 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
             continue
         key = key.replace("{mesh}", f"{{{mesh.namespace}}}")
         example = key.replace("agent:<id>", "agent:<agent>").replace("run:<id>", "run:<run>")
-        example = example.replace("~<group>", "~open").replace("~<kind>", "~run")
+        example = example.replace("~<group>", "~open").replace("~<kind>", "~run").replace("<bucket>", "<limit>")
         for name, real in named.items():
             example = example.replace(f"<{name}>", real)
         templates = next(

@@ -10,7 +10,7 @@ local function line_key(bucket) return limits_key('line:' .. bucket) end
 local function limit_name_of(bucket) return string.match(bucket, '^[^:]*') end
 
 -- The runs in all lines of a limit, for inspection. The score is the time of the last change, negative for a holder.
-local function usage_key(bucket) return limits_key('runs:' .. limit_name_of(bucket)) end
+local function usage_key(bucket) return limits_key('usage:' .. limit_name_of(bucket)) end
 
 -- Returns a limit's concurrency, or nil if it has none, and whether the limit is per key.
 local function run_limit(name)
