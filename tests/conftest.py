@@ -125,9 +125,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=list(deselected))
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Modules and test items live until the end, so the garbage collector need not scan them."""
     gc.freeze()
+    # Hypothesis looks for a reference to its own random generator, and cannot see one in a frozen object.
+    session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
 
 
 def _cases_outside_sample(items: list[pytest.Item]) -> set[pytest.Item]:
