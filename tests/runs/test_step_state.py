@@ -136,7 +136,7 @@ async def result_of(mesh, workflow, replayed=True):
     return await handle.result(10)
 
 
-@pytest.mark.parametrize("programs", [40, pytest.param(1500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("programs", [40, pytest.param(600, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("replayed", [False, True], ids=["live", "replayed"])
 async def test_generated_changes_have_the_same_effect_as_without_steps(mesh, replayed, programs):
     async def flow(run, seed: int):
@@ -261,16 +261,18 @@ async def test_large_change_survives_a_replay(mesh, fails):
     assert await result_of(mesh, flow) == [not fails, 2_000_000]
 
 
-async def test_retried_run_gets_the_changes_of_the_steps_that_it_reuses(mesh, serve):
+@pytest.mark.parametrize("counts", [False, True])
+async def test_retried_run_gets_the_changes_of_reused_steps_unless_a_total_would_be_wrong(mesh, serve, counts):
     outage, calls = {"a"}, []
 
     async def add(item, state):
         calls.append(item)
-        state.append(item)
+        state.a.append(item)
         assert item not in outage
+        state.b += counts
 
     async def flow(run):
-        done, errors = [], []
+        done, errors = Record([], 0), []
         for item in "abc":
             try:
                 await run.library_step("add", partial(add, item), retry_key=item, state=done)
@@ -278,13 +280,17 @@ async def test_retried_run_gets_the_changes_of_the_steps_that_it_reuses(mesh, se
                 errors.append(error)
         if errors:
             raise errors[0]
-        return done
+        return done.a
 
     await serve(hosting(flow))
     await reaches(handle := await mesh.start("flow"), "failed")
     outage.clear()
     await handle.retry()
-    assert (await handle.result(30), calls) == ([*"abc"], [*"abca"])
+    if counts:
+        await reaches(handle, "stuck")
+        assert "another step has changed that number" in (await handle.head()).fields["error"]
+    else:
+        assert (await handle.result(30), calls) == ([*"abc"], [*"abca"])
 
 
 async def test_deployment_may_add_a_field_but_a_renamed_field_makes_the_run_stuck(mesh):

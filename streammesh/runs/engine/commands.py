@@ -22,6 +22,7 @@ from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.signals import Signals
+from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.working_copies import StepState, WorkingCopy, result_and_changes
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
@@ -295,7 +296,12 @@ class Commands:
         result, changes = result_and_changes(record)
         try:
             if state is not None:
-                state.apply(changes)
+                state.apply(changes, retried=self.cursor.retry is not None)
+        except LostUpdate as lost:
+            self._stop_retry(
+                f"the step at path {record['path']!r} has set {lost.args[0]!r:.80} in the agent's dependencies or "
+                "context, but another step has changed that number meanwhile"
+            )
         except Exception as error:
             self.mismatch(
                 f"the step at path {record['path']!r} changed the agent's dependencies or context, but its changes no "

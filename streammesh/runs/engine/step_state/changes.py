@@ -3,6 +3,7 @@
 Each change is ``[operation, object, argument, …]``, with the values of `values.py`:
 
     set key value, delete key           for a mapping or attributes
+    was key number                      the number that the next change replaces, which a retried run checks
     attach key value                    the same as set, but a replay skips it
     append item…, splice start stop item…
     add item…, discard item…            for a set
@@ -11,6 +12,7 @@ Each change is ``[operation, object, argument, …]``, with the values of `value
 from __future__ import annotations
 
 from collections.abc import Iterator
+from decimal import Decimal
 from typing import Any
 
 from streammesh.runs.engine.step_state import objects
@@ -19,6 +21,10 @@ from streammesh.runs.engine.step_state.values import Decoder, Encoder
 
 Change = list[Any]
 _ABSENT = object()
+
+
+class LostUpdate(Exception):
+    """A change would overwrite a number that the step has not seen. The argument is its key."""
 
 
 def describe(target: Any, before: Contents, encoder: Encoder) -> Iterator[Change]:
@@ -48,6 +54,8 @@ def _differences(target: Any, before: Contents, now: Any, encoder: Encoder) -> I
         # Code that connects on first use connects again after a replay, if its private flags are unchanged too.
         clients = {key for key, value in changed.items() if before.get(key) is None and _is_client(value, encoder)}
         for key, value in changed.items():
+            if type(kept.get(key)) in (int, float, Decimal) and kept[key] == kept[key]:
+                yield "was", key, kept[key]
             yield "attach" if key in clients or (clients and str(key).startswith("_")) else "set", key, value
 
 
@@ -60,7 +68,7 @@ def _is_client(value: object, encoder: Encoder) -> bool:
     return any(hasattr(type(value), name) for name in ("__exit__", "__aexit__")) and not encoder.accepts(value)
 
 
-def apply(changes: list[Change], decoder: Decoder, *, live: bool) -> None:
+def apply(changes: list[Change], decoder: Decoder, *, live: bool, retried: bool) -> None:
     """Apply a step's changes. Raises LookupError, TypeError, ValueError or AttributeError if they do not fit."""
     # Paths refer to the state before the step, so decode everything first.
     for operation, target, *arguments in [[change[0], *map(decoder.value, change[1:])] for change in changes]:
@@ -68,6 +76,10 @@ def apply(changes: list[Change], decoder: Decoder, *, live: bool) -> None:
             case "set" | "attach":
                 if live or operation == "set":
                     objects.put(target, *arguments)
+            case "was":
+                # A retry reorders steps, so a recorded total may lack the share of the step that has run again.
+                if retried and objects.follow(target, arguments[:1]) != arguments[1]:
+                    raise LostUpdate(arguments[0])
             case "delete":
                 objects.remove(target, *arguments)
             case "append":

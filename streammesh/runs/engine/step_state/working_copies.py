@@ -131,9 +131,9 @@ class StepState:
             self._used, self._paths, self.copy = [], {}, None
         self._notify()
 
-    def apply(self, recorded: list[changes.Change]) -> None:
+    def apply(self, recorded: list[changes.Change], *, retried: bool) -> None:
         """Apply the changes in the step's record to the workflow's objects."""
-        changes.apply(recorded, Decoder(self._classes, self._state, self.lost), live=self._recorded)
+        changes.apply(recorded, Decoder(self._classes, self._state, self.lost), live=self._recorded, retried=retried)
         self._recorded = False
         self.end()
 
