@@ -29,7 +29,7 @@ async def test_decision_reaches_the_workflow_and_its_note_reaches_the_model(mesh
             await inbox.answer(question.id, answer, by="finance", note="offer 5 EUR")
 
     flow = framework.flow(
-        [[("choose", {"customer": "bo"})], [("refund", {})]],
+        [[("choose", {"customer": "bo"})], [("refund", {})], [("choose", {"customer": "cy"})]],
         [framework.tool(choose), framework.tool(refund, approval=True)],
         question=lambda ctx, call: f"Refund {framework.state(ctx).customer}?",
         on_decision=on_decision,
@@ -39,7 +39,9 @@ async def test_decision_reaches_the_workflow_and_its_note_reaches_the_model(mesh
     assert effects == (["bo, approved by finance"] if decision == "approve" else [])
     answered = [decision == "approve", "finance", "offer 5 EUR", False]
     assert result["state"]["notes"] == [[False, "", "", True] if decision == "ignore" else answered]
-    assert ("not approved in time" if decision == "ignore" else "offer 5 EUR") in str(result["messages"][:-1])
+    # The model answers with the tool results that it has received.
+    assert result["output"].count("not approved in time" if decision == "ignore" else "offer 5 EUR") == 1
+    assert ("offer 5 EUR" in str(result["messages"][:-1])) == (decision in ("deny", "decline"))
 
 
 async def test_declining_one_call_keeps_the_other_open_and_a_long_question_is_cut(mesh, framework):

@@ -62,12 +62,18 @@ class Approvers:
         return Approval(answer.value == "approve", answer.by, answer.note)
 
 
-def message_for_model(approval: Approval, tool: str) -> str | None:
-    """Return what the model is told about a decision, or None if the framework's own message says it all."""
+def message_for_model(approval: Approval) -> str | None:
+    """Return what the model is told about a decision, or None if the framework's own message says it all.
+
+    Send it with the tool's result. A model may take a separate message about an approval for a new request.
+    """
     if approval.timed_out:
         return "The tool call was not approved in time."
-    decision = f"The call of {tool} was approved." if approval.approved else "The tool call was denied."
-    return f"{decision} Note from the reviewer: {approval.note}" if approval.note else None
+    if not approval.note:
+        return None
+    if approval.approved:
+        return f"Note from the reviewer who approved this call: {approval.note}"
+    return f"The tool call was denied. Note from the reviewer: {approval.note}"
 
 
 async def _result_of(returned: Any) -> Any:

@@ -29,6 +29,8 @@ class AgentRun:
     #: Returns the request's input as a string.
     key: Callable[[], str] = str
     keys: RetryKeys = dataclasses.field(default_factory=RetryKeys)
+    #: By tool call ID: the notes of approvals, which only the model sees.
+    notes: dict[str, str] = dataclasses.field(default_factory=dict)
 
     @staticmethod
     def current() -> AgentRun:

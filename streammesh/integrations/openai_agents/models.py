@@ -25,6 +25,8 @@ _RESPONSE = TypeAdapter(ModelResponse)
 class _Model(Proxy):
     async def get_response(self, *args: Any, **kwargs: Any) -> ModelResponse:
         # The SDK passes keywords.
+        if notes := AgentRun.current().notes:
+            kwargs["input"] = [_with_note(item, notes) for item in kwargs["input"]]
         instructions, input = kwargs.get("system_instructions"), copy.copy(kwargs.get("input", args[:2]))
         retry = getattr(kwargs.get("model_settings"), "retry", None)
 
@@ -53,6 +55,14 @@ class _Model(Proxy):
         agent_run.paths.append(run.last_path)
         agent_run.answered, agent_run.instructions = True, instructions
         return _RESPONSE.validate_python(response)
+
+
+def _with_note(item: Any, notes: dict[str, str]) -> Any:
+    if item.get("type") != "function_call_output" or (note := notes.get(item["call_id"])) is None:
+        return item
+    if isinstance(item["output"], str):
+        return item | {"output": f"{item['output']}\n\n{note}"}
+    return item | {"output": [*item["output"], {"type": "input_text", "text": note}]}
 
 
 def _shown_input(model: str, instructions: str | None, input: Any) -> dict[str, Any]:

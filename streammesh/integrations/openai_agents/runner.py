@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -107,15 +106,13 @@ async def _decide(run: Run, approvers: Approvers, result: RunResult) -> agents.R
     )
     state = result.to_state()
     for call, approval in zip(calls, approvals, strict=True):
-        message = message_for_model(approval, call.name or "the tool")
+        message = message_for_model(approval)
         if not approval.approved:
             state.reject(call, rejection_message=message)
             continue
         state.approve(call)
-        if message:
-            # The SDK raises this error if the tool may end the run without another model request.
-            with suppress(agents.UserError):
-                state.add_input(message)
+        if message and call.call_id:
+            AgentRun.current().notes[call.call_id] = message
     return state
 
 

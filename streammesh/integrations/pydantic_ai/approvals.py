@@ -11,11 +11,12 @@ from typing import Any
 
 from pydantic_ai import RunContext
 from pydantic_ai.capabilities import HandleDeferredToolCalls
-from pydantic_ai.messages import ToolCallPart
+from pydantic_ai.messages import ModelMessage, ModelRequest, ToolCallPart, ToolReturnPart
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, ToolDenied
 
 from streammesh import current_run
 from streammesh.integrations.llm.approvals import Approval, Approvers, message_for_model
+from streammesh.integrations.pydantic_ai.conversation import Conversation
 
 MAX_SHOWN_ARGUMENT_CHARS = 3000
 
@@ -47,15 +48,28 @@ def ask_people(
         approvals = await asyncio.gather(*(approvers.decide(run, ctx, call, _question(call)) for call in calls))
         results = DeferredToolResults()
         for call, approval in zip(calls, approvals, strict=True):
-            message = message_for_model(approval, call.tool_name)
+            message = message_for_model(approval)
             results.approvals[call.tool_call_id] = approval.approved or (ToolDenied(message) if message else False)
             if approval.by:
                 results.answered_by[call.tool_call_id] = approval.by
             if approval.approved and message:
-                ctx.enqueue(message)
+                Conversation.current().notes[call.tool_call_id] = message
         return results
 
     return HandleDeferredToolCalls(handler=handle)
+
+
+def with_notes(messages: list[ModelMessage], notes: dict[str, str]) -> list[ModelMessage]:
+    """Return a copy of the messages in which the results of approved calls have the reviewers' ``notes``."""
+
+    def noted(part: Any) -> Any:
+        if not isinstance(part, ToolReturnPart) or (note := notes.get(part.tool_call_id)) is None:
+            return part
+        if isinstance(part.content, str):
+            return replace(part, content=f"{part.content}\n\n{note}")
+        return replace(part, content=[*part.content, note] if isinstance(part.content, list) else [part.content, note])
+
+    return [replace(one, parts=[*map(noted, one.parts)]) if isinstance(one, ModelRequest) else one for one in messages]
 
 
 def _question(call: ToolCallPart) -> str:

@@ -28,6 +28,8 @@ class Conversation:
         self.journaled_attempts = 0
         #: The paths of the model requests since the last tool call, with their permits.
         self.latest_requests: list[str] = []
+        #: By tool call ID: the notes of approvals, which only the model sees.
+        self.notes: dict[str, str] = {}
         self.slots = LimiterSlots(ctx and ctx.agent)
         self._keys = RetryKeys()
 

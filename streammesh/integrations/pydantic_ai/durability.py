@@ -23,6 +23,7 @@ from streammesh.integrations.llm.versions import is_current
 from streammesh.integrations.llm.warn_once import warn_once
 from streammesh.integrations.pydantic_ai import private_api
 from streammesh.integrations.pydantic_ai.application_errors import with_original_class
+from streammesh.integrations.pydantic_ai.approvals import with_notes
 from streammesh.integrations.pydantic_ai.backend import StepBackend, StepOptions
 from streammesh.integrations.pydantic_ai.concurrency import separate_limiters
 from streammesh.integrations.pydantic_ai.conversation import Conversation, section
@@ -141,6 +142,8 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
     ) -> ModelRequestContext:
         if self.in_durable_context and (self.retries or self.permit is not None):
             turn_off_client_retries(request_context)
+        if notes := Conversation.current().notes:
+            request_context.messages = with_notes(request_context.messages, notes)
         return await super().prepare_model_request(ctx, request_context)
 
     async def wrap_model_request(
