@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import hmac
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import sha256
-from inspect import iscoroutinefunction
 from typing import Any
 
-from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 
 from streammesh.errors import ConfigError
 from streammesh.gateway.monitoring import RequestNotes, notes_of
 from streammesh.gateway.problems import BadRequest
+from streammesh.text.printable import logger
 
+_log = logger("streammesh.gateway")
+
+SLOW_IDENTIFY_S = 0.25
 #: A name of this form is a valid task key without encoding.
 PLAIN_NAME = re.compile(r"[!-z|~]{1,128}")
 _NAME = re.compile(r"[^\x00-\x1f\x7f-\x9f\ud800-\udfff]{1,1024}")
@@ -93,10 +96,16 @@ def bearer_token(request: Request) -> str:
 
 
 def by_function(function: IdentifyCaller) -> Authenticator:
-    """Adapt an application's function. A synchronous function runs in a thread, because it may block on I/O."""
+    """Adapt an application's function. It runs on the event loop, because it may use objects tied to that thread."""
+    warned = False
 
     async def identify(request: Request) -> Caller | None:
-        who: Any = function(request) if iscoroutinefunction(function) else await run_in_threadpool(function, request)
+        nonlocal warned
+        started = time.monotonic()
+        who: Any = function(request)
+        if not warned and (seconds := time.monotonic() - started) > SLOW_IDENTIFY_S:
+            warned = True
+            _log.warning("identify= blocked all requests for %.1f s; make it async, or use asyncio.to_thread", seconds)
         who = await who if isinstance(who, Awaitable) else who
         if isinstance(who, str) and who:
             try:

@@ -1,6 +1,5 @@
 """Calls as ordinary tasks and runs: callers' names, headers, keys, traces, sizes, retries and quotas."""
 
-import asyncio
 import threading
 from urllib.parse import quote, unquote
 
@@ -40,19 +39,14 @@ async def test_callers_with_any_name_can_use_every_protocol_and_see_only_their_c
     assert (await http.get("/v1/calls", headers={"x-user": "a%0Ab"})).status_code == 403
 
 
-async def test_blocking_identify_function_does_not_block_other_requests(gateways):
-    entered, released = threading.Event(), threading.Event()
-
-    def identify(request):
-        entered.set()
-        return "ada" if released.wait(30) else None
-
-    http = gateways.client(await gateways.serve(identify=identify))
-    listing = asyncio.create_task(http.get("/v1/calls"))
-    await eventually(entered.is_set)
-    assert (await http.get("/healthz")).is_success
-    released.set()
-    assert (await listing).is_success
+async def test_synchronous_identify_keeps_its_thread_and_is_reported_once_if_it_blocks(gateways, monkeypatch, caplog):
+    monkeypatch.setattr("streammesh.gateway.callers.SLOW_IDENTIFY_S", -1)
+    # A sqlite3 connection, for example, works only in the thread that has opened it.
+    users = threading.local()
+    users.name = "ada"
+    http = gateways.client(await gateways.serve(identify=lambda request: users.name))
+    assert [(await http.get("/v1/calls")).status_code for _ in range(2)] == [200, 200]
+    assert caplog.text.count("identify= blocked all requests") == 1
 
 
 @given(st.text("aZ0 {}%~é名\n\0", min_size=1))
