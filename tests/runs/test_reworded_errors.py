@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 from pathlib import Path
 from string import Formatter
 from typing import Any
 
+import pydantic
 import pytest
 
 import streammesh
 from streammesh import Agent, Mesh, Run
-from streammesh.errors import InvalidName, NonDeterminism, RunFailed, UpdateFailed
+from streammesh.errors import InvalidName, InvalidPayload, NonDeterminism, RunFailed, UpdateFailed
 from streammesh.runs.engine import journal_records
 from streammesh.runs.replay import Replay, read, replay
-from streammesh.testing import working
+from streammesh.testing import run_until_idle, working
 from streammesh.wire import rewording
 from streammesh.wire.keys import Keys
 from streammesh.wire.released_error_texts import RELEASED_TEXTS
@@ -35,6 +37,8 @@ NOT_PROVOKED = {
     "solve-vote",
     # This error needs a damaged journal, and has a separate test.
     "result-encoding",
+    # This is a hint after the text of another error, and has a separate test.
+    "json-binary-field",
 }
 
 
@@ -133,3 +137,20 @@ def test_every_error_message_call_supplies_the_placeholders_of_both_the_old_and_
         id, template = (argument.value for argument in call.args)
         fields = {field for text in (template, RELEASED_TEXTS[id]) for _, field, _, _ in Formatter().parse(text)}
         assert fields - {None} == {keyword.arg for keyword in call.keywords}, id
+
+
+async def test_binary_field_error_names_the_fix_but_keeps_its_released_text_in_a_workflow(mesh: Mesh) -> None:
+    class Upload(pydantic.BaseModel):
+        data: bytes
+
+    agent, upload = Agent("uploads"), Upload(data=b"\x89")
+
+    @agent.workflow("store")
+    async def store(run: Run) -> str:
+        return str(*await asyncio.gather(run.call("store", upload=upload), return_exceptions=True))
+
+    with pytest.raises(InvalidPayload, match="ser_json_bytes='base64'"):
+        await mesh.enqueue("store", upload=upload)
+    handle = await mesh.start("store")
+    await run_until_idle(mesh, agent)
+    assert (await handle.result()).endswith("invalid utf-8")
