@@ -395,7 +395,7 @@ class Run:
     async def library_step(
         self,
         name: str,
-        function: Callable[..., Awaitable[Any]],
+        function: Callable[[], Awaitable[Any]],
         *,
         fingerprint: Any = None,
         retry_key: str | Callable[[], str] = "",
@@ -406,7 +406,7 @@ class Run:
     ) -> Any:
         """Await ``function()`` as a local step called ``name``, and return its journaled result as plain JSON.
 
-        This is `step` for framework adapters. Except through ``state``, the function must not change objects that the
+        This is `step` for framework adapters. Except for ``state``, the function must not change objects that the
         workflow reads: a replay would not repeat the change. The step is not retried.
 
         - ``fingerprint``: a JSON value that identifies the call. A replay compares only the name and this value.
@@ -417,9 +417,8 @@ class Run:
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
         - ``shown_input``: returns a JSON value that the console shows as the step's input. It is called just before
           ``function``, and never in a replay. Long strings are cut so that the value fits in 128 KiB.
-        - ``state``: plain data that the step may change. ``function`` receives a copy as its argument. Its changes are
-          journaled and applied to ``state``, even if it raises. If it returns ``NotImplemented``, they are discarded,
-          and the result is None.
+        - ``state``: plain data that the function may change. The changes are journaled, even if the function raises,
+          and a replay applies them.
 
         Raises StepFailed if the function raises or its result is not JSON.
         """
@@ -430,7 +429,7 @@ class Run:
         fields = {} if fingerprint is None else digested(fingerprint)
         path = self._commands.path(name[:64])
         if state is not None:
-            options = options._replace(state=self._commands.track(path, state))
+            options = options._replace(tracker=self._commands.track(path, state))
 
         def digest() -> Digest:
             key, section = retry_key() if callable(retry_key) else retry_key, current_section.get()

@@ -26,4 +26,4 @@ async def test_callback_runs_where_documented_and_replays_change_nothing(mesh, f
     if place == "step":
         assert state["notes"] == [*range(1, effects.count("probe") + 1)]
     if "durable agent" in callback:
-        assert state["notes"] == [11, 22], "the attempt as a step must leave no changes"
+        assert state["notes"] == [11, 22], "the function must not be tried as a step first"

@@ -1,6 +1,7 @@
 """Deps, usage, outputs, errors, concurrency limits and overrides of Pydantic AI agents across replays."""
 
 import asyncio
+import contextvars
 import dataclasses
 import hashlib
 import json
@@ -133,6 +134,29 @@ async def test_output_function_of_one_run_runs_once_and_keeps_its_result_or_erro
     effects.clear()
     expected = await flow(None), [*effects]
     assert (await both_ways(mesh, flow), effects) == expected
+
+
+async def test_output_function_keeps_context_variables_closures_and_the_identity_of_its_result(apps, ai, mesh):
+    llm, tenant = apps.durable("test"), contextvars.ContextVar("tenant", default="public")
+
+    async def flow(run):
+        accounts, seen, total = [State()], [], 0
+
+        def choose(ctx: ai.RunContext) -> State:
+            effects.append("chosen")
+            seen.append(tenant.get())
+            return ctx.deps[0]
+
+        def count() -> int:
+            nonlocal total
+            return (total := total + 1)
+
+        tenant.set("acme")
+        chosen = (await llm.run("x", deps=accounts, output_type=choose)).output
+        await llm.run("x", output_type=count)
+        return chosen is accounts[0], seen, total
+
+    assert (await both_ways(mesh, flow), effects) == ([True, ["acme"], 1], ["chosen"])
 
 
 async def test_error_hook_recognizes_the_class_of_a_tool_error_that_is_still_step_failed(apps, ai, mesh):

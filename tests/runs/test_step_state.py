@@ -1,5 +1,6 @@
 """The ``state`` of library steps ends up as if the steps had changed it directly, also in a replay."""
 
+import argparse
 import asyncio
 import enum
 import io
@@ -21,6 +22,7 @@ import pytest
 
 from streammesh import Agent
 from streammesh.errors import RunFailed, StepFailed
+from streammesh.runs.engine.step_state.tracking import _warn_once
 from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.library import reaches
@@ -124,6 +126,10 @@ async def generated_program(seed, call):
     return outlines
 
 
+def step(run, name, function, *, state, **options):
+    return run.library_step(name, partial(function, state), state=state, **options)
+
+
 def hosting(workflow):
     agent = Agent("host")
     agent.workflow("flow")(workflow)
@@ -140,7 +146,7 @@ async def result_of(mesh, workflow, replayed=True):
 @pytest.mark.parametrize("replayed", [False, True], ids=["live", "replayed"])
 async def test_generated_changes_have_the_same_effect_as_without_steps(mesh, replayed, programs):
     async def flow(run, seed: int):
-        return await generated_program(seed, lambda function, state: run.library_step("edit", function, state=state))
+        return await generated_program(seed, lambda function, state: step(run, "edit", function, state=state))
 
     handles = [await mesh.start("flow", seed=seed) for seed in range(programs)]
     await run_until_idle(mesh, hosting(flow), replay_every_step=replayed, timeout=600)
@@ -148,68 +154,105 @@ async def test_generated_changes_have_the_same_effect_as_without_steps(mesh, rep
         assert await handle.result(10) == await generated_program(seed, lambda function, state: function(state)), seed
 
 
-async def test_overlapping_steps_with_different_states_lose_no_update_of_a_common_object(mesh):
-    async def add(delay, state):
+@pytest.mark.parametrize("seed", range(4))
+async def test_overlapping_steps_and_workflow_code_leave_the_same_common_object_in_a_replay(mesh, seed):
+    endings = []
+
+    def add(name, totals):
+        totals["count"] += 1
+        totals["log"].append(name)
+        totals["by name"][name] = Record(name)
+
+    async def work(name, delay, state):
+        add(f"{name} began", state.a)
         await asyncio.sleep(delay)
-        state.a["count"] += 1
+        await asyncio.to_thread(state.a["log"].append, f"{name} ended")
 
     async def flow(run):
-        totals = {"count": 0, "ended": []}
+        totals, rng = {"count": 0, "log": [], "by name": {}}, random.Random(seed)
 
-        async def work(number):
+        async def task(number):
             for turn in range(4):
-                await run.library_step("add", partial(add, 0.001 * (number * turn % 5)), state=Record(totals))
-                totals["ended"].append(number)
-                await run.step(asyncio.sleep, 0.001 * number)
+                await step(run, "add", partial(work, f"{number}.{turn}", rng.random() / 200), state=Record(totals))
+                add(f"hook {number}.{turn}", totals)
+                await run.step(asyncio.sleep, rng.random() / 200)
+                totals["count"] += 1
 
-        await asyncio.gather(*map(work, range(6)))
-        return totals["count"], len(totals["ended"])
+        await asyncio.gather(*map(task, range(6)))
+        endings.append(repr(totals))
+        await run.sleep(3600)
+        return totals["count"], len(totals["log"])
 
-    assert await result_of(mesh, flow) == await result_of(mesh, flow, False) == [24, 24]
+    handle = await mesh.start("flow")
+    await run_until_idle(mesh, hosting(flow), timers=False)
+    await run_until_idle(mesh, hosting(flow))
+    assert (await handle.result(10), len(endings), endings[0]) == ([72, 72], 2, endings[1])
 
 
-async def test_change_of_an_interrupted_step_is_not_recorded_with_a_concurrent_step(mesh, serve):
+async def test_finished_step_is_not_repeated_if_a_concurrent_step_is_interrupted(mesh, serve):
     gate, calls = asyncio.Event(), []
 
     async def add(item, state):
-        state.append(item)
         await (gate.wait() if item == "slow" else asyncio.sleep(0))
+        state.append(item)
         calls.append(item)
 
     async def flow(run):
         cart = []
-        await asyncio.gather(*(run.library_step(item, partial(add, item), state=cart) for item in ("slow", "quick")))
+        await asyncio.gather(*(step(run, item, partial(add, item), state=cart) for item in ("slow", "quick")))
         return cart
+
+    async def recorded():
+        return any(record.get("name") == "quick" for record in await handle.history())
 
     first = Agent("first", grace=0.1)
     first.workflow("flow")(flow)
     serving, handle = asyncio.create_task(first.serve(mesh)), await mesh.start("flow")
-    await eventually(lambda: calls)
+    await eventually(recorded)
     first.stop()
     await serving
     gate.set()
     await serve(hosting(flow))
-    assert await handle.result(30) == ["slow", "quick"]
+    assert await handle.result(30) == calls == ["quick", "slow"]
 
 
-@pytest.mark.parametrize("replayed", [False, True], ids=["live", "replayed"])
-async def test_cancelled_step_changes_nothing(mesh, replayed):
+async def test_cancelled_step_that_has_changed_its_state_is_reported(mesh, caplog):
     async def hang(state):
         state.append("lost")
         await asyncio.Event().wait()
 
-    async def add(state):
-        state.append("kept")
-
     async def flow(run):
-        state = []
-        hanging = asyncio.create_task(run.library_step("hang", hang, state=state))
+        hanging = asyncio.create_task(step(run, "hang", hang, state=[]))
         await run.step(asyncio.sleep, 0.01)
         hanging.cancel()
-        await run.library_step("add", add, state=state)
-        return state
+        await run.step(asyncio.sleep, 0)
 
-    assert await result_of(mesh, flow, replayed) == ["kept"]
+    _warn_once.cache_clear()
+    await result_of(mesh, flow)
+    assert "a replay lacks the step's changes" in caplog.text
+
+
+async def test_identity_subclasses_and_lists_that_outlive_the_run_survive_replays(mesh):
+    histories = {}
+
+    class Cart(list): ...
+
+    class Options(argparse.Namespace): ...
+
+    async def use(state):
+        state.add(state.prices[state.item])
+        state.history.append("once")
+        state.options.account = "savings"
+
+    async def flow(run):
+        item, cart, history = Plain(1), Cart(), histories.setdefault(run.id, [])
+        state = SimpleNamespace(item=item, prices={item: 3}, cart=cart, add=cart.append, history=history)
+        state.options = Options(account="checking")
+        await step(run, "use", use, state=state)
+        await step(run, "use", use, state=state)
+        return [*cart, *history, state.options.account]
+
+    assert await result_of(mesh, flow) == [3, 3, "once", "once", "savings"]
 
 
 async def test_value_without_a_json_form_works_live_and_raises_only_if_used_after_a_replay(mesh, caplog):
@@ -219,8 +262,8 @@ async def test_value_without_a_json_form_works_live_and_raises_only_if_used_afte
         state.a, state.b = Fraction(1, 3), "plain"
 
     async def flow(run):
-        await run.library_step(f"choose-{mesh.namespace}", choose, state=(state := Record()))
-        return str(state.a or "default") if used else state.b
+        await step(run, f"choose-{mesh.namespace}", choose, state=(state := Record("default")))
+        return str(state.a) if used else state.b
 
     assert await result_of(mesh, flow, False) == "1/3"
     with pytest.raises(RunFailed, match=r"stored a Fraction .* store its ID"):
@@ -230,19 +273,22 @@ async def test_value_without_a_json_form_works_live_and_raises_only_if_used_afte
     assert caplog.text.count("Fraction that cannot be journaled") == 1
 
 
-async def test_client_that_a_step_opens_on_first_use_is_opened_again_after_a_replay(mesh):
+@pytest.mark.parametrize("replayed", [False, True], ids=["live", "replayed"])
+async def test_client_that_a_step_opens_on_first_use_is_opened_again_after_a_replay(mesh, replayed):
     async def read(state):
         if not state._connected:
-            state.client, state._connected = io.StringIO("text"), True
-        state.texts.append(state.client.getvalue())
+            state.client, state._connected = Plain(io.StringIO("text"), 0), True
+        state.client.b += 1
+        state.texts.append(state.client.a.getvalue())
 
     async def flow(run):
         state = SimpleNamespace(client=None, _connected=False, texts=[], password="hunter2")
         for _ in range(2):
-            await run.library_step("read", read, state=state)
+            await step(run, "read", read, state=state)
+        await run.sleep(3600)
         return state.texts, run.id
 
-    texts, id = await result_of(mesh, flow)
+    texts, id = await result_of(mesh, flow, replayed)
     assert texts == ["text", "text"]
     assert "hunter2" not in str(await mesh.run(id).history())
 
@@ -254,8 +300,8 @@ async def test_large_change_survives_a_replay(mesh, fails):
         return 1 / (not fails)
 
     async def flow(run):
-        step = run.library_step("download", download, state=(state := Record()))
-        [result] = await asyncio.gather(step, return_exceptions=True)
+        downloading = step(run, "download", download, state=(state := Record()))
+        [result] = await asyncio.gather(downloading, return_exceptions=True)
         return result == 1, len(state.a)
 
     assert await result_of(mesh, flow) == [not fails, 2_000_000]
@@ -275,7 +321,7 @@ async def test_retried_run_gets_the_changes_of_reused_steps_unless_a_total_would
         done, errors = Record([], 0), []
         for item in "abc":
             try:
-                await run.library_step("add", partial(add, item), retry_key=item, state=done)
+                await step(run, "add", partial(add, item), retry_key=item, state=done)
             except StepFailed as error:
                 errors.append(error)
         if errors:
@@ -288,7 +334,7 @@ async def test_retried_run_gets_the_changes_of_reused_steps_unless_a_total_would
     await handle.retry()
     if counts:
         await reaches(handle, "stuck")
-        assert "another step has changed that number" in (await handle.head()).fields["error"]
+        assert "would overwrite the change" in (await handle.head()).fields["error"]
     else:
         assert (await handle.result(30), calls) == ([*"abc"], [*"abca"])
 
@@ -305,7 +351,7 @@ async def test_deployment_may_add_a_field_but_a_renamed_field_makes_the_run_stuc
             state[name].append(Item(7))
 
         async def flow(run):
-            await run.library_step("add", add, state=(state := {name: [Item(1)]}))
+            await step(run, "add", add, state=(state := {name: [Item(1)]}))
             await run.signal("go")
             return vars(state[name][1])
 

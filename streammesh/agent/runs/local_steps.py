@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property, lru_cache, partial
+from functools import cached_property, partial
 from types import FrameType
 from typing import Any
 
@@ -24,7 +24,6 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
-from streammesh.runs.engine.step_state.working_copies import add_changes
 from streammesh.runs.shown_input import MAX_SHOWN_BYTES, shortened
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
@@ -198,7 +197,7 @@ class LocalSteps:
         self._chunks = chunks
         self._me = me
         self._outbox = execution.outbox
-        self._pending = execution.commands.pending
+        self._commands, self._pending = execution.commands, execution.commands.pending
         self._claim = claim
         self._id = execution.id
         self._threads = threads
@@ -264,6 +263,8 @@ class LocalSteps:
         """Cancel the steps that nothing awaits any more. A thread keeps running."""
         for path in self._outbox.take_given_up() & self.tasks.keys():
             self._stop(self.tasks.pop(path))
+            if self._commands.tracker:
+                self._commands.tracker.abandon(path)
 
     def take_back_queued(self) -> None:
         """Leave the steps that wait for a thread to the next agent. At-most-once steps count as started, and stay."""
@@ -362,10 +363,9 @@ class LocalSteps:
         run, path = self._id, start.path
         stream = StepStream(self._chunks, run, self._claim.attempt, start)
         step_emitter.set((run, stream.emit))
-        state = start.library.state if start.library else None
         try:
-            if state is not None:
-                await state.begin()
+            if start.library and start.library.tracker:
+                start.library.tracker.begin(path)
             if path in self._interrupted:
                 await stream.restart()
             start.enter()
@@ -384,10 +384,7 @@ class LocalSteps:
                         result = await self._call(start, attempt)
                     if stream.used:
                         await stream.flush()
-                    if state is None:
-                        self._outbox.step_done(start, result, None, self._now())
-                    else:
-                        await self._record_with_changes(start, result, None)
+                    self._outbox.step_done(start, result, None, self._now())
                     break
                 except (Exception, asyncio.CancelledError) as caught:
                     if self.tasks.get(path) is not me or self._agent_cancelled():
@@ -397,8 +394,6 @@ class LocalSteps:
                         break
         finally:
             stream.close()
-            if state is not None:
-                state.end()
         if self.tasks.get(path) is me:
             # Do the work of `_on_step_done` now, which saves a callback.
             me.remove_done_callback(on_done)
@@ -427,21 +422,8 @@ class LocalSteps:
             details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
             details |= rejection_of(error)
             self._failed.add(start.path)
-            await self._record_with_changes(start, None, error_text(error), attempts=attempt, **details)
+            self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
         return last
-
-    async def _record_with_changes(self, start: StepStart, result: Any, error: str | None, **details: Any) -> None:
-        """Record a step's outcome, with the changes to its state if it has one."""
-        state = start.library.state if start.library else None
-        if state is None or result is NotImplemented:
-            self._outbox.step_done(start, None, error, self._now(), **details)
-            return
-        changes = await state.finish(failed=error is not None)
-        self._outbox.step_done(start, result, error, self._now(), **details)
-        if changes:
-            add_changes(self._outbox.records[-1], changes)
-        if state.lost:
-            _warn_once_of_lost_value(start.name, type(state.lost[0]).__name__)
 
     def _error_data(self, start: StepStart, error: BaseException) -> dict[str, Any]:
         """Return the record field for a library step's ``error_data``. The failure is recorded even if that raises."""
@@ -485,16 +467,6 @@ class LocalSteps:
         return on_loop(_answer, start, function, args, kwargs)
 
 
-@lru_cache(1024)
-def _warn_once_of_lost_value(step: str, class_name: str) -> None:
-    _log.warning(
-        "step %s has stored a %s that cannot be journaled, so a replay will not restore it; keep plain data in an "
-        "agent's dependencies, context and output, and create clients before the agent runs",
-        step,
-        class_name,
-    )
-
-
 def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:
     """Return the run and its line if ``frame`` is inside an ``async def`` step."""
     place = inside(frame)
@@ -509,11 +481,7 @@ async def _answer(start: StepStart, function: Callable[..., Any], args: tuple[An
 
 async def _as_json(start: StepStart) -> Any:
     """Await a library step's function, and return its result as a replay would read it."""
-    state = start.library.state if start.library else None
-    result = await (start.function() if state is None else start.function(state.copy))
-    if state is not None and result is NotImplemented:
-        return result
-    body = codec.encode(result, what="result of the step", limit=codec.MAX_VALUE_BYTES)
+    body = codec.encode(await start.function(), what="result of the step", limit=codec.MAX_VALUE_BYTES)
     if len(body) > codec.MAX_VALUE_BYTES - MAX_SHOWN_BYTES:
         # The record has no room for both.
         start.fields.pop("shown", None)

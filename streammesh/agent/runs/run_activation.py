@@ -409,6 +409,7 @@ class RunActivation:
             or self._services.slots.draining
             or self._claim.deaths
             or self._replayed is not None
+            or self._execution.commands.tracker
         )
 
     async def _step_by_step(self) -> bool:
@@ -632,6 +633,8 @@ class RunActivation:
     async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
+        if execution.commands.tracker:
+            execution.commands.tracker.add_changes(execution.outbox.records)
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
         effects += execution.signals.news()
         written = records

@@ -42,8 +42,8 @@ class JournaledSession:
                 with run.section("openai.sessions"):
                     write = run.uuid()
 
-            async def invoke(session: Any) -> Any:
-                result = await getattr(session, name)(*args, **kwargs)
+            async def invoke() -> Any:
+                result = await getattr(self._session, name)(*args, **kwargs)
                 if write is not None:
                     _applied.setdefault(self._session, set()).add(write)
                 return result
@@ -55,7 +55,7 @@ class JournaledSession:
             if run is not None and write is not None and write not in _applied.get(self._session, ()):
                 # This is a replay, and the database that received the write is gone.
                 with run.section("openai.sessions", inline_threads=True):
-                    await invoke(self._session)
+                    await invoke()
             return result
 
         return call

@@ -21,13 +21,13 @@ class Proxy:
 
 
 async def step(
-    name: str, function: Callable[..., Awaitable[Any]], more_data: Callable[[], dict[str, Any]] = dict, **options: Any
+    name: str, function: Callable[[], Awaitable[Any]], more_data: Callable[[], dict[str, Any]] = dict, **options: Any
 ) -> Any:
     """Run ``function`` with the ``options`` of `Run.library_step`. ``more_data`` adds to the error data."""
 
-    async def redacting(*state: Any) -> Any:
+    async def redacting() -> Any:
         try:
-            return await function(*state)
+            return await function()
         except Exception as error:
             redact_error(error)
             raise
@@ -37,5 +37,5 @@ async def step(
 
     if (run := current_run()) is None:
         # The inner run of Agent.as_tool inherits journaled objects, and is already part of a step.
-        return await (redacting(options["state"]) if "state" in options else redacting())
+        return await redacting()
     return await run.library_step(name, redacting, error_data=error_data, **options)

@@ -91,7 +91,7 @@ class _ToolCall:
 
 
 class _Attempt:
-    """One attempt of a tool call. The tool gets its own context and usage, whose changes are journaled."""
+    """One attempt of a tool call. The tool gets its own usage, so that the increase can be journaled."""
 
     def __init__(self, tool: FunctionTool, context: ToolContext[Any], arguments: str, may_retry: bool) -> None:
         self._tool, self._context, self._arguments, self._may_retry = tool, context, arguments, may_retry
@@ -110,7 +110,7 @@ class _Attempt:
                 # Some providers repeat call IDs, so the key is the conversation.
                 retry_key=AgentRun.current().key,
                 shown_input=lambda: {"tool": name, "arguments": self._arguments},
-                state=(context.context,),
+                state=context.context,
             )
             output, fields = unwrapped(recorded)
             return output
@@ -121,11 +121,11 @@ class _Attempt:
             if "usage" in fields:
                 context.usage.add(deserialize_usage(fields["usage"]))
 
-    async def _execute(self, state: tuple[Any]) -> Any:
+    async def _execute(self) -> Any:
         context, tool = copy.copy(self._context), self._tool
         entries = [*context.usage.request_usage_entries]
         before = serialize_usage(dataclasses.replace(context.usage, request_usage_entries=[]))
-        context.context, context.usage = state[0], dataclasses.replace(context.usage, request_usage_entries=[*entries])
+        context.usage = dataclasses.replace(context.usage, request_usage_entries=[*entries])
         if self._may_retry:
             tool = set_function_tool_failure_error_function(copy.copy(tool), self._on_error)
         try:

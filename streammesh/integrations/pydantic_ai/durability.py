@@ -29,7 +29,7 @@ from streammesh.integrations.pydantic_ai.concurrency import separate_limiters
 from streammesh.integrations.pydantic_ai.conversation import Conversation, section
 from streammesh.integrations.pydantic_ai.external_events import SignalWaiter
 from streammesh.integrations.pydantic_ai.models import turn_off_client_retries
-from streammesh.integrations.pydantic_ai.output_functions import NeedsWorkflow, OutputFunction
+from streammesh.integrations.pydantic_ai.output_functions import OutputFunction
 from streammesh.integrations.pydantic_ai.overrides import share_overrides_with_test_workers
 from streammesh.integrations.pydantic_ai.steps import current_step
 from streammesh.integrations.pydantic_ai.streaming import emit_text
@@ -102,11 +102,10 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
     def get_run_clock(self) -> Callable[[], datetime] | None:
         # Every agent run calls this hook first.
         if (step := current_step.get()) is not None:
-            if step.output is not None:
-                raise NeedsWorkflow
+            fix = "name it in the output function" if step.output else "declare the calling tool with durable=False"
             warn_once(
                 f"the agent {self.name!r} runs inside the step {step.name}, so it starts over after a crash, skips its "
-                "permit and cannot ask for approvals; declare the tool that calls it with durable=False"
+                f"permit and cannot ask for approvals; {fix}"
             )
         return _now if self.in_durable_context else None
 

@@ -5,6 +5,7 @@ The adapter's tests cover each use, so a release of the framework that changes o
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
@@ -31,6 +32,12 @@ def override_variables(agent: Any) -> dict[str, ContextVar[Any]]:
     """Return the variables that ``agent.override`` sets, by attribute name."""
     attributes = vars(agent).items()
     return {name: value for name, value in attributes if name.startswith("_override_") and type(value) is ContextVar}
+
+
+def context_variables() -> set[ContextVar[Any]]:
+    """Return the framework's own context variables."""
+    modules = [module for name, module in [*sys.modules.items()] if name.startswith(("pydantic_ai", "pydantic_graph"))]
+    return {value for module in modules for value in [*vars(module).values()] if type(value) is ContextVar}
 
 
 def overriding_model(agent: Any) -> Any:

@@ -40,12 +40,12 @@ class AgentStep:
     is_tool: bool = False
     #: Whether the application's code runs in the step, and may change ``deps``.
     has_state: bool = True
-    #: For an output function: journaled like ``deps``. Inside the step, this is the step's copy.
+    #: For an output function: journaled like ``deps``.
     output: dict[str, Any] | None = None
     #: The model of the workflow's ``agent.override``.
     override: Any = field(default=None, init=False)
-    #: The fields of the ``RunContext`` for which the step has its own copies.
-    _own: dict[str, Any] = field(default_factory=dict, init=False)
+    #: The step's copy of the usage, so that its increase can be journaled.
+    _usage: RunUsage = field(default_factory=RunUsage, init=False)
     _usage_before: RunUsage = field(default_factory=RunUsage, init=False)
     _executed: bool = field(default=False, init=False)
     _again: bool = field(default=False, init=False)
@@ -76,16 +76,14 @@ class AgentStep:
         return result
 
     def context(self, ctx: RunContext[Any]) -> RunContext[Any]:
-        """Return the context for the code in the step, with the step's copies in place of the workflow's objects."""
-        own = {name: value for name, value in self._own.items() if getattr(ctx, name) is getattr(self.ctx, name)}
-        return replace(ctx, **own)
+        """Return the context for the code in the step."""
+        return replace(ctx, usage=self._usage) if self.ctx and ctx.usage is self.ctx.usage else ctx
 
-    async def _execute(self, conversation: Conversation, state: tuple[Any, Any, Any] | None = None) -> object:
+    async def _execute(self, conversation: Conversation) -> object:
         self._executed = True
         current_step.set(self)
-        if self.ctx and state:
-            self._usage_before, self.output = copy(self.ctx.usage), state[2]
-            self._own = {"deps": state[0], "metadata": state[1], "usage": copy(self.ctx.usage)}
+        if self.ctx:
+            self._usage_before, self._usage = copy(self.ctx.usage), copy(self.ctx.usage)
         try:
             async with conversation.slots.held(self.name, is_tool=self.is_tool):
                 result = await self.body()
@@ -93,12 +91,12 @@ class AgentStep:
             redact_error(error, api_keys(self.ctx.model) if self.ctx else ())
             self._again = self.tries_again is not None and await self.tries_again(error)
             raise
-        return result if result is NotImplemented else wrapped(result, self._usage_fields())
+        return wrapped(result, self._usage_fields())
 
     def _usage_fields(self) -> dict[str, Any]:
-        if not self._own or self._own["usage"] == self._usage_before:
+        if self._usage == self._usage_before:
             return {}
-        return usage_fields(_USAGE.dump_python(self._own["usage"] - self._usage_before, mode="json"))
+        return usage_fields(_USAGE.dump_python(self._usage - self._usage_before, mode="json"))
 
     def _ended(self, fields: dict[str, Any]) -> None:
         # This keeps replayed work out of the framework's traces and metrics.

@@ -23,7 +23,7 @@ from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
-from streammesh.runs.engine.step_state.working_copies import StepState, WorkingCopy, result_and_changes
+from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
@@ -54,9 +54,8 @@ class Commands:
         self.holds: dict[str, str] = {}
         #: By path: at-most-once steps that an earlier execution started and did not finish.
         self.doubts: dict[str, dict[str, Any]] = {}
-        #: By path: the states of the library steps whose records have not been delivered.
-        self.states: dict[str, StepState] = {}
-        self._working_copies: dict[int, WorkingCopy] = {}
+        #: Set once a library step has a state.
+        self.tracker: StateTracker | None = None
         #: By path: who has just answered a question, and their note.
         self.respondents: dict[str, tuple[str, str]] = {}
         #: The update handlers by name.
@@ -259,7 +258,7 @@ class Commands:
         self,
         path: str,
         name: str,
-        function: Callable[..., Any],
+        function: Callable[[], Any],
         fields: dict[str, Any],
         digest: Callable[[], Digest],
         options: LibraryStep,
@@ -277,30 +276,28 @@ class Commands:
             return
         start = StepStart(path, name, function, (), {}, frozenset(), cursor.consumed, 0, False, fields, None)
         start.library, start.issued_at = options, self.loop.now
-        if options.state is not None:
+        if options.tracker is not None:
             owners = LazyOwnerSearch(self.lifecycle.root, self.loop, id)
-            options.state.exclude(lambda value: owners().outlives(value))
+            options.tracker.exclude(path, lambda value: owners().outlives(value))
         self.outbox.starts.append(start)
 
-    def track(self, path: str, state: Any) -> StepState:
+    def track(self, path: str, state: Any) -> StateTracker:
         """Let the record of the library step at ``path`` change ``state``."""
-        code = getattr(self.lifecycle.root and self.lifecycle.root.get_coro(), "cr_code", None)
-        tracked = self.states[path] = StepState(state, self._working_copies, code.co_filename if code else "")
-        return tracked
+        if self.tracker is None:
+            code = getattr(self.lifecycle.root and self.lifecycle.root.get_coro(), "cr_code", None)
+            self.tracker = StateTracker(code.co_filename if code else "")
+        self.tracker.declare(path, state)
+        return self.tracker
 
     def apply_changes(self, record: dict[str, Any]) -> Any:
         """Apply a step's changes to its state, and return the step's result. Raises NonDeterminism."""
-        state = self.states.pop(record["path"], None)
-        if "changes" not in record:
-            return record.get("result")
-        result, changes = result_and_changes(record)
         try:
-            if state is not None:
-                state.apply(changes, retried=self.cursor.retry is not None)
+            if self.tracker is not None:
+                self.tracker.apply(record)
         except LostUpdate as lost:
             self._stop_retry(
-                f"the step at path {record['path']!r} has set {lost.args[0]!r:.80} in the agent's dependencies or "
-                "context, but another step has changed that number meanwhile"
+                f"the recorded step at path {record['path']!r} has changed {lost!s:.80} in the agent's dependencies or "
+                "context, and would overwrite the change of a step that has run again"
             )
         except Exception as error:
             self.mismatch(
@@ -308,7 +305,7 @@ class Commands:
                 f"longer fit them: {error_text(error)}",
                 "keep the fields and classes that open runs use, and import those classes at startup",
             )
-        return result
+        return result_of(record)
 
     def _reuse_step(self, path: str, name: str, fields: dict[str, Any], once: bool = False) -> bool:
         """Record the outcome that a local step had before the run was retried. Return False if it has none."""
@@ -316,6 +313,7 @@ class Commands:
             return False
         command = {"what": "step", "path": path, "name": name, **fields, "after": self.cursor.consumed}
         if (record := self.cursor.retry.outcome(command)) is not None:
+            record |= {"reused": True} if "changes" in record else {}
             self.outbox.records.append(record | {"once": True} if once else record)
         return record is not None
 
@@ -391,7 +389,7 @@ class Commands:
     def close(self) -> None:
         """Drop the references that lead back to the execution."""
         self.timers.clear()
-        self.states.clear()
+        self.tracker = None
         self.defers_invalid_values = bool
 
     def _stop_for_sagas(self, path: str, task: tuple[Any, ...]) -> bool:

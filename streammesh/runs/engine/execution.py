@@ -227,7 +227,7 @@ class Execution:
                     commands.respondents[record["of"]] = record.get("by", ""), record.get("note", "")
                 commands.resolve(record["of"], record["result"], None)
             case "step" if not done:
-                tracked = commands.states or "changes" in record
+                tracked = commands.tracker or "changes" in record
                 result = commands.apply_changes(record) if tracked else record.get("result")
                 commands.resolve(record["path"], result, error_of_step(record))
             case "failed" if not done:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
 from streammesh.runs.engine.plain_steps import PlainStep
-from streammesh.runs.engine.step_state.working_copies import StepState
+from streammesh.runs.engine.step_state.tracking import StateTracker
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.rewording import error_message
@@ -51,7 +51,8 @@ class LibraryStep(NamedTuple):
     error_data: Callable[[BaseException], Any] | None
     inherit_context: bool
     shown_input: Callable[[], Any] | None = None
-    state: StepState | None = None
+    #: Set if the step has a state.
+    tracker: StateTracker | None = None
 
 
 @dataclass(slots=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable
@@ -27,16 +26,28 @@ Contents = list[Any] | set[Any] | dict[Any, Any]
 
 @lru_cache(1024)
 def is_data(kind: type, workflow_file: str) -> bool:
-    """Return whether a class is a mutable collection, a dataclass, a Pydantic model or a plain application class."""
+    """Return whether a replay can create instances: of a collection, dataclass, model or plain application class."""
     if kind in COLLECTIONS.values() or kind is SimpleNamespace:
         return True
-    # A copy would close the original's resources, or be detached from its SQLAlchemy session.
-    if hasattr(kind, "__del__") or hasattr(kind, "_sa_class_manager") or issubclass(kind, Enum):
-        return False
     bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing", "collections.abc")]
-    if not bases or any(base.__module__ == "builtins" for base in bases):
+    if not bases or any(base.__module__ in ("builtins", "enum") for base in bases) or hasattr(kind, "__del__"):
         return False
-    return is_record(kind) or all(_is_application_class(base, workflow_file) for base in bases)
+    return all(_is_application_class(base, workflow_file) for base in bases) or (
+        is_record(kind) and not _is_client(kind)
+    )
+
+
+@lru_cache(1024)
+def is_tracked(kind: type, workflow_file: str) -> bool:
+    """Return whether changes to instances are journaled. That includes the application's ORM models and subclasses."""
+    if is_data(kind, workflow_file):
+        return True
+    is_value = issubclass(kind, Enum | type | tuple | frozenset | str | bytes | int | float)
+    return not (is_value or _is_client(kind)) and _is_application_class(kind, workflow_file)
+
+
+def _is_client(kind: type) -> bool:
+    return hasattr(kind, "__exit__") or hasattr(kind, "__aexit__")
 
 
 def _is_application_class(kind: type, workflow_file: str) -> bool:
@@ -67,9 +78,8 @@ def is_same(one: Any, other: Any) -> bool:
     return one is other or (type(one) is type(other) and type(one) in SCALARS and one == other)
 
 
-def is_unchanged(before: Any, value: Any) -> bool:
-    """Return whether ``value`` still has the contents ``before``."""
-    now: Any = contents_of(value)
+def is_unchanged(before: Any, now: Any) -> bool:
+    """Compare two snapshots of an object."""
     if isinstance(before, set) or len(before) != len(now):
         return len(before) == len(now) and bool(before == now)
     return all(map(is_same, before, now)) and (
@@ -77,30 +87,16 @@ def is_unchanged(before: Any, value: Any) -> bool:
     )
 
 
-def empty_like(value: Any) -> Any:
-    """Return an object of the same class without contents."""
-    if type(value) in COLLECTIONS.values():
-        # This keeps a deque's maximum length and a defaultdict's factory.
-        empty = copy.copy(value)
-        empty.clear()
-        return empty
-    return blank(type(value))
-
-
 def blank(kind: type) -> Any:
     """Create an instance without calling its constructor."""
     return SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
 
 
-def fill(target: Any, contents: Contents, convert: Callable[[Any], Any]) -> None:
-    """Add ``contents`` to ``target``. Keys and set members are not converted."""
-    if isinstance(contents, set):
-        target.update(contents)
-    elif isinstance(contents, list):
-        target.extend([*map(convert, contents)])
-    else:
-        for key, value in contents.items():
-            put(target, key, convert(value))
+def replace_items(target: Any, items: list[Any]) -> None:
+    """Replace the items of a list or deque."""
+    base: Any = list if isinstance(target, list) else deque
+    base.clear(target)
+    base.extend(target, items)
 
 
 def put(target: Any, key: Any, value: Any) -> None:
@@ -133,17 +129,17 @@ def follow(state: Any, path: Iterable[Any]) -> Any:
     return state
 
 
-def reachable(state: Any, enters: Callable[[Any], bool]) -> dict[int, tuple[Any, Path]]:
-    """Return the objects of a state and their shortest paths by ID. ``enters`` selects the objects to look into."""
+def reachable(state: Any, read: Callable[[Any], Contents | None]) -> dict[int, tuple[Any, Path]]:
+    """Return the objects of a state and their shortest paths by ID. ``read`` returns the contents to look into."""
     found: dict[int, tuple[Any, Path]] = {}
     queue = deque[tuple[Any, Path]]([(state, ())])
     while queue:
         value, path = entry = queue.popleft()
-        if id(value) in found:
+        if (key := id(value)) in found:
             continue
-        found[id(value)] = entry
-        if (is_tuple(type(value)) or enters(value)) and not isinstance(value, set):
-            contents = contents_of(value)
+        found[key] = entry
+        contents = value if is_tuple(type(value)) else read(value)
+        if contents and not isinstance(contents, set):
             pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
-            queue.extend((item, (*path, key)) for key, item in pairs if type(item) not in SCALARS)
+            queue += [(item, (*path, name)) for name, item in pairs if type(item) not in SCALARS]
     return found

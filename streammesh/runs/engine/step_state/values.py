@@ -7,7 +7,7 @@ A JSON scalar stands for itself. Any other value is a list that starts with a ta
     ["list", item, …]           likewise for the other collections; the items of a mapping are pairs
     ["object", class, {…}]      also ["enum", class, value], ["url", class, text] and ["namedtuple", class, item, …]
     ["date", text]              likewise for the other types in `_TEXT_TYPES`
-    ["lost", number, class]     a value that has no JSON form
+    ["lost", class, class]      a value that has no JSON form, because of a part of the second class
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from zoneinfo import ZoneInfo
 
 from streammesh.errors import ConfigError
 from streammesh.runs.engine.step_state import objects
-from streammesh.runs.engine.step_state.objects import COLLECTIONS, Path
+from streammesh.runs.engine.step_state.objects import COLLECTIONS, Contents, Path
 from streammesh.wire.text_checks import is_text
 
 #: Keeps a record below the size limit of a value.
@@ -70,12 +70,16 @@ class NotPlainData(Exception):
 class Lost:
     """Takes the place of a value that could not be journaled, and raises if it is used."""
 
-    def __init__(self, class_name: str) -> None:
-        self._class_name = class_name
+    def __init__(self, class_name: str, cause: str) -> None:
+        self._class_name, self._cause = class_name, cause
+
+    def stands_for(self, value: object) -> bool:
+        """Return whether ``value`` has the class of the lost value."""
+        return type(value).__name__ == self._class_name
 
     def _refuse(self, *_: object) -> NoReturn:
         raise ConfigError(
-            f"a step stored a {self._class_name} in the agent's dependencies or context, and the run was replayed "
+            f"a step stored a {self._cause} in the agent's dependencies or context, and the run was replayed "
             "without it, because it is not plain data; store its ID, a dataclass or a Pydantic model instead"
         )
 
@@ -123,8 +127,11 @@ class Classes:
 
     @cached_property
     def _annotated(self) -> set[type]:
-        known = objects.reachable(self._state, lambda value: self.is_data(type(value)))
-        pending: list[Any] = [value if issubclass(type(value), type) else type(value) for value, _ in known.values()]
+        known = objects.reachable(
+            self._state, lambda one: objects.contents_of(one) if self.is_data(type(one)) else None
+        )
+        pending: list[Any] = [type(value) for value, _ in known.values()]
+        pending += [value for value, _ in known.values() if issubclass(type(value), type) or typing.get_args(value)]
         found = set[type]()
         while pending:
             hint = pending.pop()
@@ -141,37 +148,39 @@ def _is_url(kind: type) -> bool:
 
 
 class Encoder:
-    """Encodes the values of one step. ``paths`` has the objects that the state had before, by ID."""
+    """Encodes the values of one step. ``paths`` has the objects that the state had before, by ID.
 
-    def __init__(self, classes: Classes, paths: Mapping[int, Path]) -> None:
+    ``read`` returns the snapshot of an object, if it has one. Another thread may be changing the object itself.
+    """
+
+    def __init__(self, classes: Classes, paths: Mapping[int, Path], read: Callable[[Any], Contents | None]) -> None:
         self._classes = classes
         self._paths = paths
+        self._read = read
         self._numbers: dict[int, int] = {}
         self._chars = 0
-        #: The values that have no JSON form.
-        self.lost: list[Any] = []
+        #: The values that have no JSON form, each with the name of the class that is the cause.
+        self.lost: list[tuple[Any, str]] = []
 
     def value(self, value: Any) -> Any:
         """Encode a value, or add it to `lost`."""
         count, chars = len(self._numbers), self._chars
         try:
             return self._encoded(value)
-        except (NotPlainData, RecursionError):
+        except (NotPlainData, RecursionError) as error:
             self._chars = chars
             while len(self._numbers) > count:
                 self._numbers.popitem()
-            return self.lose(value)
+            cause = str(error) if isinstance(error, NotPlainData) and error.args else type(value).__name__
+            self.lost.append((value, cause))
+            return ["lost", type(value).__name__, cause]
 
-    def accepts(self, value: Any) -> bool:
-        """Return whether a value has a JSON form."""
-        trial = Encoder(self._classes, self._paths)
+    def loses(self, value: Any) -> bool:
+        """Return whether a value has no JSON form, and add it to `lost` if so."""
+        trial = Encoder(self._classes, self._paths, self._read)
         trial.value(value)
-        return not trial.lost
-
-    def lose(self, value: Any) -> list[Any]:
-        """Keep a value out of the journal."""
-        self.lost.append(value)
-        return ["lost", len(self.lost) - 1, type(value).__name__]
+        self.lost += trial.lost
+        return bool(trial.lost)
 
     def _encoded(self, value: Any) -> Any:
         kind = type(value)
@@ -198,13 +207,13 @@ class Encoder:
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
         if not self._classes.is_data(kind):
-            raise NotPlainData
+            raise NotPlainData(kind.__name__)
         self._numbers[id(value)] = len(self._numbers)
         return self._new_object(value)
 
     def _new_object(self, value: Any) -> list[Any]:
         kind = type(value)
-        contents: Any = objects.contents_of(value)
+        contents: Any = objects.contents_of(value) if (known := self._read(value)) is None else known
         if kind not in COLLECTIONS.values():
             return ["object", self._classes.name_of(kind), {key: self._encoded(item) for key, item in contents.items()}]
         head: list[Any] = [kind.__name__]
@@ -220,12 +229,11 @@ class Encoder:
 
 
 class Decoder:
-    """Decodes the values of one step, in the order of their encoding. ``lost`` is empty in a replay."""
+    """Decodes the values of one step, in the order of their encoding."""
 
-    def __init__(self, classes: Classes, state: Any, lost: list[Any]) -> None:
+    def __init__(self, classes: Classes, state: Any) -> None:
         self._classes = classes
         self._state = state
-        self._lost = lost
         self._created: list[Any] = []
 
     def value(self, encoded: Any) -> Any:
@@ -235,8 +243,8 @@ class Decoder:
                 return objects.follow(self._state, map(self.value, path))
             case ["again", number]:
                 return self._created[number]
-            case ["lost", number, class_name]:
-                return self._lost[number] if self._lost else Lost(class_name)
+            case ["lost", class_name, cause]:
+                return Lost(class_name, cause)
             case ["enum", name, value]:
                 return self._classes.find(name, lambda kind: issubclass(kind, Enum))(self.value(value))
             case ["url", name, text]:
@@ -247,7 +255,8 @@ class Decoder:
                 return self._classes.find(name, objects.is_tuple)(*map(self.value, items))
             case ["object", name, attributes]:
                 self._created.append(created := objects.blank(self._classes.find(name, self._classes.is_data)))
-                objects.fill(created, attributes, self.value)
+                for key, value in attributes.items():
+                    objects.put(created, key, self.value(value))
                 _add_new_fields(created, attributes)
                 return created
             case [tag, text] if tag in _PARSERS:
