@@ -153,12 +153,15 @@ class Messages:
         future = self._replies.expect(id, 0)
         self._replies.under_way.add(id)
         try:
-            async with asyncio.timeout(timeout):
+            async with asyncio.timeout(timeout) as limit:
                 parent = lineage.get()
                 relative_deadline = f"+{int(timeout * 1000)}"
                 until = parent.until(relative_deadline) if parent is not None else relative_deadline
                 extra = ("id", id, "deadline", until, "reply_to", self._replies.client)
                 await self.publish(f"agent {to}", type, payload, extra=extra)
+                if limit.expired():
+                    # Before Python 3.12, the in-memory server can swallow the cancellation.
+                    raise TimeoutError
                 answer = await future
         except TimeoutError:
             raise RequestTimeout(

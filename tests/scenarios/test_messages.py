@@ -6,6 +6,7 @@ The tests run on `memory://` and on a real server. Tests that kill a process nee
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import secrets
 import time
@@ -89,6 +90,16 @@ async def test_late_reply_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) 
     with pytest.raises(RemoteError, match="KeyError"):
         await mesh.request("fail", to=id, timeout=5)
     assert mesh.replies.late == 1
+
+
+async def test_request_times_out_even_if_sending_it_swallows_the_cancellation(mesh: Mesh, monkeypatch) -> None:
+    async def publish(*_: Any, **__: Any) -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(mesh.messages, "publish", publish)
+    with pytest.raises(RequestTimeout):
+        await mesh.request("ponder", to="slow.1", timeout=0.01)
 
 
 async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, serve: Serve) -> None:
