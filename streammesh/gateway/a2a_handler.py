@@ -234,13 +234,13 @@ class A2aHandler(RequestHandler):
                 "the message's contextId differs from the task's contextId; send the task's contextId, or omit "
                 "contextId"
             )
+        attached = await self._attachments.read(view.id)
+        if attached.has_message(message.message_id):
+            return view
         if view.human:
             raise errors.UnsupportedOperationError(
                 message="only a person may answer this task's questions, in the application; follow it with GetTask"
             )
-        attached = await self._attachments.read(view.id)
-        if attached.has_message(message.message_id):
-            return view
         questions = {question.key: question for question in view.questions}
         key = attached.question_of(message.message_id) or _question_key(view, _option(params, "question"))
         # Bind the message to its question first, or a retry after a crash could answer the next question.

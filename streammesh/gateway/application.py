@@ -72,10 +72,11 @@ class Gateway:
     - ``pending_after`` is the number of seconds after which an MCP request returns a pending result (default: 45).
     - ``secret`` is optional. It seals the state that MCP clients hold, and must then be the same on all replicas.
     - ``url`` is the public URL. Its host, loopback and ``hosts`` are accepted in `Host` and `Origin`.
+    - ``cors`` sends CORS headers to those origins. Leave it off if your application or proxy has a CORS policy.
     - ``max_calls`` and ``max_streams`` limit each caller's open calls, and its streams on this replica.
     - ``signals`` lists the signals that callers may send. ``hooks`` maps ``NAME[:SCHEME]`` to webhook secrets.
     - ``abandon_after`` is the age in seconds at which an unanswered question's call stops counting as open.
-    - ``max_body`` limits a request, in bytes. ``retention`` is the time in seconds for which a finished call is kept.
+    - ``max_body`` limits a request, in bytes. ``retention`` is the minimum time in seconds to keep a finished call.
     - ``call_headers`` maps header names to templates, such as ``{claim.org}``. ``call_keys`` maps patterns of names to
       templates for the key. A function of the caller, the name and the input can replace a template.
     - ``name``, ``description`` and ``instructions`` present the gateway to clients and models.
@@ -103,6 +104,7 @@ class Gateway:
         name: str = "streammesh",
         description: str = "Durable tasks and workflows.",
         instructions: str = "",
+        cors: bool = False,
         **options: Any,
     ) -> None:
         if unknown := sorted(options.keys() - set(OPTIONS)):
@@ -128,12 +130,13 @@ class Gateway:
             hooks=self.hooks,
         )
         self.stopping = self.calls.stopping
-        self.resource_server = None if oauth is None else _resource_server(oauth, self.url, name)
+        other_tokens = bool(tokens or identify)
+        self.resource_server = None if oauth is None else _resource_server(oauth, self.url, name, other_tokens)
         self._authenticators = [by_token(tokens or {}) if identify is None else by_function(identify)]
         self._exits, self._monitor = AsyncExitStack(), RequestMonitor()
-        self._assemble(set(protocols), hosts)
+        self._assemble(set(protocols), hosts, cors)
 
-    def _assemble(self, protocols: set[str], hosts: Iterable[str]) -> None:
+    def _assemble(self, protocols: set[str], hosts: Iterable[str], cors: bool) -> None:
         if not protocols or protocols - PROTOCOLS.keys():
             raise ConfigError(f"invalid protocols {sorted(protocols)}; choose from {', '.join(PROTOCOLS)}")
         self._adapters = {name: self._load(name) for name in PROTOCOLS if name in protocols}
@@ -152,7 +155,7 @@ class Gateway:
         self._prefix = unquote(public.path)
         names = {host_name(host) for host in (*hosts, public.netloc) if host} | LOOPBACK
         guard = GatewayGuard(app, names, self._authenticators, self._is_public, self._refuse, self.max_body)
-        self._app = GatewayCors(guard, names)
+        self._app = GatewayCors(guard, names) if cors else guard
         #: Routes to add at the root of an application that mounts the gateway below a path.
         self.well_known = [Route(route.path, self) for route in well_known]
 
@@ -238,12 +241,12 @@ def _checked_secret(secret: bytes | str | None) -> bytes:
     return key
 
 
-def _resource_server(oauth: OAuth, url: str, name: str) -> ResourceServer:
+def _resource_server(oauth: OAuth, url: str, name: str, other_tokens: bool) -> ResourceServer:
     try:
         from streammesh.gateway.oauth.resource_server import ResourceServer
     except ModuleNotFoundError as error:
         raise ConfigError(f"OAuth needs {error.name}: pip install '/path/to/streammesh[mcp]'") from None
-    return ResourceServer(oauth, url, name)
+    return ResourceServer(oauth, url, name, other_tokens=other_tokens)
 
 
 async def _error(request: Request, error: Exception) -> Response:

@@ -13,6 +13,7 @@ from streammesh.errors import ConfigError, MeshError
 from streammesh.gateway.callers import PLAIN_NAME, Caller, request_of
 from streammesh.gateway.problems import InvalidInput
 from streammesh.runtime.trace_context import export_trace
+from streammesh.wire.gateway_calls import CALL_HEADER, HOOK_OWNER, HUMAN_HEADER, OPEN_HEADER, OWNER_HEADER
 from streammesh.wire.option_checks import header_fields
 
 #: A template such as ``{caller}:{input.chat}``, or a function of the caller, the called name and the input.
@@ -46,13 +47,13 @@ class CallLabels:
 
     def headers(self, caller: Caller, name: str, payload: Mapping[str, Any]) -> dict[str, str]:
         """Return the headers that have a value in this call."""
-        found = {}
+        found: dict[str, str] = {}
         for header, label in self._headers.items():
             try:
                 value = _value_of(label, caller, name, payload)
             except _NoValue:
                 continue
-            if value is not None:
+            if value is not None and (not _is_delivery(caller, name) or _has_room(caller, {**found, header: value})):
                 found[header] = value
         return found
 
@@ -62,11 +63,27 @@ class CallLabels:
         try:
             text = _value_of(label, caller, name, payload) or caller.name
         except _NoValue as missing:
-            raise InvalidInput(f"a call of {name} needs {missing}, as a non-empty string or an integer") from None
+            if not _is_delivery(caller, name):
+                raise InvalidInput(f"a call of {name} needs {missing}, as a non-empty string or an integer") from None
+            text = caller.name
         if PLAIN_NAME.fullmatch(text):
             return text
         encoded = quote(text, safe="@:=,/+")
         return encoded if len(encoded) <= 128 else f"{encoded[:95]}~{sha256(text.encode()).hexdigest()[:32]}"
+
+
+def _is_delivery(caller: Caller, name: str) -> bool:
+    """Return whether this is a webhook. Its sender cannot correct the request, so a label must not reject it."""
+    return caller.name == HOOK_OWNER + name
+
+
+def _has_room(caller: Caller, headers: dict[str, str]) -> bool:
+    """Return whether the headers are within the size limit, which they share with the gateway's own headers."""
+    try:
+        header_fields(headers | dict.fromkeys((OWNER_HEADER, CALL_HEADER, OPEN_HEADER, HUMAN_HEADER), caller.name))
+    except MeshError:
+        return False
+    return True
 
 
 def _check_template(template: object) -> None:

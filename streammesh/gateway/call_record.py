@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from hashlib import sha256
 from typing import Any, Literal
 
 from streammesh.runs.inbox import Question
+from streammesh.runs.open_questions import AwaitedQuestion
 from streammesh.serialization import codec
 from streammesh.tasks.results import is_open
 from streammesh.wire.gateway_calls import CALL_HEADER, UNINHERITED_HEADERS, call_retention, input_problem
@@ -39,6 +40,7 @@ class CallRecord:
     - ``reason``: the reason code of a dead task.
     - ``retention``: the seconds for which the call is kept after its end.
     - ``questions``: the open questions to the caller, oldest first, by a key that no later question has.
+    - ``asking``: the workflows that wait for those questions, directly or through a child.
     """
 
     id: str
@@ -58,6 +60,7 @@ class CallRecord:
     changed_at: datetime
     retention: float
     questions: dict[str, Question]
+    asking: frozenset[str]
 
 
 def is_call_of(fields: Mapping[str, str], owner: str | None) -> bool:
@@ -65,8 +68,8 @@ def is_call_of(fields: Mapping[str, str], owner: str | None) -> bool:
     return call_retention(fields) is not None and owner in (None, fields.get(f"header.{CALL_HEADER}"))
 
 
-def call_record(id: str, fields: Mapping[str, str], questions: Iterable[tuple[Question, bool]] = ()) -> CallRecord:
-    """Build the snapshot from the stored ``fields``. Each question is paired with whether its name was used before."""
+def call_record(id: str, fields: Mapping[str, str], questions: Sequence[AwaitedQuestion] = ()) -> CallRecord:
+    """Build the snapshot from the stored ``fields``."""
     state, is_run = fields["state"], id.startswith("r-")
     rejection = None
     if state == "failed":
@@ -94,7 +97,8 @@ def call_record(id: str, fields: Mapping[str, str], questions: Iterable[tuple[Qu
         created_at=times[0],
         changed_at=max(times),
         retention=call_retention(fields) or 0.0,
-        questions={_key(id, question, repeated): question for question, repeated in questions},
+        questions={_key(id, question, repeated): question for question, repeated, _ in questions},
+        asking=frozenset(name for asked in questions for name in asked.workflows),
     )
 
 

@@ -173,7 +173,10 @@ class Calls:
             )
         notes = request_of(caller).notes
         notes.call, notes.started = id, name if created else ""
-        return view_of(await self._record(caller, id), created=created)
+        return self._view_of(await self._record(caller, id), created=created)
+
+    def _view_of(self, record: CallRecord, *, created: bool = False) -> CallView:
+        return view_of(record, created=created, human=any(map(self._catalog.is_human, record.asking)))
 
     async def _record(self, caller: Caller, id: str) -> CallRecord:
         with public_errors():
@@ -183,7 +186,7 @@ class Calls:
         return record
 
     async def view(self, caller: Caller, id: str) -> CallView:
-        return view_of(await self._record(caller, id))
+        return self._view_of(await self._record(caller, id))
 
     async def wait(
         self, caller: Caller, id: str, timeout: float | None, *, until: Callable[[CallView], bool] | None = None
@@ -210,7 +213,7 @@ class Calls:
                 async for record in records:
                     if not _may_read(caller, record):
                         break
-                    yield view_of(record)
+                    yield self._view_of(record)
                     if record.final:
                         return
         raise problems.UnknownCall
@@ -330,4 +333,4 @@ class Calls:
             return Page()
         with public_errors():
             page = await self.records.page(caller.name, limit=limit, cursor=cursor, headers=headers, **filters)
-        return Page((view_of(record) for record in page if _may_read(caller, record)), page.cursor)
+        return Page((self._view_of(record) for record in page if _may_read(caller, record)), page.cursor)

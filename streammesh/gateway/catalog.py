@@ -68,6 +68,10 @@ class Catalog:
             await asyncio.shield(self._reading)
         return self._cached
 
+    def is_human(self, name: str) -> bool:
+        """Return whether any rule has the flag `human`. Naming a workflow again must not lift the restriction."""
+        return any("human" in flags and fnmatchcase(name, pattern) for pattern, _, flags in self._rules)
+
     async def _read(self) -> None:
         found: dict[str, Exposed] = {}
         offers = await read_offers(self._mesh)
@@ -85,8 +89,6 @@ class Catalog:
                 continue
             kind: Literal["capability", "workflow"] = "capability" if offer.kind == "task" else "workflow"
             schema = offer.input or {"type": "object"}
-            # Naming a workflow again, for example to set its mode, must not lift a restriction.
-            human = any("human" in flags and fnmatchcase(offer.name, pattern) for pattern, _, flags in self._rules)
             found[offer.name] = Exposed(
                 offer.name,
                 kind,
@@ -97,6 +99,6 @@ class Catalog:
                 public="public" in rule[2],
                 version=offer.version,
                 detached="detach" in rule[2],
-                human=human,
+                human=self.is_human(offer.name),
             )
         self._cached, self._read_at = found, time.monotonic()

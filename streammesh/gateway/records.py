@@ -19,8 +19,7 @@ from streammesh.gateway.call_record import LISTED_FIELDS, CallRecord, call_recor
 from streammesh.gateway.offers import Offer
 from streammesh.inspection.list_filters import LOOKED_AT, check_limit, states_of
 from streammesh.inspection.paging import Found, Page, Query
-from streammesh.runs.inbox import Question
-from streammesh.runs.open_questions import open_questions
+from streammesh.runs.open_questions import AwaitedQuestion, open_questions
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.serialization import codec
 from streammesh.store.confirmations import UnconfirmedReply
@@ -130,11 +129,11 @@ class CallRecords:
         fields = fields_of(await self._mesh.store.command("HGETALL", keys.run(id) if id[0] == "r" else keys.task(id)))
         return fields if is_call_of(fields, owner) else {}
 
-    async def _questions(self, id: str, fields: Mapping[str, str]) -> list[tuple[Question, bool]]:
+    async def _questions(self, id: str, fields: Mapping[str, str]) -> list[AwaitedQuestion]:
         if id[0] != "r":
             return []
         found = await open_questions(self._mesh.store, self._mesh.keys, RunRecord(id, fields))
-        return [(question, repeated) for question, repeated in found if question.to == "caller"]
+        return [asked for asked in found if asked.question.to == "caller"]
 
     async def watch(self, id: str, owner: str | None) -> AsyncGenerator[CallRecord]:
         """Yield the call now and after each change, until it ends. Yield nothing if `read` would return None."""
@@ -255,7 +254,7 @@ class CallRecords:
         for id, fields in (await self._search({OPEN_HEADER: owner}, ("started_at",), count, open_only=True)).items():
             if id[0] == "r" and datetime.fromisoformat(fields["started_at"]) <= before:
                 questions = await self._questions(id, await self._fields(id, owner))
-                if any(question.since <= before for question, _ in questions):
+                if any(asked.question.since <= before for asked in questions):
                     await self._mesh.store.run("call_uncount", [keys.prefix(keys.shard_of(id))], [id])
 
     async def stream_key(self, id: str) -> str:

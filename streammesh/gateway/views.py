@@ -50,14 +50,11 @@ class CallView:
     changed_at: datetime
     retention: float
     headers: dict[str, str]
-
-    @property
-    def human(self) -> bool:
-        """Whether only a person may answer the call's questions."""
-        return HUMAN_HEADER in self.headers
+    #: Whether only a person may answer the open questions.
+    human: bool = False
 
 
-def view_of(record: CallRecord, *, created: bool = False) -> CallView:
+def view_of(record: CallRecord, *, created: bool = False, human: bool = False) -> CallView:
     """Translate a record. Only the text of a `Reject` or of invalid input becomes the error."""
     error = ""
     if record.state in ("succeeded", "cancelled"):
@@ -86,4 +83,5 @@ def view_of(record: CallRecord, *, created: bool = False) -> CallView:
         changed_at=record.changed_at,
         retention=record.retention,
         headers=record.headers,
+        human=human or HUMAN_HEADER in record.headers,
     )

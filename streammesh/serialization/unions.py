@@ -17,14 +17,14 @@ from uuid import UUID
 
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members
 from streammesh.serialization.pydantic_models import fields_of
-from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.serialization.value_errors import Quoted, ValueMismatch
 
 Build = Callable[[Any], Any]
 
 #: A union's error includes the errors of all members, so its length would double at each level.
 _MAX_ERROR_CHARS = 600
-#: Cache for the outermost union being built: (builder, id(value)) -> (value, result, error message, is private).
-_cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str, bool]] | None] = ContextVar(
+#: Cache for the outermost union being built: (builder, id(value)) -> (value, result, error message, what it quotes).
+_cache: ContextVar[dict[tuple[Any, int], tuple[Any, Any, str, Quoted]] | None] = ContextVar(
     "streammesh_unions", default=None
 )
 
@@ -148,18 +148,18 @@ def memoized(build: Callable[[Any], Any]) -> Callable[[Any], Any]:
         key = build, id(value)
         if key not in known:
             try:
-                known[key] = value, build(value), "", False
+                known[key] = value, build(value), "", Quoted.NOTHING
             except ValueMismatch as error:
                 message = str(error)
                 known[key] = (
                     value,
                     None,
                     message if len(message) <= _MAX_ERROR_CHARS else f"{message[:_MAX_ERROR_CHARS]}…",
-                    error.private,
+                    error.quoted,
                 )
-        _, built, problem, private = known[key]
+        _, built, problem, quoted = known[key]
         if problem:
-            raise ValueMismatch(problem, private=private)
+            raise ValueMismatch(problem, quoted=quoted)
         return built
 
     return once

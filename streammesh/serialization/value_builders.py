@@ -48,7 +48,7 @@ from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
 from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
-from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, describe_fields, spelled_out
+from streammesh.serialization.value_errors import Quoted, Unbuildable, ValueMismatch, describe_fields, spelled_out
 from streammesh.wire.error_text import error_text
 from streammesh.wire.rewording import error_message
 
@@ -330,7 +330,7 @@ class _ShapeCompiler:
         def build(value: Any) -> Any:
             if value is None and optional:
                 return None
-            errors, private = [], False
+            errors, quoted = [], Quoted.NOTHING
             for name, build_member in known:
                 try:
                     return build_member(value)
@@ -338,8 +338,8 @@ class _ShapeCompiler:
                     if len(known) == 1:
                         raise
                     errors.append(f"{name} ({error})")
-                    private |= error.private
-            raise _union_error(errors, private)
+                    quoted = max(quoted, error.quoted)
+            raise _union_error(errors, quoted)
 
         recursive = len(known) > 1 and self._repeats > before
         return Shape(memoized(build) if recursive else build, plain=all(shape and shape.plain for _, shape in shapes))
@@ -493,7 +493,7 @@ def _build_items(items: list[Any], build: Build) -> list[Any]:
     return built
 
 
-def _union_error(errors: list[str], private: bool) -> ValueMismatch:
+def _union_error(errors: list[str], quoted: Quoted) -> ValueMismatch:
     return ValueMismatch(
         error_message(
             "union",
@@ -501,7 +501,7 @@ def _union_error(errors: list[str], private: bool) -> ValueMismatch:
             negated=", no ".join(errors),
             members=", ".join(errors),
         ),
-        private=private,
+        quoted=quoted,
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import TypeVar
 
 from streammesh.wire.rewording import error_message
@@ -9,23 +10,38 @@ from streammesh.wire.rewording import error_message
 _Error = TypeVar("_Error", bound=BaseException)
 
 
+class Quoted(IntEnum):
+    """The exception from user code that a message quotes. The higher the value, the fewer people may see the text."""
+
+    #: The message comes from a type check or from Pydantic's list of errors.
+    NOTHING = 0
+    #: A constructor raised `ValueError` or `AssertionError`, possibly by accident.
+    VALUE_ERROR = 1
+    OTHER_ERROR = 2
+
+
 class ValueMismatch(Exception):
     """A value does not match its annotation.
 
     ``place`` is the path of the value, such as `lines[3].price`. ``raised`` is the exception from the user's
-    constructor or validator, if there was one. ``private`` means that the text quotes an unexpected exception,
-    which a gateway's caller must not see.
+    constructor or validator, if there was one.
     """
 
-    def __init__(self, text: str, raised: BaseException | None = None, *, private: bool = False) -> None:
+    def __init__(self, text: str, raised: BaseException | None = None, *, quoted: Quoted = Quoted.NOTHING) -> None:
         super().__init__(text)
         self.raised = raised
-        self.private = private or not isinstance(raised, ValueError | AssertionError | None)
+        self.quoted = quoted
         if raised is not None:
+            self.quoted = Quoted.VALUE_ERROR if isinstance(raised, ValueError | AssertionError) else Quoted.OTHER_ERROR
             # Chained exceptions often contain the value, and this traceback is logged. Frozen exceptions reject a plain
             # assignment.
             BaseException.__setattr__(raised, "__cause__", None)
         self.place = ""
+
+    @property
+    def private(self) -> bool:
+        """Whether the text must be hidden even from a caller who is asked to correct an answer."""
+        return self.quoted is Quoted.OTHER_ERROR
 
     def within(self, place: str) -> ValueMismatch:
         """Prepend ``place`` to the path and return this error."""
@@ -34,7 +50,7 @@ class ValueMismatch(Exception):
 
     def for_caller(self, place: str = "") -> str:
         """Describe the error to a gateway's caller. ``place`` leads from the payload to the value that was built."""
-        reason = "the value could not be validated" if self.private else self.args[0]
+        reason = "the value could not be validated" if self.quoted else self.args[0]
         return f"invalid input at ${place}{self.place:.200}: {reason!s:.1000}"
 
     def __str__(self) -> str:

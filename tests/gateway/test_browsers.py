@@ -1,6 +1,9 @@
 """CORS, signed stream URLs, and the page of docs/gateway/browsers.md in Chromium."""
 
+import asyncio
+import json
 import runpy
+import sys
 import time
 from types import SimpleNamespace
 
@@ -22,7 +25,7 @@ def expire_tickets(monkeypatch):
 
 
 async def test_only_allowed_origins_pass_the_preflight_and_can_read_errors(gateways):
-    http = gateways.client(await gateways.serve(hosts=["app.test", "*"], protocols=PROTOCOLS), None)
+    http = gateways.client(await gateways.serve(hosts=["app.test", "*"], protocols=PROTOCOLS, cors=True), None)
     asking = {"access-control-request-method": "POST", "access-control-request-headers": "authorization,mcp-name"}
     for path in ("/v1/start/add", "/mcp", "/a2a"):
         for origin in ("https://app.test", "https://app.test.other.test", "https://myapp.test", "null"):
@@ -33,6 +36,30 @@ async def test_only_allowed_origins_pass_the_preflight_and_can_read_errors(gatew
             for reply in (preflight, request):
                 assert reply.headers.get("access-control-allow-origin") == (origin if allowed else None)
                 assert "access-control-allow-credentials" not in reply.headers
+
+
+async def test_gateway_leaves_cors_to_the_application_by_default(gateways):
+    http = gateways.client(await gateways.serve(hosts=["app.test"]))
+    for origin in ("http://app.test:81", "http://localhost:3000"):
+        reply = (await http.get("/v1/calls", headers={"origin": origin})).raise_for_status()
+        assert not [name for name in reply.headers if name.startswith("access-control")]
+
+
+@pytest.mark.full
+async def test_serve_sends_cors_headers_by_default_only_if_it_requires_tokens(gateways, mesh, tmp_path):
+    (tmp_path / "callers").write_text(f"ada {ADA}")
+    tokens = f"--tokens-file={tmp_path / 'callers'}"
+    serve = [sys.executable, "-m", "streammesh", "--url", mesh.url, "-N", mesh.namespace, "--json", "serve", "--port=0"]
+    for *flags, sent in [
+        (tokens, True),
+        (tokens, "--no-cors", False),
+        ("--anonymous", False),
+        ("--anonymous", "--cors", True),
+    ]:
+        started = gateways.program([*serve, "--protocols=http", "--expose=add", *flags])
+        http = gateways.client(json.loads(await asyncio.to_thread(started.process.stdout.readline))["gateway"])
+        reply = (await http.get("/v1/calls", headers={"origin": "http://localhost:3000"})).raise_for_status()
+        assert ("access-control-allow-origin" in reply.headers) == sent, flags
 
 
 @on_both
@@ -80,7 +107,7 @@ async def test_documented_page_streams_and_approves_although_its_gateway_restart
             await expect(page.locator("#question")).to_contain_text("Send this reply?", timeout=60_000)
             first.kill()
             expire_tickets(monkeypatch)
-            await gateways.serve(port=int(first.url.rpartition(":")[2]), expose=["reply"])
+            await gateways.serve(port=int(first.url.rpartition(":")[2]), expose=["reply"], cors=True)
             await page.get_by_role("button", name="Send").click()
             await expect(page.locator("#outcome")).to_have_text("Sent", timeout=60_000)
             await expect(page.locator("#draft")).to_have_text("We are sorry about the <b>delay</b>.")

@@ -249,15 +249,17 @@ async def test_call_started_on_a_killed_gateway_can_be_finished_on_another_gatew
         assert done["structuredContent"] == {"result": size}
 
 
-async def test_detached_call_survives_a_disconnection_and_the_model_can_find_it(shop, gateways):
+async def test_detached_call_survives_a_disconnection_and_is_not_listed_to_other_conversations(shop, gateways):
     http = gateways.client(await gateways.serve(protocols=["mcp"], expose=["hold:inline:detach"]))
     request = asyncio.create_task(call(http, "hold"))
     await asyncio.wait_for(shop.started.wait(), 30)
     request.cancel()
     await call(shop.http, "add", arguments={"a": 1, "b": 2})
-    (found,) = (await call(http, "mesh_continue"))["structuredContent"]["calls"]
+    (found,) = await gateways.last.calls.list(server.Caller("ada"), open_only=True)
+    without_id = await call(http, "mesh_continue")
+    assert (without_id["isError"], found.id in str(without_id)) == (True, False)
     shop.release.set()
-    assert (await call(http, "mesh_continue", {}, {"id": found["id"]}))["structuredContent"] == {"result": "released"}
+    assert (await call(http, "mesh_continue", {}, {"id": found.id}))["structuredContent"] == {"result": "released"}
 
 
 async def test_form_can_be_answered_on_another_gateway_without_a_shared_secret(shop, gateways):
@@ -287,3 +289,30 @@ async def test_repeated_answer_returns_the_result_and_says_that_it_was_ignored(s
     for answer, ignored in [("small", False), ("large", True)]:
         reply = await call(shop.http, "mesh_continue", {}, {"id": id, "answers": {"size": answer}})
         assert (reply["structuredContent"], "ignored" in str(reply["content"])) == ({"result": "small"}, ignored)
+
+
+async def test_model_cannot_answer_for_a_person_by_calling_a_parent_workflow(shop, gateways):
+    agent = Agent("support")
+
+    @agent.workflow("support")
+    async def support(run: Run) -> str:
+        await run.ask("Which topic?", to="caller", name="topic")
+        return await run.child("exchange")
+
+    @agent.workflow("exchange")
+    async def exchange(run: Run) -> str:
+        return await run.child("order")
+
+    await gateways.agent(agent)
+    for name, restricted in [("order", True), ("exchange", True), ("ship", False)]:
+        http = gateways.client(await gateways.serve(protocols=["mcp"], expose=["*", f"{name}:human"]))
+        id = (await call(http, "support", {}))["structuredContent"]["pending"]["id"]
+        asked = await call(http, "mesh_continue", {}, {"id": id, "answers": {"topic": "sizes"}})
+        key = asked["structuredContent"]["pending"]["questions"][0]["key"]
+        reply = await call(http, "mesh_continue", {}, {"id": id, "answers": {key: "large"}})
+        assert ("only a person" in str(reply)) == restricted
+        if restricted:
+            state = (await call(http, "mesh_continue", FORMS, {"id": id}))["requestState"]
+            form = {"requestState": state, "inputResponses": {key: accept(answer="small")}}
+            reply = await call(http, "mesh_continue", FORMS, {"id": id}, **form)
+        assert reply["structuredContent"] == {"result": "small" if restricted else "large"}

@@ -9,7 +9,7 @@ import pytest
 
 from streammesh import Agent, Content
 from streammesh.gateway import Caller
-from streammesh.gateway.mcp import waiting
+from streammesh.gateway.mcp import sessions, waiting
 from streammesh.gateway.mcp.elicitation import question_of
 from tests.gateway.gateways import ADA, BOB, on_both
 from tests.support.eventually import eventually
@@ -115,15 +115,66 @@ async def test_cancellation_that_overtakes_its_request_still_cancels_the_call(co
         assert "gated: cancelled" in str(await message(events))
 
 
-async def test_cancelling_mesh_continue_cancels_a_pending_call(gateways, connect):
-    impatient, host = await connect(), await connect()
-    impatient.urls[0] = await gateways.serve(protocols=["mcp"], pending_after=0.01)
-    async with impatient.call("gated") as events:
+async def impatient(gateways, connect):
+    host = await connect()
+    host.urls[0] = await gateways.serve(protocols=["mcp"], expose=["*", "approve:human"], pending_after=0.01)
+    return host
+
+
+async def test_cancelling_a_finished_request_or_a_poll_leaves_the_call_running(gateways, connect):
+    host = await impatient(gateways, connect)
+    async with host.call("slow") as events:
         id = (await result(events))["pending"]["id"]
-    async with host.call("mesh_continue", id=id) as events:
+    await host.cancel()
+    host.urls[0] = host.urls[1]
+    async with host.call("mesh_continue", 8, id=id) as events:
         await anext(events)
-        await host.cancel()
-        assert "gated: cancelled" in str(await message(events))
+        await host.cancel(8)
+        gateways.release()
+        assert await result(events) == {"result": "done"}
+
+
+async def left_open(gateways, host):
+    """Return the ID of a call, and a form whose request has returned a pending result."""
+    id = (await gateways.last.calls.submit(Caller("ada"), "approve", {"amount": 5})).id
+    await gateways.last.calls.wait(Caller("ada"), id, 60)
+    async with host.call("mesh_continue", id=id) as events:
+        form, reply = await message(events), (await message(events))["result"]
+    assert "filling in a form" in reply["content"][0]["text"]
+    return id, form
+
+
+@pytest.mark.every_case
+@pytest.mark.parametrize("late", ["valid", "invalid", "elsewhere"])
+async def test_form_outlasts_pending_results_without_being_repeated(gateways, connect, late):
+    host = await impatient(gateways, connect)
+    id, form = await left_open(gateways, host)
+    async with host.call("mesh_continue", 8, id=id) as events:
+        assert (await result(events))["pending"]["questions"][0]["text"] == "Pay 5?"
+    if late == "elsewhere":
+        await gateways.last.calls.answer(Caller("ada"), *question_of(form["id"]), "no")
+    else:
+        await host.fill_in(form, "no" if late == "valid" else "maybe")
+    host.urls[0] = host.urls[1]
+    async with host.call("mesh_continue", 9, id=id) as events:
+        if late == "invalid":
+            again = await message(events)
+            assert "'maybe' is not one of" in again["params"]["message"]
+            await host.fill_in(again, "no")
+        elif late == "elsewhere":
+            assert (await message(events))["params"] == {"requestId": form["id"]}
+        assert (await result(events))["answer"] == "no"
+
+
+async def test_form_that_the_host_has_dropped_is_sent_again(gateways, connect, monkeypatch):
+    host = await impatient(gateways, connect)
+    with monkeypatch.context() as patch:
+        patch.setattr(sessions, "FORM_TTL_S", 0)
+        id, _ = await left_open(gateways, host)
+    host.urls[0] = host.urls[1]
+    async with host.call("mesh_continue", 8, id=id) as events:
+        await host.fill_in(await message(events), "no")
+        assert (await result(events))["answer"] == "no"
 
 
 @pytest.mark.parametrize("version", ["2025-06-18", "2025-11-25"])

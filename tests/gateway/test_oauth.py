@@ -67,7 +67,7 @@ async def test_invalid_tokens_get_401_with_their_reason_and_are_not_logged(gatew
         *(("not signed", issuer.token(PUBLIC, a, kid=b)) for a in issuer.keys for b in issuer.keys if a != b),
         ("not signed", jwt.encode(claims, None, "none", {"kid": "first"})),
         ("not signed", jwt.encode(claims, "s" * 32, "HS256", {"kid": "first"})),
-        ("well-formed", "an-opaque-token"),
+        ("well-formed", "not.a.jwt"),
     ]:
         for path in ("/v1/start/add", "/mcp", "/a2a"):
             reply = await http.post(path, headers={"authorization": f"Bearer {token}"})
@@ -186,3 +186,11 @@ async def test_python_mcp_clients_sign_in_to_serve_knowing_only_its_url(gateways
         return len(await mesh.tasks("cancelled")) == 2
 
     await eventually(both_cancelled)
+
+
+async def test_error_for_an_opaque_token_mentions_jwts_only_if_there_are_no_static_tokens(gateways, issuer):
+    for tokens in ({}, {"a" * 20: "ada"}):
+        url = await gateways.serve(url=PUBLIC, oauth=OAuth(issuer.url), tokens=tokens)
+        reply = await gateways.client(url, "b" * 20).get("/v1/calls")
+        assert (reply.status_code, "JWT" in reply.text) == (401, not tokens)
+        assert "resource_metadata" in reply.headers["www-authenticate"]

@@ -178,6 +178,12 @@ async def test_result_is_kept_for_the_retention_period_of_its_call(mesh: Mesh, s
     assert await mesh.store.command("TTL", mesh.keys.task(record.id)) > 80_000
 
 
+async def test_short_call_retention_does_not_shorten_the_retention_of_a_capability(mesh: Mesh, serve: Serve) -> None:
+    await serve(shop())
+    record = await reached(mesh, await submit(mesh, "task", "chart", retention=2))
+    assert 3000 < await mesh.store.command("TTL", mesh.keys.task(record.id)) <= 3600
+
+
 @pytest.mark.parametrize(("how", "shown"), [("reject", 'no "stock"'), ("crash", None)])
 async def test_caller_sees_the_message_of_a_reject_exception_but_not_of_other_exceptions(
     mesh: Mesh, serve: Serve, how: str, shown: str | None

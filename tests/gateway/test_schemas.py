@@ -325,3 +325,23 @@ async def test_caller_sees_why_a_validator_rejected_its_input_but_no_other_excep
     # The input of a step is the workflow's own data.
     assert await error_of("forward", "ada") == "failed"
     assert {call["id"]: call["error"] for call in (await http.get("/v1/calls")).json()["calls"]} == errors
+
+
+async def test_caller_sees_the_field_but_not_the_text_of_a_constructors_value_error(gateways):
+    agent = Agent("accounts")
+
+    @dataclass
+    class Account:
+        id: str
+
+        def __post_init__(self):
+            int("password in /srv/app")
+
+    @agent.capability("open")
+    async def open_account(plain: Account | None = None, union: Account | int = 0) -> None: ...
+
+    await gateways.agent(agent)
+    http = gateways.client(await gateways.serve(expose=["*"]))
+    for name in ("plain", "union"):
+        call = (await http.post("/v1/start/open?wait=50", json={name: {"id": "1"}})).json()
+        assert call["error"] == f"invalid input at $.{name}: the value could not be validated"

@@ -111,3 +111,14 @@ async def test_misspelled_webhook_name_is_logged(gateways, caplog):
     await gateways.agent()
     await gateways.client(await gateways.serve(hooks={"on_evnt": SECRET})).get("/openapi.json")
     assert "on_evnt" in caplog.text
+
+
+async def test_templates_without_a_usable_value_do_not_reject_a_signed_delivery(gateways, mesh):
+    await gateways.agent()
+    headers = {"org": "{claim.org}", "note": "{input.event.note}", "kind": "{header.x-github-event}"}
+    url = await gateways.serve(hooks={"on_event": SECRET}, call_keys={"*": "{claim.org}"}, call_headers=headers)
+    reply = await deliver(gateways.client(url, None), "hmac", "1", f'{{"note": "{"x" * 100_000}"}}')
+    task = mesh.keys.task(reply.raise_for_status().json()["id"])
+    stored = await mesh.store.command("HMGET", task, "key", *(f"header.{name}" for name in headers))
+    assert stored == ["hook:on_event", None, None, "push"]
+    assert (await gateways.client(url).post("/v1/start/echo", json={"text": "x"})).status_code == 422

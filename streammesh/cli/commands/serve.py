@@ -47,6 +47,7 @@ KEEP_ALIVE_S = 75
 )
 @click.option("--public-url", default="", metavar="URL", help="The URL at which callers reach the gateway.")
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="Accept this Host or Origin. Repeatable.")
+@click.option("--cors/--no-cors", default=None, help="Send CORS headers (default: on, but off with --anonymous).")
 @click.option(
     "--pending-after",
     type=DURATION,
@@ -72,7 +73,9 @@ KEEP_ALIVE_S = 75
     help="Stop counting a call toward --max-calls when its question is this old (default: 24h).",
 )
 @click.option("--max-body", type=BODY_SIZE, metavar="SIZE", help="Largest request body, up to 64MiB (default: 1MiB).")
-@click.option("--retention", type=DURATION, metavar="DURATION", help="How long a finished call is kept (default: 24h).")
+@click.option(
+    "--retention", type=DURATION, metavar="DURATION", help="Minimum time to keep a finished call (default: 24h)."
+)
 @click.option(
     "--call-header",
     "call_headers",
@@ -155,6 +158,8 @@ def _gateway_options(
             "--anonymous works on loopback only, so it cannot be combined with --public-url, --allow-host or a "
             "non-loopback --host; use --tokens-file FILE"
         )
+    # Without tokens, CORS would let the page of any local server start calls and read all results.
+    options.setdefault("cors", not anonymous)
     if not anonymous:
         options["tokens"] = {} if tokens_file is None else parse_tokens(read_text(f"@{tokens_file}", "tokens"))
     if secret_file is not None:

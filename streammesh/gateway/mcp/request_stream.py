@@ -43,6 +43,8 @@ class RequestStream:
 
     def __init__(self, session: McpSession, send: Send, version: str, resumed: ResumePoint | None = None) -> None:
         self.session, self.resumed, self._send = session, resumed, send
+        #: Whether the request returns while the client still shows a form.
+        self.form_open = False
         # Earlier clients fail on an event without data.
         self._resumable = version >= "2025-11-25"
         self._started, self._ended = asyncio.Event(), False

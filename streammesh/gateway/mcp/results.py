@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
@@ -22,10 +21,11 @@ CONTINUE = "mesh_continue"
 CONTINUE_SCHEMA: Json = {
     "type": "object",
     "properties": {
-        "id": {"type": "string", "description": "The ID of the pending call. Omit it to list the open calls."},
+        "id": {"type": "string", "description": "The ID of the pending call."},
         "answers": {"type": "object", "description": "Answers by question key. null declines a question."},
         "cancel": {"type": "boolean", "description": "Cancel the call."},
     },
+    "required": ["id"],
     "additionalProperties": False,
 }
 CONTINUE_TOOL: Json = {
@@ -63,22 +63,16 @@ def error_result(message: str) -> Json:
     return {"resultType": "complete", "content": [_text(message)], "isError": True}
 
 
-def result_of(view: CallView, version: str = LATEST_MODERN_VERSION) -> Json:
+def result_of(view: CallView, version: str = LATEST_MODERN_VERSION, *, form_open: bool = False) -> Json:
     """Return the tool result of a call. If the call has not ended, the result explains how to continue."""
     if not view.final:
-        return _pending(view)
+        return _pending(view, form_open)
     if view.state != "succeeded":
         return error_result(failure_of(view))
     if contents := contents_of(view.result):
         return {"resultType": "complete", "content": [_block(content, view.id, version) for content in contents]}
     structured = view.result if isinstance(view.result, dict) else {"result": view.result}
     return {"resultType": "complete", "content": [_text(view.result)], "structuredContent": structured}
-
-
-def listing_of(views: Iterable[CallView]) -> Json:
-    """Return the tool result that lists open calls."""
-    calls = [{"id": v.id, "name": v.name, "state": v.state, "created_at": v.created_at.isoformat()} for v in views]
-    return {"resultType": "complete", "content": [_text({"calls": calls})], "structuredContent": {"calls": calls}}
 
 
 def with_ignored(result: Json, keys: list[str]) -> Json:
@@ -94,7 +88,7 @@ def failure_of(view: CallView) -> str:
     return f"{view.name}: {view.error or view.state} (call {view.id})"
 
 
-def _pending(view: CallView) -> Json:
+def _pending(view: CallView, form_open: bool) -> Json:
     questions = [
         {"key": question.key, "text": question.text, "schema": answer_schema(question)}
         | ({"problem": question.problem} if question.problem else {})
@@ -103,6 +97,8 @@ def _pending(view: CallView) -> Json:
     pending = {"pending": {"id": view.id, "state": view.state, "status": status_of(view), "questions": questions}}
     if not questions:
         advice = f"The call is still running. Do not repeat it. Call {CONTINUE} with this ID to wait for the result."
+    elif form_open:
+        advice = f"The user is filling in a form. Do not answer for them. Call {CONTINUE} with only this ID to wait."
     elif view.human:
         advice = (
             "The call needs a person's answer, which you cannot give or relay. Tell the user to answer in the "

@@ -125,14 +125,15 @@ class ToolServer:
         key = (params.meta or {}).get(IDEMPOTENCY_KEY)
         if key is not None and not (isinstance(key, str) and key):
             raise MCPError(types.INVALID_PARAMS, f"{IDEMPOTENCY_KEY} in _meta must be a non-empty string")
+        as_task = _has_tasks(ctx) and offer.mode != "inline"
+        waits = not as_task or offer.mode == "auto"
         # A cancellation must not lose the ID of a call that was created.
         with anyio.CancelScope(shield=True):
             view = await self._calls.submit(caller, params.name, params.arguments or {}, key=key)
-            # A client with a key may time out and retry, so the end of its request does not cancel the call.
-            if key is None:
-                await self._link(ctx, view)
-        as_task = _has_tasks(ctx) and offer.mode != "inline"
-        if as_task and offer.mode != "auto":
+            # Cancelling a request cancels the call only while the client has neither its ID nor a key to retry with.
+            if waits and key is None and not view.final and (session := self._session(ctx)):
+                await session.link(ctx.request_id, view.id)
+        if not waits:
             return _new_task(view)
         try:
             view = await self._wait(ctx, view, TASK_AFTER_S if as_task else None)
@@ -159,7 +160,6 @@ class ToolServer:
             with suppress(CallError):
                 if (await self._calls.offer(self._caller(ctx), params.name)).mode != "inline":
                     return _new_task(view)
-        await self._link(ctx, view)
         return self._reply(ctx, await self._wait(ctx, view))
 
     async def _continue(self, ctx: Context, arguments: Json) -> Json:
@@ -167,11 +167,7 @@ class ToolServer:
             check_value(arguments, results.CONTINUE_SCHEMA)
         except ValueMismatch as error:
             return results.error_result(f"invalid arguments for {CONTINUE}: {error}")
-        caller, id = self._caller(ctx), arguments.get("id")
-        if not id:
-            if any(arguments.values()):
-                raise InvalidInput(f"{CONTINUE} needs the id of a call; call it without arguments to list open calls")
-            return results.listing_of(await self._calls.list(caller, open_only=True))
+        caller, id = self._caller(ctx), arguments["id"]
         if arguments.get("cancel"):
             await self._calls.cancel(caller, id)
             view = await self._calls.wait(caller, id, TASK_AFTER_S, until=lambda view: view.final)
@@ -179,30 +175,30 @@ class ToolServer:
         ignored = await self._answer_for_model(caller, id, arguments.get("answers", {}))
         view = await self._calls.view(caller, id)
         resumed = bool((stream := stream_of(ctx)) and stream.resumed)
-        if not resumed:
-            await self._link(ctx, view)
         # A model that cannot answer would otherwise poll in a tight loop.
         elsewhere = view.human and not has_forms(ctx) and not resumed
         return results.with_ignored(self._reply(ctx, await self._wait(ctx, view, past_questions=elsewhere)), ignored)
 
     async def _answer_for_model(self, caller: Caller, id: str, answers: Json) -> list[str]:
         """Send a model's answers, and return the keys that are not open, as in a repeated request."""
-        if answers and (await self._calls.view(caller, id)).human:
+        if not answers:
+            return []
+        view = await self._calls.view(caller, id)
+        if view.human:
             raise NotAsked(f"only a person may answer this call's questions; call {CONTINUE} without answers to wait")
         ignored = []
         for key, answer in answers.items():
             try:
-                if answer is None:
+                # A question that opens after the check above may be for a person.
+                if all(question.key != key for question in view.questions):
+                    ignored.append(key)
+                elif answer is None:
                     await self._calls.decline(caller, id, key, via="mcp")
                 else:
                     await self._calls.answer(caller, id, key, answer, via="mcp")
             except NotAsked:
                 ignored.append(key)
         return ignored
-
-    async def _link(self, ctx: Context, view: CallView) -> None:
-        if not view.final and (session := self._session(ctx)):
-            await session.link(ctx.request_id, view.id)
 
     async def _wait(
         self, ctx: Context, view: CallView, limit: float | None = None, *, past_questions: bool = False
@@ -211,8 +207,8 @@ class ToolServer:
         view = await WaitingRequest(self._calls, self._caller(ctx), ctx, view, limit).wait(
             past_questions=past_questions
         )
-        # The link outlasts a pending result, which may cross a cancellation.
-        if view.final and (session := self._session(ctx)):
+        # The TypeScript SDK also cancels requests that have returned, whenever their abort signal fires.
+        if session := self._session(ctx):
             await session.unlink(ctx.request_id)
         return view
 
@@ -224,7 +220,8 @@ class ToolServer:
             # Each round needs a new state. A seal already makes it unique.
             state = view.id if self._sealed else f"{secrets.token_hex(4)}:{view.id}"
             return {"resultType": "input_required", "inputRequests": requests, "requestState": state}
-        return results.result_of(view, ctx.protocol_version)
+        stream = stream_of(ctx)
+        return results.result_of(view, ctx.protocol_version, form_open=bool(stream and stream.form_open))
 
     async def _get_task(self, ctx: Context, params: TaskParams) -> Json:
         require_client_extension(ctx, TASKS)

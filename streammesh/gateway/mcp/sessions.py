@@ -16,10 +16,12 @@ from streammesh.gateway.calls import Calls, public_errors
 from streammesh.gateway.problems import CallError
 from streammesh.store.lenient_replies import fields_of
 
-#: How long a request that has no final result can be cancelled.
+#: How long a request that has no result can be cancelled.
 REQUEST_TTL_S = 86400
-#: How long a cancellation waits for a request that it has overtaken, and a form's outcome for its reader.
+#: How long a cancellation waits for a request that it has overtaken.
 NOTE_TTL_S = 60
+#: How long later requests wait for an open form. They then send it again, because a host may drop a form silently.
+FORM_TTL_S = 300
 #: The outcome of a form that the client could not show.
 NOT_SHOWN = "not shown"
 
@@ -58,12 +60,22 @@ class McpSession:
             await self.unlink(request)
 
     async def set_outcome(self, form: str, outcome: str) -> None:
-        await self._note(form, "outcome", outcome, NOTE_TTL_S)
+        await self._note(form, "outcome", outcome, FORM_TTL_S)
 
     async def outcome(self, form: str) -> str | None:
         """Return None before the client replies. Then return `NOT_SHOWN`, why the answer is invalid, or ''."""
+        return (await self._notes(form)).get("outcome")
+
+    async def set_open_form(self, call: str, form: str) -> None:
+        """Record the form that outlasts its request, or '' when that form has closed."""
+        await self._note(call, "form", form, FORM_TTL_S)
+
+    async def open_form(self, call: str) -> str:
+        return (await self._notes(call)).get("form", "")
+
+    async def _notes(self, request: object) -> dict[str, str]:
         with public_errors():
-            return fields_of(await self._calls.mesh.store.command("HGETALL", self._key(form))).get("outcome")
+            return fields_of(await self._calls.mesh.store.command("HGETALL", self._key(request)))
 
     async def _note(self, request: object, name: str, value: str, seconds: int) -> dict[str, str]:
         key = self._key(request)

@@ -23,8 +23,8 @@ from streammesh.gateway.views import CallView
 
 #: How often a request checks whether its form has failed. A valid answer wakes the request immediately.
 FORM_POLL_S = 1.0
-#: How long a request waits for the result after a form that has used up its time.
-AFTER_FORM_S = 3.0
+#: The outcome of a form that has no reply when the time is up.
+_STILL_OPEN = "still open"
 
 Context = ServerRequestContext[Any, Any]
 
@@ -43,12 +43,15 @@ class WaitingRequest:
     """One request that waits for a call.
 
     ``seconds`` covers the whole request, including reconnections, because a client cancels a request at its timeout.
-    Only an open form holds the request for longer.
+    Over HTTP, an open form outlasts the request, and the session's next request for the call waits for the same form.
+    On stdio, a form belongs to its request, so the request stays open and its time restarts after the reply.
     """
 
     def __init__(self, calls: Calls, caller: Caller, ctx: Context, view: CallView, seconds: float) -> None:
         self._calls, self._caller, self._ctx, self._view = calls, caller, ctx, view
-        self._stream = stream_of(ctx)
+        self._stream, self._seconds = stream_of(ctx), seconds
+        #: The form that an earlier request has left open.
+        self._inherited = ""
         self._point = ResumePoint(request=ctx.request_id or 0, call=view.id, until=time.time() + seconds)
         if self._stream and (resumed := self._stream.resumed):
             self._point.until, self._point.form = min(resumed.until, self._point.until), resumed.form
@@ -60,17 +63,20 @@ class WaitingRequest:
         if self._stream and not self._view.final:
             await self._stream.emit(self._point)
         try:
+            if self._stream and self._asks:
+                self._inherited = await self._stream.session.open_form(self._view.id)
+                self._point.form = self._point.form or self._inherited
             await self._follow(self._keys() if past_questions else [])
             while self._asks and (self._view.questions or self._point.form) and not self._calls.stopping.is_set():
                 if not await self._ask():
                     return self._view
-                self._point.until = max(self._point.until, time.time() + AFTER_FORM_S)
                 await self._follow([])
         except Unavailable:
             pass  # The client still needs the ID to continue later.
         if self._asks and self._view.questions:
             # The next request shows the form. An outage or a deployment must not give the question to the model.
-            await self._withdraw_form()
+            if self._point.form != self._inherited:
+                await self._withdraw_form()
             return replace(self._view, state="working", questions=())
         return self._view
 
@@ -104,17 +110,17 @@ class WaitingRequest:
             await self._ctx.session.report_progress(done, total if type(total) in (int, float) else None, status)
 
     async def _ask(self) -> bool:
-        """Show the form of one question. Return False if the client fails to show it or to fill it in."""
+        """Show the form of one question. Return False if the client fails to show it or to complete it in time."""
         key = question_of(self._point.form)[1] if self._point.form else self._keys()[0]
         problem = ""
         # A program would send the same invalid answer forever.
         for _ in range(2):
             if key not in self._keys():
-                await self._withdraw_form()
+                await self._close_form()
                 return True
             form = forms.form_of(self._view.questions[self._keys().index(key)], problem)
             problem = await (self._on_stream(self._stream, key, form) if self._stream else self._directly(key, form))
-            if problem in ("", NOT_SHOWN):
+            if problem in ("", NOT_SHOWN, _STILL_OPEN):
                 break
         return not problem
 
@@ -124,25 +130,39 @@ class WaitingRequest:
             reply = await self._ctx.session.elicit_form(form["message"], form["requestedSchema"], self._ctx.request_id)
         except (MCPError, ValidationError):
             return NOT_SHOWN
+        self._point.until = time.time() + self._seconds
         problems = await submit_forms(self._calls, self._caller, self._view, {key: reply})
         self._view = await self._calls.view(self._caller, self._view.id)
         return problems.get(key, "")
 
     async def _on_stream(self, stream: RequestStream, key: str, form: dict[str, Any]) -> str:
-        """Send the form unless the client already shows it, and wait until some replica has taken the reply."""
+        """Send the form unless the client already shows it, and wait until a replica takes the reply or time is up."""
         point, outcome = self._point, None
         if not point.form:
             point.form = new_form_id(point.call, key)
             await stream.emit(point, {"id": point.form, "method": "elicitation/create", "params": form})
         while key in self._keys() and not outcome and not self._calls.stopping.is_set():
+            seconds = min(FORM_POLL_S, max(point.until - time.time(), 0))
             self._view = await self._calls.wait(
-                self._caller, point.call, FORM_POLL_S, until=lambda view: all(q.key != key for q in view.questions)
+                self._caller, point.call, seconds, until=lambda view: all(q.key != key for q in view.questions)
             )
             outcome = await stream.session.outcome(point.form)
-        if outcome is None:
-            await self._withdraw_form()
-        point.form = ""
+            if not seconds and not outcome and key in self._keys():
+                if point.form != self._inherited:
+                    await stream.session.set_open_form(point.call, point.form)
+                stream.form_open = True
+                return _STILL_OPEN
+        await self._close_form()
         return outcome or ""
+
+    async def _close_form(self) -> None:
+        """Forget the current form, and withdraw it unless the client has replied."""
+        if self._stream and self._point.form:
+            if self._inherited:
+                await self._stream.session.set_open_form(self._point.call, "")
+            if await self._stream.session.outcome(self._point.form) is None:
+                await self._withdraw_form()
+        self._point.form = ""
 
     async def _withdraw_form(self) -> None:
         form, self._point.form = self._point.form, ""

@@ -75,10 +75,10 @@ class JwtVerifier(TokenVerifier):
 class ResourceServer:
     """Identifies the callers of the gateway at ``url``. Its ``routes`` tell clients where to get a token."""
 
-    def __init__(self, settings: OAuth, url: str, name: str) -> None:
+    def __init__(self, settings: OAuth, url: str, name: str, *, other_tokens: bool = False) -> None:
         if not url:
             raise ConfigError("OAuth needs the gateway's public URL, which tokens name; set --public-url or url=")
-        self._settings, self._url = settings, url
+        self._settings, self._url, self._other_tokens = settings, url, other_tokens
         self.keys = IssuerKeys(settings)
         audience = settings.audience or (url, f"{url}/", f"{url}/mcp", f"{url}/mcp/")
         self._verifier = JwtVerifier(settings.issuer, audience, self.keys)
@@ -91,9 +91,11 @@ class ResourceServer:
         ]
 
     async def identify(self, request: Request) -> ScopedCaller | None:
-        """Return the caller, or None if the request has no token. Raises BadRequest."""
+        """Return the caller, or None if the request has no access token. Raises BadRequest."""
         if not (token := bearer_token(request)):
             return None
+        if self._other_tokens and token.count(".") != 2:
+            return None  # It is probably a mistyped static token, so an error about JWTs would mislead.
         access, scopes = await self._verifier.verify_token(token), self._settings.scopes
         claims = access.claims or {}
         patterns = tuple(pattern for scope in access.scopes for pattern in scopes.get(scope, ())) if scopes else ("*",)

@@ -16,13 +16,20 @@ client.setRequestHandler(old ? ElicitRequestSchema : "elicitation/create", async
   return { action: "accept", content: { answer: "no" } };
 });
 const requestInit = { headers: { Authorization: `Bearer ${token}` } };
-await client.connect(new library.StreamableHTTPClientTransport(new URL(url), { requestInit }));
+const delivered = {};
+delivered.promise = new Promise((resolve) => (delivered.resolve = resolve));
+async function observed(target, options) {
+  const response = await fetch(target, options);
+  if (options.body?.includes("notifications/cancelled")) delivered.resolve();
+  return response;
+}
+await client.connect(new library.StreamableHTTPClientTransport(new URL(url), { requestInit, fetch: observed }));
 await client.listTools(); // from here on, the client validates results against the output schema
 for (const name of ["ticket", "mistyped", "refund"]) seen.push((await call(name)).structuredContent);
 
 const stop = new AbortController();
 await call("hold", { signal: stop.signal, onprogress: () => stop.abort() }).catch(() => {});
 // Closing the client would abort the request that carries the cancellation.
-while ((await call("mesh_continue")).structuredContent.calls.length);
+await delivered.promise;
 await client.close();
 console.log(JSON.stringify(seen));
