@@ -42,6 +42,8 @@ MAX_ABANDONED_THREADS = 100_000
 MAX_RETRY_DELAY_S = 60.0
 #: How long the end of a failed run waits for its steps in threads.
 THREAD_GRACE_S = 5.0
+#: How long a run with limits keeps its slots for a cancelled step that is still running.
+LIMITED_GRACE_S = 30.0
 #: A step stops being a suspect after this long. A step that runs for weeks meets crashes that it did not cause.
 SUSPECTED_S = 3600.0
 #: The same limit as in lua/lib/replies.lua.
@@ -72,8 +74,12 @@ class Threads:
         work: Callable[[], Any],
         finish: Callable[[Any], Any] = lambda answer: answer,
         on_start: Callable[[], object] = lambda: None,
+        on_abandon: Callable[[asyncio.Future[None]], bool] | None = None,
     ) -> Any:
-        """Call ``work`` in a thread, calling ``on_start`` first. ``finish`` is as in `call_function`. Raises Raised."""
+        """Call ``work`` in a thread, calling ``on_start`` first. Raises Raised.
+
+        ``finish`` is as in `call_function`, and ``on_abandon`` is like ``left`` in `ThreadQueue.call`.
+        """
         slot_permits: _FairSemaphore | None = self._slot_permits
         if not self._slot_permits.try_acquire(run):
             try:
@@ -86,7 +92,7 @@ class Threads:
                 await self._thread_permits.wait(run)
             try:
                 on_start()
-                left = partial(self._warn_abandoned, run)
+                left = on_abandon or partial(self._warn_abandoned, run)
                 is_awaitable, result = await self._queue.call(partial(call_and_finish, finish, work), left)
                 return await on_loop(finish_awaitable, finish, result) if is_awaitable else result
             finally:
@@ -178,6 +184,7 @@ class LocalSteps:
 
     ``on_outcome`` is called when a step has an outcome.
     ``agent_cancelled`` returns whether the whole agent is being cancelled.
+    ``limited`` means that the workflow has limits.
     """
 
     def __init__(
@@ -193,7 +200,9 @@ class LocalSteps:
         around: Around,
         inject: Callable[[Callable[..., Any]], Callable[..., Any]],
         chunks: ChunkWriter,
+        limited: bool = False,
     ) -> None:
+        self._limited = limited
         self._chunks = chunks
         self._me = me
         self._outbox = execution.outbox
@@ -210,6 +219,9 @@ class LocalSteps:
         self._tables = Tables()
         #: The running steps that the workflow awaits, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
+        #: In a run with limits: the cancelled steps and their threads that are still running, each with its timeout.
+        #: Only this activation knows of them, so the run must not end or leave the agent yet.
+        self.stopping: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
         #: The steps that wait for a thread.
         self._queued: dict[str, StepStart] = {}
         self._in_threads: set[str] = set()
@@ -341,6 +353,23 @@ class LocalSteps:
         listed(step)
         timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self._me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
+        if self._limited:
+            self._keep_slots_for(step)
+
+    def _keep_slots_for(self, work: asyncio.Future[None]) -> bool:
+        """Add ``work`` to `stopping`. Return False, so that a cancelled step does not wait for its thread."""
+        self.stopping[work] = work.get_loop().call_later(LIMITED_GRACE_S, self._stop_waiting_for, work)
+        work.add_done_callback(self._stop_waiting_for)
+        return False
+
+    def _stop_waiting_for(self, work: asyncio.Future[None]) -> None:
+        work.remove_done_callback(self._stop_waiting_for)
+        if timer := self.stopping.pop(work, None):
+            timer.cancel()
+            self._on_outcome()
+        if not work.done():
+            message = "agent=%s run=%s a cancelled step is still running after %g s, and may overlap the next run"
+            _log.warning(message, self._me, self._id, LIMITED_GRACE_S)
 
     def _on_step_done(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
@@ -463,7 +492,8 @@ class LocalSteps:
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)
-            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start)
+            on_abandon = self._keep_slots_for if self._limited else None
+            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, on_abandon)
         return on_loop(_answer, start, function, args, kwargs)
 
 

@@ -226,6 +226,7 @@ class RunActivation:
             around=services.around,
             inject=services.inject,
             chunks=services.chunks,
+            limited=bool(self._workflow.limits),
         )
 
     async def execute(self) -> bool:
@@ -341,6 +342,8 @@ class RunActivation:
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
             deferred = await self._steps.start_new() if execution.outbox.starts or execution.outbox.given_up else []
+            if then != "continue" and self._workflow.limits:
+                await self._stop_steps()
             has_news = execution.outbox.records or execution.outbox.effects or then != "continue"
             if may_delay_peek:
                 may_delay_peek = False
@@ -382,6 +385,12 @@ class RunActivation:
                 self._release_memory()
                 await self._services.journal_memory.reserve(self._announced_bytes)
                 self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
+
+    async def _stop_steps(self) -> None:
+        """Cancel the steps of a run with limits and wait for them, because the run's end starts the next run."""
+        self._steps.close()
+        while self._steps.stopping:
+            await self._wait()
 
     def _must_release(self) -> bool:
         """Return whether a pause, drain or test stops the run now. A running step's outcome may still end the run."""
@@ -514,14 +523,14 @@ class RunActivation:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
         # A queued at-most-once step is already recorded as started.
-        busy = self._steps.uncommitted or self._claim.settling or self._storing
+        busy = self._steps.uncommitted or self._claim.settling or self._storing or bool(self._steps.stopping)
         self._steps.take_back_queued()
         return busy
 
     async def _release(self) -> None:
         """Let the running steps finish, commit their outcomes, and release the run."""
         execution, reread = self._execution, list[Effect]()
-        while self._steps.tasks or execution.outbox.records:
+        while self._steps.tasks or self._steps.stopping or execution.outbox.records:
             await self._deliver_announced()
             self._steps.cancel_abandoned()
             if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.outbox.records):
@@ -532,7 +541,7 @@ class RunActivation:
             if execution.outbox.records:
                 if (await self._commit("continue", ""))[0] == "fenced":
                     return
-            elif self._steps.tasks:
+            elif self._steps.tasks or self._steps.stopping:
                 await self._wait()
         self._services.slots.stop(self._claim, StopReason.RELEASE)
         await asyncio.sleep(0)
@@ -862,7 +871,7 @@ class RunActivation:
 
     def _wait(self) -> Awaitable[bool]:
         """Wait for an event. Return False if the linger time passes while no step is running."""
-        if self._steps.tasks:
+        if self._steps.tasks or self._steps.stopping:
             return self._wakeup.wait(None)
         return self._wakeup.wait(self._services.linger if self._services.slots.free > 0 else 0.005)
 
