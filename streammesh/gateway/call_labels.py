@@ -57,6 +57,10 @@ class CallLabels:
                 found[header] = value
         return found
 
+    def has_key(self, name: str) -> bool:
+        """Return whether a template or a function sets the key for calls of ``name``."""
+        return any(fnmatchcase(name, pattern) for pattern in self._keys)
+
     def key(self, caller: Caller, name: str, payload: Mapping[str, Any]) -> str:
         """Return the key for limits. Raises InvalidInput, because another key would silently break a key's order."""
         label = next((label for pattern, label in self._keys.items() if fnmatchcase(name, pattern)), "{caller}")

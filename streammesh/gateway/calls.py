@@ -151,7 +151,8 @@ class Calls:
             await _check(payload, exposed.input, "input")
             is_task, limit_key = exposed.kind == "capability", self._labels.key(caller, name, payload)
             if not is_task:
-                id = await placed(self.mesh, id, name, version, limit_key, repeatable=key is not None)
+                custom_key = self._labels.has_key(name)
+                id = await placed(self.mesh, id, limit_key, custom_key=custom_key, repeatable=key is not None)
             earlier = await self.records.read(id, caller.name) if key is not None else None
             if earlier is None and quota:
                 await self._quotas.check_call(caller)

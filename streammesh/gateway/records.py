@@ -84,6 +84,9 @@ class CallRecords:
             body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
             return await self._enqueue(offer.name, id, body, extra)
         pairs["retention"] = str(kept)
+        if self._mesh.keys.shard_of(pairs["key"]) != self._mesh.keys.shard_of(id):
+            # Only the key's own shard can count it. See `run_placement`.
+            del pairs["key"]
         created, confirmed = await self._mesh.journal.start(
             offer.name, payload, id=id, version=offer.version, pairs=pairs
         )

@@ -1,7 +1,8 @@
-"""Puts the run of a call in the shard of its key if the workflow has limits, which are counted in each shard.
+"""Puts the run of a call in the shard of its key if the mesh has limits on runs, which each shard counts.
 
-A call's ID has one fixed variant for each shard, so a repeated request finds its run again. The runs of other workflows
-stay spread over all shards.
+That applies to every workflow, because any run can start a limited child, which inherits its key and its shard.
+Without such limits, runs stay spread over all shards. A call's ID has one fixed variant for each shard, so a repeated
+request finds its run again.
 """
 
 from __future__ import annotations
@@ -27,14 +28,17 @@ async def started_as(mesh: Mesh, id: str, shards: Iterable[int] | None = None) -
     return None
 
 
-async def placed(mesh: Mesh, id: str, workflow: str, version: int, key: str, *, repeatable: bool) -> str:
-    """Return the variant of ``id`` to start. ``repeatable`` means that the request has an idempotency key."""
+async def placed(mesh: Mesh, id: str, key: str, *, custom_key: bool, repeatable: bool) -> str:
+    """Return the variant of ``id`` to start.
+
+    A ``custom_key`` comes from a template. It always selects the shard, even before an agent has declared its limits.
+    ``repeatable`` means that the request has an idempotency key.
+    """
     keys = mesh.keys
     if keys.shards == 1:
         return id
     own, home = keys.shard_of(id), keys.shard_of(key)
-    name = workflow if version == 1 else f"{workflow}@{version}"
-    limited = await mesh.store.command("HEXISTS", keys.limited_workflows(own), name)
+    limited = custom_key or await mesh.store.command("EXISTS", keys.limited_workflows(own))
     # The first request may have had another key, or the limits may have been added or removed since then.
     earlier = repeatable and await started_as(mesh, id, None if limited else {home} - {own})
     return earlier or _in_shard(keys, id, home if limited else own)

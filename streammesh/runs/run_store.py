@@ -22,6 +22,7 @@ from streammesh.errors import (
     StepNotFound,
     Unconfirmed,
 )
+from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
 from streammesh.runs.archive_format import RunCopy, StreamedRun, life_of, open_run
 from streammesh.runs.engine.journal_records import read_record
@@ -37,6 +38,7 @@ from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.large_values import LargeValues
 from streammesh.store.store import Store
+from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
@@ -46,6 +48,8 @@ from streammesh.wire.option_checks import one_of, whole
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.text_checks import check_text
+
+_log = logger("streammesh.mesh")
 
 #: A journal with this many records accepts no more signals.
 MAX_RECORDS_FOR_SIGNALS = 100_000
@@ -126,13 +130,9 @@ class Journal:
         """Return ``id``, or a new run ID in the shard of ``key``. Raises InvalidName if ``id`` is in another shard."""
         if key is None:
             return id or new_id()
-        shard = self._keys.shard_of(key)
-        if id is not None and self._keys.shard_of(id) != shard:
-            raise InvalidName(
-                f"run ID {id} is in a different shard than its key {key!r}; omit the ID, or start it with the key and "
-                f"a colon, such as {key}:{id}"
-            )
-        return id or self._keys.new_id(shard)
+        if id is not None and not self._same_shard(id, key):
+            raise _outside_shard(id, key)
+        return id or self._keys.new_id(self._keys.shard_of(key))
 
     async def start(
         self,
@@ -257,8 +257,23 @@ class Journal:
         return await self._closed_if_archived(id, reply)
 
     async def id_for_fork(self, of: str, id: str | None) -> str:
-        """Like `id_for_key`, for a fork, which keeps the key of the run ``of``. Raises RunNotFound."""
-        return self.id_for_key(id, (await self.head(of)).fields.get("key") if self._keys.shards > 1 else None)
+        """Like `id_for_key`, for a fork, which keeps the key of the run ``of``. Raises RunNotFound.
+
+        If the workflow has no limits, ``id`` may be in another shard. Such a fork has no key.
+        """
+        fields = (await self.head(of)).fields if self._keys.shards > 1 else {}
+        key = fields.get("key")
+        if id is None or key is None or self._same_shard(id, key):
+            return self.id_for_key(id, key)
+        limited = await RunLimits(self._store, self._keys).gates()
+        if f"{fields.get('capability')}@{fields.get('version', '1')}".removesuffix("@1") in limited:
+            raise _outside_shard(id, key)
+        if limited:
+            _log.warning("fork %s and its children lose the key of run %s; omit the fork's ID to keep the key", id, of)
+        return id
+
+    def _same_shard(self, id: str, key: str) -> bool:
+        return self._keys.shard_of(id) == self._keys.shard_of(key)
 
     async def fork(self, of: str, path: str, *, id: str, input: Mapping[str, Any] | None = None) -> bool:
         """Fork the run ``of`` at ``path`` into the run ``id``. Return False if this fork already exists.
@@ -293,7 +308,7 @@ class Journal:
             + inherited
             + ([] if input is None else ["input", _digest_of(input)])
             + headers
-            + (["key", fields["key"]] if "key" in fields else []),
+            + (["key", fields["key"]] if "key" in fields and self._same_shard(id, fields["key"]) else []),
         )
         if reply.startswith("conflict"):
             raise RunConflict(f"run {id} already exists ({reply.partition(' ')[2]}); give the fork a different ID")
@@ -684,6 +699,13 @@ def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -
         )
     if reply.startswith("refused"):
         raise refusal(reply, f"run {id} of {workflow!r}", origin)
+
+
+def _outside_shard(id: str, key: str) -> InvalidName:
+    fix = "omit the ID"
+    with suppress(InvalidName):
+        fix += f", or start it with the key and a colon, such as {check_run_id(f'{key}:{id}')}"
+    return InvalidName(f"run ID {id} is in a different shard than its key {key!r}; {fix}")
 
 
 def _digest_of(input: Mapping[str, Any]) -> str:
