@@ -177,7 +177,10 @@ class RetryHistory:
         """Return the effects to send after the replay, or None if the journal shows that they were sent."""
         if self._resent:
             return None
-        sent, self._open, self._resent = {} if ended else self._open, {}, True
+        sent, self._open, self._resent = self._open, {}, True
+        if ended:
+            # The workflow has the ID of a detached child, so that child must start.
+            sent = {path: effects for path, effects in sent.items() if _is_detached(effects[-1])}
         for record in self._held_back:
             if record["path"] not in sent:
                 # A later retry must not look for its task.
