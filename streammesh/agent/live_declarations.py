@@ -53,7 +53,8 @@ class LiveDeclarations:
             cursor = self._mesh.roster.cursor
             if cursor != checked or time.monotonic() >= again:
                 await self._check()
-                pending = cursor != checked or self._undeclared.keys() - self._reported
+                postponed = self._run_limits.postponed_at is not None
+                pending = cursor != checked or postponed or self._undeclared.keys() - self._reported
                 checked, again = cursor, time.monotonic() + SETTLE if pending else float("inf")
             if time.monotonic() - copied >= COPY_INTERVAL:
                 copied = time.monotonic()
@@ -76,6 +77,8 @@ class LiveDeclarations:
             newer = self._newer()
             if newer is not None and (restored := await self._run_limits.restore(peer.id for peer in newer)):
                 _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(restored))
+        else:
+            self._run_limits.postponed_at = None
         if self._newer() == []:
             await self._report_undeclared(await mesh.registry.agents())
         else:

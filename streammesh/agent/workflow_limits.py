@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -11,9 +12,16 @@ from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, run_gates
 from streammesh.limits.limit_store import declared_as
 from streammesh.limits.run_limits import RunLimits
+from streammesh.text.printable import logger
 
 if TYPE_CHECKING:
     from streammesh.runs.workflow import Workflow
+
+#: How long an older agent waits before it relaxes the limits of a newer agent that has left. That agent may only be
+#: restarting, and runs that were released cannot be put back in line.
+ROLLBACK_GRACE_S = 300.0
+
+_log = logger("streammesh.agent")
 
 
 def check_unshared(workflows: Iterable[Workflow], handlers: Iterable[Handler]) -> None:
@@ -27,6 +35,15 @@ def check_unshared(workflows: Iterable[Workflow], handlers: Iterable[Handler]) -
             )
 
 
+def _removals(stored: Mapping[str, str], gates: Mapping[str, str]) -> list[str]:
+    return [
+        f"the limit {name} of workflow {workflow}"
+        for workflow, names in gates.items()
+        for name in stored.get(workflow, "").split()
+        if name not in names.split()
+    ]
+
+
 class WorkflowLimits:
     """The limits of an agent's ``workflows``. Raises ConfigError if the mesh cannot enforce them."""
 
@@ -35,9 +52,14 @@ class WorkflowLimits:
         self._stored = RunLimits(mesh.store, mesh.keys)
         self._gates = {name: run_gates(w.name, w.limits, limits, mesh.keys.shards) for name, w in workflows.items()}
         self._limits = {name: limits[name] for workflow in workflows.values() for name in workflow.limits}
+        #: When `restore` first postponed the changes that are still pending (monotonic).
+        self.postponed_at: float | None = None
 
     async def declare(self) -> None:
         """Store all limits. A workflow that names none loses those of earlier deployments."""
+        if self._gates:
+            for text in _removals(await self._stored.gates(), self._gates):
+                _log.warning("removing %s, because this agent's code does not name it", text)
         await self._write(list(self._limits), self._gates)
 
     async def _write(self, names: Sequence[str], gates: Mapping[str, str]) -> None:
@@ -66,10 +88,31 @@ class WorkflowLimits:
         return names, {name: gates for name, gates in own.items() if any(s.get(name, "") != gates for s in shards)}
 
     async def restore(self, newer: Iterable[str]) -> list[str]:
-        """Store whatever has `changed`, and return the names of those limits and workflows."""
+        """Store whatever has `changed`, and return the names of those limits and workflows.
+
+        If that could release waiting runs, nothing is stored until `ROLLBACK_GRACE_S` has passed.
+        """
         names, gates = await self.changed(newer)
+        if (names or gates) and (relaxed := await self._relaxed(names, gates)):
+            if self.postponed_at is None:
+                self.postponed_at = time.monotonic()
+                message = "no live agent declares %s; reverting to this agent's limits in %g s unless one returns"
+                _log.warning(message, relaxed, ROLLBACK_GRACE_S)
+            if time.monotonic() - self.postponed_at < ROLLBACK_GRACE_S:
+                return []
+            _log.warning("reverting %s, so waiting runs may start", relaxed)
+        self.postponed_at = None
         await self._write(names, gates)
         return [*names, *gates]
+
+    async def _relaxed(self, names: Sequence[str], gates: Mapping[str, str]) -> str:
+        """Describe the stored restrictions that these changes would lift, or return ''."""
+        found = _removals(await self._stored.gates(), gates)
+        for name in names:
+            own, stored = self._limits[name], await self._mesh.limits.get(name)
+            if stored and (bool(own.each) != stored.each or (own.concurrency or 0) > (stored.concurrency or 0)):
+                found.append(f"the current settings of the limit {name}")
+        return ", ".join(found)
 
     async def copy_overrides(self) -> None:
         """Apply an override that an earlier release or an interrupted client stored only in the first shard."""

@@ -469,19 +469,20 @@ class Mesh(Services):
         *,
         ids: Iterable[str] | None = None,
         version: int = 1,
+        key: TaskKey | None = None,
     ) -> list[RunHandle[Any] | MeshError]:
         """Start one run per input, hundreds per round trip.
 
         Returns a list in the order of ``inputs``. Each item is a `RunHandle`, or the error that prevented that run
         from starting. If the number of ``ids`` differs from the number of inputs, raises `InvalidPayload` and starts
-        nothing.
+        nothing. ``key`` is the key of all these runs, for per-key limits.
         """
 
         async def start(input: Mapping[str, Any], id: str | None) -> RunHandle[Any]:
             if isinstance(workflow, str):
-                return await self._start(None, workflow, codec.fields_of(input), version=version, id=id)
+                return await self._start(None, workflow, codec.fields_of(input), version=version, id=id, key=key)
             call = given("workflow", workflow, (), dict(codec.fields_of(input)))
-            return await self._start(call, call.name, call.payload, version=call.version, id=id)
+            return await self._start(call, call.name, call.payload, version=call.version, id=id, key=key)
 
         return await many_tasks.gather_starts(
             start(input, id) for input, id in await draw(lambda: many_tasks.with_ids(inputs, ids))

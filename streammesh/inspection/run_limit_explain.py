@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -10,7 +11,7 @@ from streammesh.inspection.server_checks import Finding
 from streammesh.limits.limit_store import LimitState
 from streammesh.limits.run_limits import HOLDING, WAITING, RunLimits
 from streammesh.runs.record import RunRecord
-from streammesh.store.lenient_replies import list_of, number, whole
+from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -19,6 +20,7 @@ NO_KEY = "-"
 #: How many runs per shard are read to find the keys of a limit, or the halted runs that block a line.
 LOOKED_AT = 1000
 MAX_LINES, MAX_HOLDERS, MAX_FINDINGS = 20, 100, 10
+_AWAITED_CHILD = re.compile(r"child (\S+) \S*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,7 @@ async def explain_wait(store: Store, keys: Keys, head: RunRecord) -> str:
 
 
 async def examine_run_limits(store: Store, keys: Keys, limits: Sequence[LimitState]) -> list[Finding]:
-    """Find limits on runs that are missing, set to 0, shared with tasks, or blocked by a stuck or paused run."""
+    """Find limits on runs that are missing, set to 0, shared with tasks, deadlocked, or blocked by a halted run."""
     found = []
     users = await RunLimits(store, keys).users()
     for name in sorted(users.keys() - {limit.name for limit in limits}):
@@ -99,7 +101,46 @@ async def examine_run_limits(store: Store, keys: Keys, limits: Sequence[LimitSta
     if any(limit.runs_waiting for limit in limits):
         for shard in range(keys.shards):
             found += await _halted_holders(store, keys, shard)
+        found += await _deadlocks(store, keys, limits)
     return found
+
+
+async def _awaited_buckets(store: Store, keys: Keys, id: str) -> set[str]:
+    """Return the buckets for which a parked run waits, itself or through the children that it awaits."""
+    found, ids, left = set[str](), [id], LOOKED_AT
+    while ids := ids[:left]:
+        left -= len(ids)
+        heads = map(fields_of, await store.commands([("HGETALL", keys.run(id)) for id in ids]))
+        parked = [head for head in heads if head.get("state") == "parked"]
+        found |= {head["waits_for"] for head in parked if "waits_for" in head}
+        targets = (target for head in parked for name, target in head.items() if name.startswith("open "))
+        ids = [child[1] for child in map(_AWAITED_CHILD.fullmatch, targets) if child]
+    return found
+
+
+async def _deadlocks(store: Store, keys: Keys, limits: Sequence[LimitState]) -> list[Finding]:
+    """Find a set of full lines in which every holder waits for a line of the set."""
+    holders = {
+        limit.name + (f":{line.key}" if line.key else ""): line.holders
+        for limit in limits
+        for line in await lines_of(store, keys, limit)
+        if line.waiting and 0 < line.in_use == len(line.holders)
+    }
+    runs = list({id for ids in holders.values() for id in ids})
+    awaited = dict(zip(runs, await asyncio.gather(*(_awaited_buckets(store, keys, id) for id in runs)), strict=True))
+    while moving := [bucket for bucket, ids in holders.items() if any(awaited[id].isdisjoint(holders) for id in ids)]:
+        for bucket in moving:
+            del holders[bucket]
+    return [
+        Finding(
+            "limit",
+            "fault",
+            f"deadlock: run {id} holds a slot of {bucket_in_words(bucket)}, and needs a slot of "
+            f"{bucket_in_words(min(awaited[id] & holders.keys()))}, whose holders all wait for slots too",
+            f"streammesh run explain {id}; then cancel one of the runs, or raise a limit",
+        )
+        for bucket, (id, *_) in holders.items()
+    ][:MAX_FINDINGS]
 
 
 async def _halted_holders(store: Store, keys: Keys, shard: int) -> list[Finding]:

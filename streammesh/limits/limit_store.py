@@ -184,6 +184,11 @@ class Limits:
                 f"limit {name!r} applies to the runs of {', '.join(workflows)}, so it cannot have a rate or a burst; "
                 "change its concurrency instead"
             )
+        if workflows and (concurrency or 0) > 1 and await self._store.look("HGET", self._keys.limit(name), "strict"):
+            raise ConfigError(
+                f"limit {name!r} keeps runs in strict order, so its concurrency must be 0 or 1, not {concurrency}; "
+                "remove strict=True from its declaration to allow more"
+            )
         await self._act(name, "set", check_name(name, "limit"), check_text(by, "by"), *pairs)
         if workflows:
             await self._runs.apply([name])

@@ -232,7 +232,7 @@ local function apply_effect(id, key, effect_at, flow)
     local digest, headers_at, default_bounds = ARGV[arg + 6], arg + 7, ARGV[arg + count - 1]
     local child, life = TAG .. 'run:' .. child_id, current_life(id) or ''
     -- A run with this ID is not the requested child if another parent, or an earlier life of this run, started it.
-    local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path', 'waits_for') or {'unusable'}
+    local existing = soft('HMGET', child, 'state', 'parent', 'life', 'path') or {'unusable'}
     local child_state, parent, parent_life, paths = existing[1], existing[2], existing[3], existing[4]
     local foreign, former = child_state and parent ~= id, child_state and parent == id and parent_life ~= life
     local unfinished = former and child_state ~= 'succeeded' and child_state ~= 'failed' and child_state ~= 'cancelled'
@@ -244,7 +244,7 @@ local function apply_effect(id, key, effect_at, flow)
     redis.call('HSET', key, 'open ' .. path, 'child ' .. child_id .. ' ' .. close_policy .. detached)
     local status = refused_input and 'other input or version' or
       foreign_key and 'unusable key ' .. foreign_key .. ', which belongs to a different shard than the parent; ' ..
-      "start the key with the parent's key or ID and a colon" or
+      'start it as a separate run, with mesh.start in a step' or
       foreign and 'conflict ' .. child_state or unfinished and 'conflict ' .. child_state ..
       ', and belongs to an earlier run with the ID ' .. id .. '; give the new child another ID' or
       not child_state and hops > max_hops and 'refused' or
@@ -276,8 +276,8 @@ local function apply_effect(id, key, effect_at, flow)
       if value then redis.call('HSETNX', child, name, value) end
     end
     if child_state then resume_reopened(id, child_id, now) end
-    -- A detached child that is awaited now may use this run's slots.
-    if existing[5] then reconsider_run(child_id, now) end
+    -- A detached child that is awaited now may use this run's slots, as may the runs that it awaits.
+    if child_state and detached == '' then reconsider_tree(child_id, now) end
     -- A new child is indexed again, now that it has its headers.
     if status == 'ok' then index_run(child_id, now) else notify_parent(child_id, now) end
   elseif effect_type == 'auction' then

@@ -686,6 +686,7 @@ class Run:
         - ``headers``: add to or override the headers that the child inherits. Pass the input as a mapping, or use
           ``with_options``. Among keyword inputs, ``headers=`` is an input field like any other.
         - ``key``: replaces the key for per-key limits that the child inherits. Pass it in the same way as ``headers``.
+          A key of another shard raises StepFailed, even with ``wait=False``.
 
         An awaited child runs within the slots of limits that this run holds.
         When this run continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
@@ -728,6 +729,9 @@ class Run:
         record: dict[str, Any] = input_digest.given_to_child(fields)
         if id is not None:
             record["run"] = named_child(self.id, id, commands.cursor.start.life)
+        if own_key and not wait and self._is_foreign(path, own_key[1]):
+            # Redis rejects this child. Awaiting the rejection raises it, in every replay too.
+            record["foreign_key"], wait = own_key[1], True
         if not wait:
             record["detached"] = close_policy
         body = commands.encode(fields)
@@ -744,6 +748,12 @@ class Run:
         if not wait:
             return commands.child(path, child)
         return await with_type(commands.outcome(path, (f"child {child} {close_policy}",)))
+
+    def _is_foreign(self, path: str, key: str) -> bool:
+        """Return whether a child's key is in another shard. The journal decides, as a replay may have other shards."""
+        if (known := self._commands.cursor.known.get(path)) is not None:
+            return bool(known.get("foreign_key") == key)
+        return self._keys.shard_of(key) != self._shard
 
     def continue_as_new(self, **input: Any) -> NoReturn:
         """Restart the workflow with a new input and an empty journal, under the same run ID.

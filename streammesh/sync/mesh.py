@@ -311,9 +311,11 @@ class Mesh:
         *,
         ids: Iterable[str] | None = None,
         version: int = 1,
+        key: TaskKey | None = None,
     ) -> list[RunHandle[Any] | MeshError]:
         """Start one run per input. Returns a handle or an error for each. See `streammesh.Mesh.start_many`."""
-        outcomes = self._portal.wait(partial(self._mesh.start_many, workflow, inputs, ids=ids, version=version))
+        start = partial(self._mesh.start_many, workflow, inputs, ids=ids, version=version, key=key)
+        outcomes = self._portal.wait(start)
         return [run if isinstance(run, Exception) else RunHandle(self._portal, run) for run in outcomes]
 
     def run(self, id: str) -> RunHandle[Any]:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from streammesh import Mesh
+from streammesh import Mesh, Run
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.web.access import Access
 from streammesh.web.application import application_of
@@ -14,6 +14,7 @@ from streammesh.web.console import Console
 from tests.cli.conftest import Cli, Outcome
 from tests.limits.chats import Chats, end, start, waits_for
 from tests.support.data_scan import places_with
+from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.serving import Serve
 from tests.web.browser import Browser
@@ -49,6 +50,8 @@ async def test_commands_and_console_show_waiting_runs_and_do_not_count_them_as_r
     lines = [{"key": key, "in_use": 1, "waiting": n, "holders": [f"{key}:{key}1"]} for key, n in (("a", 2), ("b", 0))]
     assert (await cli("limits show chat --json")).json["runs"] == lines
     assert (await cli("limits show chat --key b --json")).json["runs"] == lines[1:]
+    assert (await cli("limits show chat")).lines[0] == "chat: 2 in use, at most 1 per key"
+    assert ["key", "a"] in [line.split() for line in (await cli(f"run show {a3.id}")).lines]
     metrics = (await cli("metrics")).out.replace(f'mesh="{mesh.namespace}",', "")
     assert 'limit_runs_waiting{limit="chat"} 2\n' in metrics
     assert 'runs_runnable{workflow="turn"} 0\n' in metrics
@@ -81,6 +84,29 @@ async def test_doctor_names_the_halted_run_that_blocks_a_key(mesh: Mesh, serve: 
     assert await findings() == [f"the {state} run a:a1 holds a slot of the limit chat (key a), with 1 waiting"]
     await holder.terminate()
     await end(second)
+
+
+@pytest.mark.parametrize("mesh", [1], indirect=True)
+async def test_doctor_reports_a_deadlock_only_when_no_holder_can_end(mesh: Mesh, serve: Serve) -> None:
+    chats = Chats(total=2)
+
+    @chats.agent.workflow("forward", limits=["chat", "all"])
+    async def forward(run: Run, name: str) -> None:
+        await run.signal("forward")
+        await run.child("turn", {"name": name}, key="s", id="kid")
+
+    async def deadlocks_after_forwarding(id: str) -> list[str]:
+        await mesh.run(id).signal("forward")
+        await eventually(lambda: mesh.store.command("EXISTS", mesh.keys.run(f"{id}:kid")))
+        await reaches(mesh.run(id), "parked")
+        return [found.text for found in await examine_mesh(mesh.store, mesh.keys) if "deadlock" in found.text]
+
+    await serve(chats.agent)
+    (a1, b1), (s1,) = await start(mesh, "a1", "b1", workflow="forward"), await start(mesh, "s1")
+    assert await deadlocks_after_forwarding(a1.id) == []
+    assert sorted(text.split()[2] for text in await deadlocks_after_forwarding(b1.id)) == [a1.id, s1.id]
+    await a1.cancel()
+    await end(b1, s1, mesh.run("b:b1:kid"))
 
 
 async def test_erasure_leaves_no_trace_of_the_key(mesh: Mesh, serve: Serve) -> None:

@@ -9,9 +9,11 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.errors import ConfigError, InvalidName, InvalidSchedule, RunCancelled, RunFailed
+from streammesh.agent import live_declarations, workflow_limits
+from streammesh.errors import ConfigError, InvalidName, InvalidSchedule, RunCancelled, RunFailed, StepFailed
 from streammesh.inspection.run_listing import RunListing
 from streammesh.runs.lost_waits import LostWaits
+from streammesh.runs.replay import replay
 from streammesh.testing import run_until_idle, working
 from tests.limits.chats import Chats, end, lines_left, start, waits_for
 from tests.support.eventually import eventually
@@ -262,6 +264,30 @@ async def test_awaited_child_that_outlives_its_parent_takes_over_the_slot(
     await end(mesh.run("a:a1:kid"), second)
 
 
+async def test_waiting_grandchild_gets_the_slot_once_the_detached_child_is_awaited(mesh: Mesh, serve: Serve) -> None:
+    chats = Chats()
+
+    @chats.agent.workflow("middle")
+    async def middle(run: Run) -> None:
+        await run.child("turn", name="detached", id="detached", wait=False)
+        await run.child("turn", name="kid", id="kid")
+
+    @chats.agent.workflow("parent", limits=["chat"])
+    async def parent(run: Run, name: str) -> None:
+        await run.child("middle", id="middle", wait=False)
+        await run.signal("await")
+        await run.child("middle", id="middle")
+
+    await serve(chats.agent)
+    (run,) = await start(mesh, "a1", workflow="parent")
+    kid, detached = mesh.run("a:a1:middle:kid"), mesh.run("a:a1:middle:detached")
+    await eventually(lambda: mesh.store.command("HGET", mesh.keys.run(kid.id), "waits_for"))
+    await run.signal("await")
+    await chats.have_begun("kid")
+    assert await waits_for(detached) == ["chat:a"]
+    await end(run, kid, detached)
+
+
 async def test_cancellation_ends_the_deadlock_of_runs_that_await_each_others_key(mesh: Mesh, serve: Serve) -> None:
     chats = Chats()
 
@@ -309,7 +335,7 @@ async def test_schedule_passes_its_key_to_its_runs(mesh: Mesh, chats: Chats) -> 
 async def test_key_of_another_shard_is_rejected(mesh: Mesh, serve: Serve) -> None:
     chats, other = Chats(), key_of_another_shard(mesh, "a")
 
-    @chats.agent.workflow("parent")
+    @chats.agent.workflow("parent", limits=["chat"])
     async def parent(run: Run, name: str) -> None:
         await run.child("turn", {"name": "kid"}, key=other)
 
@@ -323,6 +349,49 @@ async def test_key_of_another_shard_is_rejected(mesh: Mesh, serve: Serve) -> Non
         await mesh.start("turn", {}, id="a", key=other)
     with pytest.raises(InvalidSchedule, match="different shard"):
         await mesh.schedule("a", workflow="turn", every=60, key=other)
+
+
+@several_shards
+async def test_detached_child_with_a_key_of_another_shard_raises_in_every_replay(mesh: Mesh, serve: Serve) -> None:
+    chats, other = Chats(), key_of_another_shard(mesh, "a")
+
+    @chats.agent.workflow("parent")
+    async def parent(run: Run, name: str) -> Any:
+        try:
+            return await run.child("turn", {"name": "kid"}, key=other, wait=False)
+        except StepFailed as error:
+            await run.sleep(0.001)
+            await run.signal("end")
+            return str(error)
+
+    await serve(chats.agent)
+    (run,) = await start(mesh, "a1", workflow="parent")
+    await reaches(run, "parked")
+    await end(run)
+    assert "with mesh.start in a step" in await run.result(30)
+    replay(chats.agent.workflows["parent"], await run.history(), id=run.id)
+
+
+@several_shards
+async def test_retry_starts_the_detached_child_whose_key_was_corrected(mesh: Mesh, serve: Serve) -> None:
+    chats, key = Chats(), key_of_another_shard(mesh, "a")
+
+    @chats.agent.workflow("parent")
+    async def parent(run: Run, name: str) -> Any:
+        return await run.child("turn", {"name": "kid"}, key=key, wait=False)
+
+    await serve(chats.agent)
+    (run,) = await start(mesh, "a1", workflow="parent")
+    await reaches(run, "failed")
+    key = "a"
+    await run.retry()
+    await end(mesh.run(await run.result(30)))
+
+
+async def test_start_many_gives_its_key_to_every_run(mesh: Mesh, chats: Chats) -> None:
+    runs: list[Any] = await mesh.start_many("turn", [{"name": name} for name in "xyz"], key="a")
+    assert await waits_for(*runs) == [None, "chat:a", "chat:a"]
+    await end(*runs)
 
 
 # -- declarations and overrides
@@ -369,8 +438,40 @@ async def test_override_applies_to_the_waiting_runs_of_every_shard(mesh: Mesh, c
     await end(*runs[8:])
 
 
+async def test_override_cannot_break_strict_order(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("a")
+    agent.limit("chat", each="key", strict=True)
+
+    @agent.workflow("flow", limits=["chat"])
+    async def flow(run: Run) -> None: ...
+
+    await serve(agent)
+    await mesh.limits.set("chat", concurrency=0)
+    with pytest.raises(ConfigError, match="strict order"):
+        await mesh.limits.set("chat", concurrency=3)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("before", [None, 3])
+async def test_older_agent_releases_waiting_runs_only_after_a_grace_period(
+    mesh: Mesh, serve: Serve, before: int | None, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(live_declarations, "SETTLE", 0.0)
+    monkeypatch.setattr(live_declarations, "TICK", 0.02)
+    await serve(Chats(per_key=before).agent)
+    async with working(mesh, Chats().agent):
+        holder, *waiting = await start(mesh, "a1", "a2", "a3")
+    await eventually(lambda: "unless one returns" in caplog.text)
+    await end(*await start(mesh, "b1"))
+    await asyncio.sleep(0.2)
+    assert await waits_for(*waiting) == ["chat:a", "chat:a"]
+    monkeypatch.setattr(workflow_limits, "ROLLBACK_GRACE_S", 0.0)
+    await end(*waiting)
+    await end(holder)
+
+
 async def test_new_limit_ignores_runs_in_progress_and_a_rollback_releases_waiting_runs(
-    mesh: Mesh, serve: Serve
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
     await serve(Chats(per_key=None).agent)
     (earlier,) = await start(mesh, "a1")
@@ -379,6 +480,8 @@ async def test_new_limit_ignores_runs_in_progress_and_a_rollback_releases_waitin
         holder, *waiting = await start(mesh, "a2", "a3", "a4")
         await end(earlier)
         assert await waits_for(holder, *waiting) == [None, "chat:a", "chat:a"]
+    await serve(Chats(per_key=None).agent)
+    assert "removing the limit chat of workflow turn" in caplog.text
     await end(*waiting)
     await end(holder)
 

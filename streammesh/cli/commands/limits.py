@@ -145,7 +145,8 @@ async def show(mesh: Mesh, out: Output, name: str, key: str | None) -> None:
         out.object({**_json(limit), "holders": list(limit.holders), "runs": [asdict(line) for line in lines]})
         return
     maximum = "unlimited" if limit.concurrency is None else str(limit.concurrency)
-    out.line(f"{limit.name}: {_in_use(limit)} in use of {maximum}" + (f", {_rate(limit)}" if limit.rate else ""))
+    of = f", at most {maximum} per key" if limit.each and limit.concurrency is not None else f" of {maximum}"
+    out.line(f"{limit.name}: {_in_use(limit)} in use{of}" + (f", {_rate(limit)}" if limit.rate else ""))
     if _remarks(limit):
         out.line(_remarks(limit))
     out.line(f"{_waiting(limit)} waiting: {_users(limit) or 'no capability or workflow uses this limit'}")

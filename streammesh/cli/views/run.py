@@ -123,6 +123,7 @@ def show_run(
             ),
             ("input", shown(out, seen.input)),
             ("headers", out.value(seen.head.headers) if seen.head.headers else None),
+            ("key", head.get("key")),
             ("agent", head.get("agent")),
             ("activation", head.get("attempt")),
             ("generation", head.get("generation")),

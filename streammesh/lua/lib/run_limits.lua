@@ -157,6 +157,20 @@ local function reconsider_run(id, now)
   fill_slots(freed, now)
 end
 
+-- Reconsiders the waiting runs among `id` and the descendants that it awaits. Visits at most 5,000 runs.
+local function reconsider_tree(id, now)
+  if redis.call('EXISTS', limits_key('lines')) == 0 then return end
+  local ids, n = {id}, 1
+  while ids[n] and n <= 5000 do
+    local head = fields(soft('HGETALL', TAG .. 'run:' .. ids[n]) or {})
+    if head.waits_for then reconsider_run(ids[n], now) end
+    for name, target in pairs(head) do
+      if string.sub(name, 1, 5) == 'open ' then ids[#ids + 1] = string.match(target, '^child (%S+) %S*$') end
+    end
+    n = n + 1
+  end
+end
+
 -- Returns whether a run may execute. Otherwise, parks it in a line. `from` is as for `count_run`.
 local function admit_run(id, stream, from, now)
   local run, freed = limited_run(id), {}
