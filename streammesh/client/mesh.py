@@ -478,10 +478,11 @@ class Mesh(Services):
         nothing. ``key`` is the key of all these runs, for per-key limits.
         """
 
-        async def start(input: Mapping[str, Any], id: str | None) -> RunHandle[Any]:
+        async def start(input: Mapping[str, Any], id: str | None, *, key: TaskKey | None = key) -> RunHandle[Any]:
             if isinstance(workflow, str):
                 return await self._start(None, workflow, codec.fields_of(input), version=version, id=id, key=key)
-            call = given("workflow", workflow, (), dict(codec.fields_of(input)))
+            call = given("workflow", workflow, (), dict(codec.fields_of(input)), start)
+            key = call.options.get("key", key)
             return await self._start(call, call.name, call.payload, version=call.version, id=id, key=key)
 
         return await many_tasks.gather_starts(

@@ -389,7 +389,11 @@ async def test_retry_starts_the_detached_child_whose_key_was_corrected(mesh: Mes
 
 
 async def test_start_many_gives_its_key_to_every_run(mesh: Mesh, chats: Chats) -> None:
-    runs: list[Any] = await mesh.start_many("turn", [{"name": name} for name in "xyz"], key="a")
+    @Agent("client").workflow("turn")
+    async def turn(run: Run, name: str) -> None: ...
+
+    runs: list[Any] = await mesh.start_many("turn", [{"name": name} for name in "xy"], key="a")
+    runs += await mesh.start_many(turn.with_options(key="a"), [{"name": "z"}])
     assert await waits_for(*runs) == [None, "chat:a", "chat:a"]
     await end(*runs)
 
