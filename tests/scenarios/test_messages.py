@@ -92,14 +92,17 @@ async def test_late_reply_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) 
     assert mesh.replies.late == 1
 
 
-async def test_request_times_out_even_if_sending_it_swallows_the_cancellation(mesh: Mesh, monkeypatch) -> None:
+async def test_request_times_out_even_if_sending_it_swallows_the_cancellation(mesh, serve, monkeypatch) -> None:
     async def publish(*_: Any, **__: Any) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
 
+    agent = Agent("slow")
+    agent.on("ponder")(lambda message: None)
+    id = await serve(agent)
     monkeypatch.setattr(mesh.messages, "publish", publish)
     with pytest.raises(RequestTimeout):
-        await mesh.request("ponder", to="slow.1", timeout=0.01)
+        await mesh.request("ponder", to=id, timeout=0.01)
 
 
 async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, serve: Serve) -> None:
