@@ -112,7 +112,7 @@ def response_of(record: Record) -> Mapping[str, Any] | None:
 
 
 def reply_of(record: Record) -> Reply | None:
-    """Return what the model said, or None if the record is not a successful model request."""
+    """Return the model's response, or None if the record is not a successful model request."""
     if (response := response_of(record)) is None:
         return None
     items = response["parts"] if isinstance(response.get("parts"), list) else response["output"]

@@ -76,7 +76,9 @@ class Workflow:
         version = option_checks.whole(version, f"workflow {name!r}: version", least=1)
         retention = option_checks.seconds(retention, f"workflow {name!r}: retention")
         archive = option_checks.switch(archive, f"workflow {name!r}: archive")
-        limits = tuple(check_name(one, "limit") for one in option_checks.several(limits, f"workflow {name!r}: limits"))
+        limits = tuple(
+            check_name(limit, "limit") for limit in option_checks.several(limits, f"workflow {name!r}: limits")
+        )
         check_function(f"workflow {name!r}", function)
         if not inspect.iscoroutinefunction(function):
             raise ConfigError(

@@ -63,7 +63,7 @@ class Approvers:
 
 
 def message_for_model(approval: Approval) -> str | None:
-    """Return what the model is told about a decision, or None if the framework's own message says it all.
+    """Return the model's message about a decision, or None if the framework's default is enough.
 
     Send it with the tool's result. A model may take a separate message about an approval for a new request.
     """

@@ -49,7 +49,7 @@ def rebuilt(failure: StepFailed) -> Exception | None:
     """Return the error that the step raised, or None if its class is unknown here or needs its constructor."""
     data = (failure.data or {}).get("raised", {})
     if "invalid" in data:
-        details = [one | {"type": PydanticCustomError(one["type"], one["msg"])} for one in data["invalid"]]
+        details = [item | {"type": PydanticCustomError(item["type"], item["msg"])} for item in data["invalid"]]
         return ValidationError.from_exception_data(data["title"], details)
     if kind := _loaded_class(data.get("class", "")):
         with suppress(Exception):

@@ -44,7 +44,9 @@ def ask_people(
         if (run := current_run()) is None or not requests.approvals:
             return None
         validated = requests.validated_args
-        calls = [replace(one, args=validated.get(one.tool_call_id) or one.args_as_dict()) for one in requests.approvals]
+        calls = [
+            replace(call, args=validated.get(call.tool_call_id) or call.args_as_dict()) for call in requests.approvals
+        ]
         approvals = await asyncio.gather(*(approvers.decide(run, ctx, call, _question(call)) for call in calls))
         results = DeferredToolResults()
         for call, approval in zip(calls, approvals, strict=True):
@@ -69,7 +71,10 @@ def with_notes(messages: list[ModelMessage], notes: dict[str, str]) -> list[Mode
             return replace(part, content=f"{part.content}\n\n{note}")
         return replace(part, content=[*part.content, note] if isinstance(part.content, list) else [part.content, note])
 
-    return [replace(one, parts=[*map(noted, one.parts)]) if isinstance(one, ModelRequest) else one for one in messages]
+    return [
+        replace(message, parts=[*map(noted, message.parts)]) if isinstance(message, ModelRequest) else message
+        for message in messages
+    ]
 
 
 def _question(call: ToolCallPart) -> str:

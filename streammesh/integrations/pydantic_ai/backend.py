@@ -113,7 +113,9 @@ async def _may_repeat_request(ctx: RunContext[Any], error: Exception) -> bool:
     capabilities: list[Any] = []
     if ctx.root_capability is not None:
         ctx.root_capability.apply(capabilities.append)
-    return is_retryable(error) and not any([await private_api.handles_model_error(one, error) for one in capabilities])
+    return is_retryable(error) and not any(
+        [await private_api.handles_model_error(capability, error) for capability in capabilities]
+    )
 
 
 async def _redacting_attempts(request: Callable[[], Awaitable[Any]], ctx: RunContext[Any]) -> object:

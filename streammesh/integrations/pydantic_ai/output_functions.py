@@ -127,7 +127,7 @@ def _needs_workflow(function: Any, deps: Any) -> bool:
     code = getattr(inspect.unwrap(function), "__code__", None)
     if code is None:
         return False
-    rebinds = any(one.opname == "STORE_DEREF" and one.argval in code.co_freevars for one in dis.Bytecode(code))
+    rebinds = any(op.opname == "STORE_DEREF" and op.argval in code.co_freevars for op in dis.Bytecode(code))
     return rebinds or "current_run" in _names_in(code) or _reaches_the_run(function, deps)
 
 
@@ -144,7 +144,7 @@ def _reaches_the_run(function: Any, deps: Any, depth: int = 2) -> bool:
     if any(isinstance(value, Run) or _is_durable_agent(value) for value in values):
         return True
     package = str(inner.__module__).partition(".")[0]
-    callees = [one for one in values if type(one) is FunctionType and str(one.__module__).startswith(package)]
+    callees = [value for value in values if type(value) is FunctionType and str(value.__module__).startswith(package)]
     return depth > 0 and any(_reaches_the_run(callee, deps, depth - 1) for callee in callees)
 
 
