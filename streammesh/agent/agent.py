@@ -402,6 +402,7 @@ class Agent:
         retention: float | timedelta = RUN_RETENTION,
         archive: bool = True,
         limits: Iterable[str] = (),
+        record_arguments: bool = False,
     ) -> WorkflowDecorator:
         """Declare the decorated ``async def f(run: Run, **input)`` as the workflow ``name``.
 
@@ -414,6 +415,7 @@ class Agent:
           ``timedelta``. The default is one week. `Mesh.start` can override it for a single run.
         - ``archive``: False keeps the runs of this workflow version out of the mesh's archive.
         - ``limits``: the names of concurrency limits (see `limit`). A run holds a slot of each until it ends.
+        - ``record_arguments``: True stores the arguments of `Run.step` in the journal, so that the console shows them.
 
         Raises `ConfigError` for an invalid option or function, or if the version is already declared.
         """
@@ -422,7 +424,7 @@ class Agent:
         check_decorator("workflow", name)
 
         def declared(function: Any) -> Any:
-            workflow = Workflow.make(name, version, function, retention, archive, limits)
+            workflow = Workflow.make(name, version, function, retention, archive, limits, record_arguments)
             if workflow.stream in self.workflows:
                 raise ConfigError(
                     f"agent {self.name!r} already has version {version} of workflow {name!r}; pass a different version="

@@ -1,6 +1,6 @@
 """Reads the inputs of a run's steps.
 
-The journal holds small payloads and what library steps record. Other inputs come from the task or child run, until its
+The journal holds small payloads and what local steps record. Other inputs come from the task or child run, until its
 record expires.
 """
 
@@ -71,7 +71,10 @@ async def full_input(store: Store, keys: Keys, run: RunSteps, step: Step, record
         case "ask":
             return None, "The journal records only the start of a question's first line."
         case "step" if not (is_model_step(record) or tool_name(record)):
-            return None, "The input is not recorded. The journal has only a digest of a local step's arguments."
+            return None, (
+                "The input is not recorded. To store the arguments of future run.step calls, declare the workflow with "
+                "@agent.workflow(…, record_arguments=True)."
+            )
         case "step" | "vote" | "collect" | "auction":
             return None, "The input is not recorded in the journal."
     return None, ""
@@ -83,7 +86,7 @@ def _in_journal(step: Step, record: Record, requested: Callable[[], RequestedCal
             return payload
         case {"shown": {"tool": str(), "arguments": arguments}}:
             return parsed(arguments)
-        case {"shown": shown}:
+        case {"shown": {"$arguments": shown}} | {"shown": shown}:
             return shown
         case {"digest": _} if tool_name(record) and (call := requested().executed_by(record)):
             return call.arguments

@@ -20,6 +20,7 @@ from streammesh.declarations.declared import DeclaredFunction
 from streammesh.declarations.signature import Arguments, annotation_of, check_unions, written
 from streammesh.errors import ConfigError
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.shown_arguments import ArgumentRecorder
 from streammesh.runs.engine.typed_journal_values import INPUT, INPUT_DEFAULTS, with_defaults
 from streammesh.runs.run import Run
 from streammesh.runs.step_arguments.named_objects import FIXED, attributes_of
@@ -61,6 +62,8 @@ class Workflow:
     archive: bool = True
     #: The names of the limits in which each run holds a slot.
     limits: tuple[str, ...] = ()
+    #: Whether the journal has the arguments of local steps.
+    record_arguments: bool = False
 
     @staticmethod
     def make(
@@ -70,12 +73,14 @@ class Workflow:
         retention: float | timedelta = RUN_RETENTION,
         archive: bool = True,
         limits: Iterable[str] = (),
+        record_arguments: bool = False,
     ) -> Workflow:
         """Check a workflow when it is declared. Raises ConfigError."""
         name = check_name(name, "workflow")
         version = option_checks.whole(version, f"workflow {name!r}: version", least=1)
         retention = option_checks.seconds(retention, f"workflow {name!r}: retention")
         archive = option_checks.switch(archive, f"workflow {name!r}: archive")
+        record_arguments = option_checks.switch(record_arguments, f"workflow {name!r}: record_arguments")
         limits = tuple(
             check_name(limit, "limit") for limit in option_checks.several(limits, f"workflow {name!r}: limits")
         )
@@ -105,11 +110,14 @@ class Workflow:
                     "the input is validated again whenever the run resumes, and may no longer be valid by then. "
                     "Annotate the parameter with datetime, date or Path, and check the value before you start the run"
                 )
-        return Workflow(name, version, function, takes, _mutable_defaults(function), retention, archive, limits)
+        defaults = _mutable_defaults(function)
+        return Workflow(name, version, function, takes, defaults, retention, archive, limits, record_arguments)
 
     def begin(self, execution: Execution, run: Run, input: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
         """Create the coroutine of one execution. Raises InvalidPayload if the input is invalid."""
         isolate_decimal_context()
+        if self.record_arguments:
+            execution.commands.arguments = ArgumentRecorder(execution.cursor.known.values())
         given = self._bind(input)
         if makes_defaults(given) or INPUT_DEFAULTS in execution.cursor.known:
             replaced = bool(execution.cursor.fork and execution.cursor.fork.has_new_input)

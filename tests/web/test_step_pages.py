@@ -119,7 +119,7 @@ async def test_every_kind_of_step_opens_or_says_why_its_input_is_unknown(
         "echo.3": "return text + text[0]",
         "part.0": "b" * 20_000,
         "part.1": "continued as new",
-        "len.0": "The input is not recorded",
+        "len.0": "record_arguments=True",
         "ask.0": "Ship it?",
         "timer.0": "fired",
         "signal paid": '"euros": 5',
@@ -131,6 +131,30 @@ async def test_every_kind_of_step_opens_or_says_why_its_input_is_unknown(
     assert "len.0" in (await browser.get(f"/runs/o?step={begin}")).words
     for query in ("0", "-1", "x", "999", f"{begin}&download=input"):
         assert (await browser.get(f"/runs/o?step={query}")).status == 404
+
+
+@pytest.mark.parametrize("archived", [False, True])
+async def test_failed_local_step_shows_its_recorded_arguments_as_text(
+    mesh: Mesh, serve: Serve, browser: Browser, tmp_path: Path, archived: bool
+) -> None:
+    agent = Agent("shop")
+
+    def rent(tool: str, arguments: str) -> None:
+        raise OSError("sold out")
+
+    @agent.workflow("order", record_arguments=True)
+    async def order(run: Run) -> None:
+        with suppress(StepFailed):
+            await run.step(rent, MARKUP, "a" * 20_000)
+
+    await serve(agent)
+    await (await mesh.start("order", id="o")).result(20)
+    if archived:
+        await archive(mesh, tmp_path, "o")
+    page = (await step_pages(browser, "o"))["rent.0"]
+    assert re.search(r'sold out.*"tool": "<img', page.words)
+    assert "<img src" not in page.text.partition("<main")[2]
+    assert await downloaded(browser, page, "input") == {"tool": MARKUP, "arguments": "a" * 20_000}
 
 
 @pytest.mark.parametrize("archived", [False, True])

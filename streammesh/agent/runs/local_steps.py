@@ -24,7 +24,7 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
-from streammesh.runs.shown_input import MAX_SHOWN_BYTES, shortened
+from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
@@ -512,9 +512,6 @@ async def _answer(start: StepStart, function: Callable[..., Any], args: tuple[An
 async def _as_json(start: StepStart) -> Any:
     """Await a library step's function, and return its result as a replay would read it."""
     body = codec.encode(await start.function(), what="result of the step", limit=codec.MAX_VALUE_BYTES)
-    if len(body) > codec.MAX_VALUE_BYTES - MAX_SHOWN_BYTES:
-        # The record has no room for both.
-        start.fields.pop("shown", None)
     return codec.decode_own(body)
 
 

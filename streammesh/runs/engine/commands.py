@@ -21,6 +21,7 @@ from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, S
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
+from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentRecorder
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
@@ -56,6 +57,8 @@ class Commands:
         self.doubts: dict[str, dict[str, Any]] = {}
         #: Set once a library step has a state.
         self.tracker: StateTracker | None = None
+        #: Set if the workflow records the arguments of its local steps.
+        self.arguments: ArgumentRecorder | None = None
         #: By path: who has just answered a question, and their note.
         self.respondents: dict[str, tuple[str, str]] = {}
         #: The update handlers by name.
@@ -228,7 +231,11 @@ class Commands:
             if retry and self._reuse_step(path, name, fields, once):
                 return
             if once:
-                self.issue("begin", name, fields, None, path)
+                # A step in doubt has only this record.
+                shown = self.arguments.fields(call, MAX_BEGIN_BYTES) if self.arguments else {}
+                self.issue("begin", name, fields | shown, None, path)
+        if self.arguments:
+            fields |= self.arguments.fields(call)
         start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now, plain)
         self.outbox.starts.append(start)
 

@@ -127,7 +127,7 @@ class Outbox:
             record |= {"error": error, **details}
         else:
             record["result"] = result
-        if start.library and "shown" in record:
+        if "shown" in record:
             # The stub of a long record keeps the fields before the outcome, so those must be short.
             record["shown"] = record.pop("shown")
         record["after"] = start.after
@@ -156,7 +156,13 @@ class Outbox:
         encoded: list[bytes] = []
         size = 0
         for record in self.records:
-            text = codec.encode_record(record)
+            try:
+                text = codec.encode_record(record)
+            except PayloadTooLarge:
+                if "shown" not in record:
+                    raise
+                record["shown"] = "(the input is not recorded, because the result leaves no room for it)"
+                text = codec.encode_record(record)
             size += len(text) + sizes.get(record.get("path", ""), 0)
             if encoded and size > max_bytes:
                 break
