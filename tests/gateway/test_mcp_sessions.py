@@ -4,6 +4,7 @@ import asyncio
 import json
 import sys
 from contextlib import aclosing, asynccontextmanager
+from itertools import count
 
 import pytest
 
@@ -272,3 +273,55 @@ async def test_closing_a_stdio_host_cancels_nothing(gateways, connect, mesh):
         await server.wait()
     gateways.release()
     assert (await calls.wait(local, (await calls.list(local))[0].id, 60)).state == "succeeded"
+
+
+@pytest.mark.full
+async def test_stdio_form_outlasts_its_request_so_that_a_client_timeout_cancels_nothing(gateways, connect, mesh):
+    words = ["-m", "streammesh", "--url", mesh.url, "-N", mesh.namespace, "mcp", "--expose=*", "--pending-after=0.05s"]
+    pipe = asyncio.subprocess.PIPE
+    server = await asyncio.create_subprocess_exec(sys.executable, *words, stdin=pipe, stdout=pipe, stderr=pipe)
+    calls, local, ids, received = gateways.last.calls, Caller("local"), count(100), []
+
+    def post(**sent):
+        server.stdin.write(json.dumps({"jsonrpc": "2.0", **sent}).encode() + b"\n")
+
+    async def request(method, **params):
+        post(id=next(ids), method=method, params=params)
+        while "method" in (reply := json.loads(await server.stdout.readline())):
+            received.append(reply)
+        return reply["result"]
+
+    async def poll(id):
+        return await request("tools/call", name="mesh_continue", arguments={"id": id})
+
+    async def next_message(id):
+        while not received:
+            await poll(id)
+        return received.pop(0)
+
+    async def open_form():
+        started = await request("tools/call", name="approve", arguments={"amount": 5})
+        id = started["structuredContent"]["pending"]["id"]
+        return id, await next_message(id)
+
+    try:
+        await request("initialize", **HELLO | {"capabilities": {"elicitation": {}}})
+        post(method="notifications/initialized")
+        id, form = await open_form()
+        post(method="notifications/cancelled", params={"requestId": 101})
+        assert "filling in a form" in str(await poll(id))
+        post(id=form["id"], result={"action": "accept", "content": {"answer": "maybe"}})
+        again = await next_message(id)
+        assert "'maybe' is not one of" in again["params"]["message"]
+        post(id=again["id"], result={"action": "accept", "content": {"answer": "no"}})
+        assert (await calls.wait(local, id, 60, until=lambda view: view.final)).result["answer"] == "no"
+
+        id, form = await open_form()
+        await calls.cancel(local, id)
+        assert (await next_message(id))["params"]["requestId"] == form["id"]
+        id, _ = await open_form()
+    finally:
+        server.stdin.close()
+        _, log = await server.communicate()
+    assert (server.returncode, b"Traceback" in log) == (0, False)
+    assert (await calls.view(local, id)).state == "asking"

@@ -25,6 +25,7 @@ from streammesh.gateway.mcp import results
 from streammesh.gateway.mcp.elicitation import submit_forms
 from streammesh.gateway.mcp.results import CONTINUE, Json
 from streammesh.gateway.mcp.sessions import McpSession, new_session_id
+from streammesh.gateway.mcp.stdio_forms import StdioForms
 from streammesh.gateway.mcp.waiting import Context, WaitingRequest, has_forms, stream_of
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota
 from streammesh.gateway.views import CallView
@@ -68,6 +69,7 @@ class ToolServer:
         self._calls, self._caller, self._sealed = calls, caller, key is not None
         self._pending_after = None if pending_after is None else seconds(pending_after, "pending_after", least=0.001)
         self._stdio_session = new_session_id()
+        self.stdio_forms = StdioForms(calls)
         self.server: Server[Any] = Server("streammesh", version=__version__)
         self.server.add_request_handler("tools/list", types.PaginatedRequestParams, self._list_tools)
         self.server.add_request_handler("tools/call", types.CallToolRequestParams, self._call_tool)
@@ -204,7 +206,7 @@ class ToolServer:
         self, ctx: Context, view: CallView, limit: float | None = None, *, past_questions: bool = False
     ) -> CallView:
         limit = limit or self._pending_after or PENDING_AFTER_S
-        view = await WaitingRequest(self._calls, self._caller(ctx), ctx, view, limit).wait(
+        view = await WaitingRequest(self._calls, self._caller(ctx), ctx, view, limit, self.stdio_forms).wait(
             past_questions=past_questions
         )
         # The TypeScript SDK also cancels requests that have returned, whenever their abort signal fires.
@@ -221,7 +223,8 @@ class ToolServer:
             state = view.id if self._sealed else f"{secrets.token_hex(4)}:{view.id}"
             return {"resultType": "input_required", "inputRequests": requests, "requestState": state}
         stream = stream_of(ctx)
-        return results.result_of(view, ctx.protocol_version, form_open=bool(stream and stream.form_open))
+        form_open = stream.form_open if stream else self.stdio_forms.is_open(view)
+        return results.result_of(view, ctx.protocol_version, form_open=form_open)
 
     async def _get_task(self, ctx: Context, params: TaskParams) -> Json:
         require_client_extension(ctx, TASKS)
@@ -247,9 +250,12 @@ class ToolServer:
 
 async def serve_stdio(calls: Calls, pending_after: float | None = None) -> None:
     """Serve the caller `local` on standard input and output, until standard input closes."""
-    server = ToolServer(calls, lambda ctx: Caller("local"), pending_after=pending_after).server
+    tools = ToolServer(calls, lambda ctx: Caller("local"), pending_after=pending_after)
     async with stdio_server() as (read, write):
-        await server.run(read, write, server.create_initialization_options())
+        try:
+            await tools.server.run(read, write, tools.server.create_initialization_options())
+        finally:
+            await tools.stdio_forms.close()
 
 
 async def _protocol_errors(ctx: Context, call_next: CallNext) -> HandlerResult:

@@ -8,16 +8,15 @@ from dataclasses import replace
 from typing import Any
 
 import anyio
-from mcp import MCPError
 from mcp.server import ServerRequestContext
-from pydantic import ValidationError
 
 from streammesh.gateway.callers import Caller
 from streammesh.gateway.calls import Calls
 from streammesh.gateway.mcp import forms, results
-from streammesh.gateway.mcp.elicitation import declares_forms, new_form_id, question_of, submit_forms
+from streammesh.gateway.mcp.elicitation import declares_forms, new_form_id, question_of
 from streammesh.gateway.mcp.request_stream import STREAM, RequestStream, ResumePoint
 from streammesh.gateway.mcp.sessions import NOT_SHOWN
+from streammesh.gateway.mcp.stdio_forms import StdioForms
 from streammesh.gateway.problems import Unavailable
 from streammesh.gateway.views import CallView
 
@@ -43,13 +42,14 @@ class WaitingRequest:
     """One request that waits for a call.
 
     ``seconds`` covers the whole request, including reconnections, because a client cancels a request at its timeout.
-    Over HTTP, an open form outlasts the request, and the session's next request for the call waits for the same form.
-    On stdio, a form belongs to its request, so the request stays open and its time restarts after the reply.
+    An open form outlasts the request, and the session's next request for the call waits for the same form.
     """
 
-    def __init__(self, calls: Calls, caller: Caller, ctx: Context, view: CallView, seconds: float) -> None:
+    def __init__(
+        self, calls: Calls, caller: Caller, ctx: Context, view: CallView, seconds: float, stdio: StdioForms
+    ) -> None:
         self._calls, self._caller, self._ctx, self._view = calls, caller, ctx, view
-        self._stream, self._seconds = stream_of(ctx), seconds
+        self._stream, self._stdio = stream_of(ctx), stdio
         #: The form that an earlier request has left open.
         self._inherited = ""
         self._point = ResumePoint(request=ctx.request_id or 0, call=view.id, until=time.time() + seconds)
@@ -126,14 +126,12 @@ class WaitingRequest:
 
     async def _directly(self, key: str, form: dict[str, Any]) -> str:
         """Ask over the client's own connection, as on stdio, and return the outcome."""
-        try:
-            reply = await self._ctx.session.elicit_form(form["message"], form["requestedSchema"], self._ctx.request_id)
-        except (MCPError, ValidationError):
-            return NOT_SHOWN
-        self._point.until = time.time() + self._seconds
-        problems = await submit_forms(self._calls, self._caller, self._view, {key: reply})
+        seconds = self._point.until - time.time()
+        outcome = await self._stdio.ask(self._ctx.session, self._caller, self._view.id, key, form, seconds)
+        if outcome is None:
+            return _STILL_OPEN
         self._view = await self._calls.view(self._caller, self._view.id)
-        return problems.get(key, "")
+        return outcome
 
     async def _on_stream(self, stream: RequestStream, key: str, form: dict[str, Any]) -> str:
         """Send the form unless the client already shows it, and wait until a replica takes the reply or time is up."""
