@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from streammesh.gateway.catalog import Exposed
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota, Unavailable, UnknownCall
 from streammesh.gateway.push_guard import PushTargets
 from streammesh.gateway.views import CallView
+from streammesh.serialization import codec
 from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import PUSH_CAPABILITY
 
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 CANCEL_WAIT_S = 5.0
 #: A filtered ListTasks reads this many pages at most, then returns a short page with a token.
 LIST_PAGES = 20
+#: Protobuf converts JSON in Python, value by value. A thread converts larger results, so that other requests continue.
+INLINE_RESULT_BYTES = 16 * 1024
 
 _log = logger("streammesh.gateway")
 
@@ -149,7 +152,7 @@ class A2aHandler(RequestHandler):
                 with suppress(UnknownCall):
                     wanted = params.include_artifacts and view.state == "succeeded"
                     view = await self._calls.view(caller, view.id) if wanted else view
-                return await self._task(view, params) if params.history_length else convert.task_of(view)
+                return await self._task(view, params) if params.history_length else await _task_of(view)
 
             tasks = await asyncio.gather(*map(listed, views))
             total = len(tasks) + bool(cursor)
@@ -303,7 +306,8 @@ class A2aHandler(RequestHandler):
                         yield task
                     elif (latest := convert.status_of(item)) != status:
                         if item.state == "succeeded":
-                            yield a2a.TaskArtifactUpdateEvent(**ids, artifact=convert.result_of(item), last_chunk=True)
+                            [result] = (await _task_of(item)).artifacts
+                            yield a2a.TaskArtifactUpdateEvent(**ids, artifact=result, last_chunk=True)
                         status = latest
                         yield a2a.TaskStatusUpdateEvent(**ids, status=status)
 
@@ -329,7 +333,7 @@ class A2aHandler(RequestHandler):
         yield asking
 
     async def _task(self, view: CallView, config: Any) -> a2a.Task:
-        return apply_history_length(convert.task_of(view, (await self._attachments.read(view.id)).history()), config)
+        return apply_history_length(await _task_of(view, (await self._attachments.read(view.id)).history()), config)
 
     def _require_push(self) -> PushTargets:
         if self._targets is None:
@@ -360,6 +364,12 @@ class A2aHandler(RequestHandler):
             )
         self._had_push_agent = has_push_agent
         return config
+
+
+async def _task_of(view: CallView, history: Iterable[dict[str, Any]] = ()) -> a2a.Task:
+    if isinstance(view.result, dict | list) and len(codec.encode_record(view.result)) > INLINE_RESULT_BYTES:
+        return await asyncio.to_thread(convert.task_of, view, history)
+    return convert.task_of(view, history)
 
 
 def _request(context: ServerCallContext) -> Request:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from google.protobuf.json_format import ParseDict
 
 from streammesh import Agent, Run, TaskContext
 from streammesh.errors import StoreUnavailable
-from streammesh.gateway import a2a_responses
+from streammesh.gateway import a2a_messages, a2a_responses
 from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys
@@ -343,3 +344,19 @@ async def test_a2a_0_3_push_is_rejected_and_its_token_is_not_logged(gateways: Ga
         body = {"jsonrpc": "2.0", "id": 1, "method": method, "params": {"taskId": id, "pushNotificationConfig": config}}
         assert (await http.post("/a2a", json=body)).json()["error"]["code"] == code
     assert "hush-1" not in caplog.text
+
+
+async def test_large_result_is_converted_to_protobuf_outside_the_event_loop(gateways, monkeypatch):
+    agent, convert, threads = Agent("reports"), a2a_messages.result_of, []
+    monkeypatch.setattr(a2a_messages, "result_of", lambda view: threads.append(threading.get_ident()) or convert(view))
+
+    @agent.capability("rows")
+    async def rows(count: int) -> list[str]:
+        return ["x" * 100] * count
+
+    await gateways.agent(agent)
+    http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["rows"]))
+    for count in (1, 200):
+        task = await send(http, message("rows", {"count": count}))
+        assert task["artifacts"][0]["parts"] == [{"data": ["x" * 100] * count}]
+    assert [thread == threading.get_ident() for thread in threads] == [True, False]
