@@ -17,7 +17,7 @@ from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
-from streammesh.declarations.input_schema import input_schema, output_schema
+from streammesh.declarations.input_schema import accepted_schema, input_schema, legacy_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
@@ -33,7 +33,16 @@ def _interface(kind: Kind, name: str, declared: Handler | Workflow) -> Interface
     # The annotation describes a different value if `result=` combines the chunks, or if the handler is a batch.
     combined = isinstance(declared, Handler) and (declared.result is not None or declared.slots > 0)
     output = None if combined else output_schema(function)
-    return Interface(kind, name, input_schema(function, takes), inspect.getdoc(function) or "", takes.usage(), output)
+    return Interface(
+        kind,
+        name,
+        input_schema(function, takes),
+        inspect.getdoc(function) or "",
+        takes.usage(),
+        output,
+        accepted=accepted_schema(function, takes),
+        legacy=legacy_schema(function, takes),
+    )
 
 
 class OfferedCapabilities:

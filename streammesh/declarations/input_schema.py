@@ -2,21 +2,65 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, get_args, get_origin
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments, _result_annotation, annotation_of
 from streammesh.serialization import codec
+from streammesh.serialization.accepted_schema import AcceptedWriter
 from streammesh.serialization.content import Content
 from streammesh.serialization.interface_schema import SchemaWriter, nullable
+from streammesh.serialization.json_schema import schema_of
+from streammesh.serialization.value_builders import shape_of
 
 
 def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, Any]:
     """Return an object schema with one property for each parameter that callers pass, in declaration order."""
-    properties: dict[str, Any] = {}
     writer = SchemaWriter()
+    schema = _parameters(function, takes, writer, takes.allowed)
+    with suppress(Exception):
+        schema["properties"] |= writer.write_fields(_batch_payload(function)).get("properties", {})
+    return _without_private_defaults(writer.document(schema))
+
+
+def accepted_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, Any]:
+    """Return the schema that gateways enforce. It accepts every payload that ``takes`` can bind."""
+    writer = AcceptedWriter()
+    # A name that was undefined at declaration is not validated, even if it is defined by now.
+    schema = _parameters(function, takes, writer, [name for name, shape in takes.shapes if not shape.unresolved])
+    with suppress(Exception):
+        payload = _batch_payload(function)
+        if (built := shape_of(payload)) and not built.unresolved:
+            schema["allOf"] = [writer.write(payload)]
+    return _without_private_defaults(writer.document(schema))
+
+
+def legacy_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, Any]:
+    """Return the schema for gateways of release 0.3. They enforce the schema that they show, so it must not grow."""
+    writer = _LegacyWriter()
+    schema = _parameters(function, replace(takes, rest=None), writer, takes.allowed)
+    return _without_private_defaults(writer.document(schema))
+
+
+class _LegacyWriter(SchemaWriter):
+    def write(self, annotation: Any) -> dict[str, Any]:
+        schema = schema_of(annotation)
+        self._definitions |= schema.pop("$defs", {})
+        return schema
+
+
+def _batch_payload(function: Callable[..., Any]) -> Any:
+    """Return the type whose fields a batch takes as untyped parameters, or Any for another function."""
+    return getattr(function, "streammesh_payload_type", Any)
+
+
+def _parameters(
+    function: Callable[..., Any], takes: Arguments, writer: SchemaWriter, typed: Collection[str]
+) -> dict[str, Any]:
+    properties: dict[str, Any] = {}
     rest: dict[str, Any] = {}
     for name, parameter in signature_of(function).parameters.items():
         # A type without a schema accepts any value here. The agent still validates it.
@@ -25,20 +69,16 @@ def input_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, An
                 rest = _extra_fields(writer, annotation_of(function, parameter.annotation))
             elif name in takes.allowed:
                 properties[name] = {}
-                schema = writer.write(annotation_of(function, parameter.annotation))
+                schema = writer.write(annotation_of(function, parameter.annotation)) if name in typed else {}
                 properties[name] = nullable(schema) if parameter.default is None else schema
                 if parameter.default is not parameter.empty:
                     properties[name]["default"] = codec.decode(codec.encode(parameter.default))
-    with suppress(Exception):
-        # A batch takes the fields of its payload type.
-        properties |= writer.write_fields(getattr(function, "streammesh_payload_type", Any)).get("properties", {})
-    schema = {
+    return {
         "type": "object",
         "properties": properties | rest.get("properties", {}),
         "required": [*(name for name in properties if name in takes.required), *rest.get("required", ())],
         "additionalProperties": rest.get("additionalProperties", takes.anything),
     }
-    return _without_private_defaults(writer.document(schema))
 
 
 def _extra_fields(writer: SchemaWriter, annotation: Any) -> dict[str, Any]:

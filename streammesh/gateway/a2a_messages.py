@@ -169,7 +169,7 @@ def payload_of(message: a2a.Message, offer: Exposed) -> dict[str, Any]:
     if not payload and isinstance(parsed := _parse(text), dict) and parsed.keys() >= {*missing}:
         # Many agents can only send text.
         return parsed
-    if len(missing) == 1 and "type" not in properties.get(missing[0], {}):
+    if len(missing) == 1 and "type" not in offer.accepted.get("properties", {}).get(missing[0], {}):
         return {**payload, missing[0]: text}
     if not payload and (missing or any(map(_allows_string, properties.values()))):
         # Running with the defaults would ignore what the caller asked for.

@@ -148,7 +148,7 @@ class Calls:
         exposed = await self.offer(caller, name)
         id, version = self.call_id(caller, exposed, key), exposed.version
         with public_errors():
-            await _check(payload, exposed.input, "input")
+            await _check(payload, exposed.accepted, "input")
             is_task, limit_key = exposed.kind == "capability", self._labels.key(caller, name, payload)
             if not is_task:
                 custom_key = self._labels.has_key(name)

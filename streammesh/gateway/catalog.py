@@ -6,7 +6,7 @@ import asyncio
 import re
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from typing import Any, Literal
 
@@ -37,6 +37,8 @@ class Exposed:
     detached: bool = False
     #: A model may not answer a call's questions.
     human: bool = False
+    #: The schema that input is validated against. Callers see ``input``, which omits coercions.
+    accepted: dict[str, Any] = field(default_factory=dict)
 
 
 class Catalog:
@@ -100,5 +102,6 @@ class Catalog:
                 version=offer.version,
                 detached="detach" in rule[2],
                 human=self.is_human(offer.name),
+                accepted=offer.accepted or {"type": "object"},
             )
         self._cached, self._read_at = found, time.monotonic()

@@ -20,6 +20,7 @@ class Offer:
     description: str = ""
     input: dict[str, Any] | None = None
     output: dict[str, Any] | None = None
+    accepted: dict[str, Any] | None = None
 
 
 async def read_offers(mesh: Mesh) -> list[Offer]:
@@ -49,6 +50,7 @@ async def read_offers(mesh: Mesh) -> list[Offer]:
                 interface.description,
                 interface.input,
                 interface.output,
+                interface.accepted,
             )
             found.append((is_live, offer))
     # The last one wins. After a rollback, that is the version that agents still run.

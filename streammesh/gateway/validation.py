@@ -14,6 +14,7 @@ from referencing.exceptions import Unresolvable
 
 from streammesh.gateway.problems import InvalidInput
 from streammesh.serialization.json_schema import schema_of
+from streammesh.serialization.pydantic_rules import SCALAR_RULE, scalar_problem
 from streammesh.serialization.scalar_builders import SIMPLE
 from streammesh.serialization.value_errors import ValueMismatch
 
@@ -44,6 +45,11 @@ def _closest_error(validator: Any, members: list[Any], value: Any) -> Validation
     return ValidationError("; ".join(reasons), path=best.path)
 
 
+def _scalar(validator: Any, rule: str, value: Any, schema: Any) -> Iterator[ValidationError]:
+    if problem := scalar_problem(rule, value):
+        yield ValidationError(problem)
+
+
 def _is_tag(error: Any) -> bool:
     return bool(error.validator == "const" or (error.validator == "enum" and len(error.validator_value) == 1))
 
@@ -69,7 +75,7 @@ _FORMATS = _formats()
 # Agents reject 7.0 for an `int`. They deduplicate sets themselves, and `uniqueItems` takes quadratic time.
 _Validator = validators.extend(  # type: ignore[no-untyped-call]
     Draft202012Validator,
-    {"uniqueItems": lambda *_: None, "anyOf": _union, "oneOf": _union},
+    {"uniqueItems": lambda *_: None, "anyOf": _union, "oneOf": _union, SCALAR_RULE: _scalar},
     type_checker=Draft202012Validator.TYPE_CHECKER.redefine("integer", lambda _, value: type(value) is int),
 )
 

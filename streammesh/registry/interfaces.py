@@ -2,6 +2,8 @@
 
 Agents write them at startup, in separate keys, so heartbeats and capability lists never carry them. If agents disagree,
 the one that started last wins.
+
+The input has three fields. Callers see `described`, gateways enforce `accepted`, and release 0.3 uses `input` for both.
 """
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ Kind = Literal["capability", "workflow"]
 #: A larger schema is not published.
 MAX_SCHEMA_BYTES = 256 * 1024
 MAX_DESCRIPTION_CHARS = 16_000
+#: Release 0.3 published no larger schema, so its gateways did not validate such input.
+_MAX_LEGACY_BYTES = 16 * 1024
+#: Ends the JSON in `input`. An agent of 0.3 overwrites that field without it, which marks the newer fields as outdated.
+_CURRENT = "\n"
 
 _log = logger("streammesh.agent")
 
@@ -39,13 +45,23 @@ class Interface:
     output: dict[str, Any] | None = None
     #: Whether a reader found the name published, even if its schemas are missing.
     published: bool = False
+    #: The input schema that gateways enforce. Unlike ``input``, it allows coercions.
+    accepted: dict[str, Any] | None = None
+    #: The input schema for release 0.3. It is only written.
+    legacy: dict[str, Any] | None = None
 
 
 async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> None:
     """Store the interfaces in one round trip. If Redis is out of memory, the old ones remain."""
     commands = []
     for interface in interfaces:
-        schemas = ("input", _encoded(interface, "input"), "output", _encoded(interface, "output"))
+        schemas = (
+            *("input", _encoded_legacy(interface) + _CURRENT.encode()),
+            *("described", _encoded(interface, "input", MAX_SCHEMA_BYTES)),
+            # Aliases and scalar rules make this schema several times as long.
+            *("accepted", _encoded(interface, "accepted", 4 * MAX_SCHEMA_BYTES)),
+            *("output", _encoded(interface, "output", MAX_SCHEMA_BYTES)),
+        )
         description = truncated(interface.description, MAX_DESCRIPTION_CHARS)
         key = keys.interface(interface.kind, interface.name)
         commands.append(("HSET", key, *schemas, "description", description, "takes", interface.takes))
@@ -75,23 +91,30 @@ async def read_interfaces(store: Store, keys: Keys, names: Sequence[tuple[Kind, 
         # After a rollback, an older release updates the capability's parameter names but not its schema.
         if kind == "capability" and list_of(card) != [fields.get("takes")]:
             fields = {}
-        input, output = _decoded(fields.get("input", "")), _decoded(fields.get("output", ""))
+        inputs = ("described", "accepted") if fields.get("input", "").endswith(_CURRENT) else ("input", "input")
+        input, accepted, output = (_decoded(fields.get(field, "")) for field in (*inputs, "output"))
         description, takes = fields.get("description", ""), fields.get("takes", "")
-        interfaces.append(Interface(kind, name, input, description, takes, output, published))
+        interfaces.append(Interface(kind, name, input, description, takes, output, published, accepted))
     return interfaces
 
 
-def _encoded(interface: Interface, part: Literal["input", "output"]) -> bytes:
+def _encoded_legacy(interface: Interface) -> bytes:
+    with suppress(PayloadError):
+        return codec.encode(interface.legacy or {}, limit=_MAX_LEGACY_BYTES)
+    return b"{}"
+
+
+def _encoded(interface: Interface, part: Literal["input", "accepted", "output"], limit: int) -> bytes:
     schema = getattr(interface, part)
     try:
-        return codec.encode(schema, limit=MAX_SCHEMA_BYTES) if schema else b""
+        return codec.encode(schema, limit=limit) if schema else b""
     except PayloadError:
         _log.warning(
-            "the %s schema of %s is over %d bytes or is not JSON, so gateways and the console cannot show its fields; "
+            "the %s schema of %s is over %d bytes or is not JSON, so gateways and the console cannot use it; "
             "use smaller types",
             part,
             interface.name,
-            MAX_SCHEMA_BYTES,
+            limit,
         )
         return b""
 

@@ -1,6 +1,6 @@
 """Generates the JSON Schemas that agents publish, for every annotation that `value_builders` supports.
 
-An input schema accepts what deserialization accepts, apart from some coercions (see `SchemaWriter.write`).
+An input schema describes the canonical form of each value. `accepted_schema` adds the coercions, for validation.
 An output schema accepts what the codec writes for a value of the annotated type.
 
 Questions use the smaller schemas of `json_schema`. A question has a size limit, so a schema that grew could fail the
@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from datetime import datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import Enum
 from functools import partial
 from itertools import count
 from pathlib import PurePath
@@ -33,8 +33,6 @@ from streammesh.serialization.scalar_builders import EXACT_SECONDS
 
 Schema = dict[str, Any]
 
-_STRICT_CONTAINERS = (typing.Annotated, typing.Union, UnionType, list, abc.Sequence)
-
 
 def nullable(schema: Schema) -> Schema:
     """Return a schema that also accepts null."""
@@ -48,7 +46,6 @@ class SchemaWriter:
 
     def __init__(self, *, output: bool = False) -> None:
         self._output = output
-        self._lenient = False
         self._definitions: dict[str, Schema] = {}
         #: The classes and aliases that are being written, and the names of those that contain themselves.
         self._inside: list[Any] = []
@@ -58,23 +55,9 @@ class SchemaWriter:
         """Add the definitions to the top-level schema."""
         return {**root, "$defs": self._definitions} if self._definitions else root
 
-    def write(self, annotation: Any, *, lenient: bool = False) -> Schema:
-        """Return the schema of an annotation. {} allows any value.
-
-        No schema describes the coercions of Pydantic and of enums. Callers can rely on them everywhere except in a
-        parameter, a list or a dataclass. In the other, ``lenient`` places, such a type also allows any other value.
-        """
+    def write(self, annotation: Any) -> Schema:
+        """Return the schema of an annotation. {} allows any value."""
         kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
-        strict = kind in _STRICT_CONTAINERS or (dataclasses.is_dataclass(kind) and not args)
-        outer = self._lenient
-        self._lenient = outer or lenient or not strict
-        try:
-            schema = self._write(annotation, kind, args)
-        finally:
-            self._lenient = outer
-        return _or_coerced(schema) if (outer or lenient) and not self._output and _coerces(kind, args) else schema
-
-    def _write(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Schema:
         if lacks_a_name(annotation) or is_bare_model(kind):
             return {}
         if isinstance(kind, typing.TypeVar):
@@ -82,7 +65,7 @@ class SchemaWriter:
         if kind is typing.Self:
             return self.write(self._inside[-1]) if self._inside else {}
         # The codec writes a value by its runtime type, so markers do not affect a result.
-        if kind is typing.Annotated and not self._output and _coerces(kind, args):
+        if kind is typing.Annotated and not self._output and any(is_pydantic(type(arg)) for arg in args[1:]):
             return self._by_pydantic(annotation)
         if kind is typing.Annotated or builders.is_qualifier(kind):
             return self.write(args[0] if args else Any)
@@ -104,12 +87,8 @@ class SchemaWriter:
 
     def write_fields(self, annotation: Any) -> Schema:
         """Return the object schema of a class whose fields callers pass as parameters."""
-        is_model = _coerces(annotation, ())
-        schema = self.write(annotation, lenient=not is_model)
-        schema = self._definitions.get(schema.get("$ref", "").rpartition("/")[2], schema)
-        if is_model:
-            return {"properties": {name: _or_coerced(field) for name, field in schema.get("properties", {}).items()}}
-        return schema
+        schema = self.write(annotation)
+        return self._definitions.get(schema.get("$ref", "").rpartition("/")[2], schema)
 
     def _any_of(self, members: tuple[Any, ...]) -> Schema:
         return {"anyOf": [self.write(member) for member in members]}
@@ -117,7 +96,9 @@ class SchemaWriter:
     def _class(self, annotation: Any, kind: type, args: tuple[Any, ...]) -> Schema:
         if is_pydantic(kind):
             return self._by_pydantic(annotation)
-        if kind is bool or issubclass(kind, Enum):
+        if issubclass(kind, Enum):
+            return self._enum(kind)
+        if kind is bool:
             return schema_of(kind)
         if dataclasses.is_dataclass(kind):
             return self._named(annotation, partial(self._dataclass, kind, args))
@@ -135,6 +116,9 @@ class SchemaWriter:
             return self._mapping(*builders.keys_and_values(kind, args))
         return self._scalar(kind)
 
+    def _enum(self, kind: type[Enum]) -> Schema:
+        return schema_of(kind)
+
     def _scalar(self, kind: type) -> Schema:
         if kind is timedelta:
             exact = {"type": "string", "pattern": f"^{EXACT_SECONDS.pattern}$"}
@@ -148,7 +132,9 @@ class SchemaWriter:
         schema: Schema = {"type": "object"}
         if values := self.write(item):
             schema["additionalProperties"] = values
-        names = self.write(key)
+        # A key is never coerced, and deserialization ignores the bound of a key's type variable.
+        checked = self._output or builders.key_builder(key)
+        names = SchemaWriter(output=self._output).write(key) if checked else {}
         if "enum" in names:
             schema["propertyNames"] = {"enum": [codec.key_of(name) for name in names["enum"]]}
         elif names.get("type") == "integer":
@@ -218,18 +204,6 @@ class SchemaWriter:
             return self._merged(generate, attempt + 1)
         self._definitions |= added
         return schema
-
-
-def _coerces(kind: Any, args: tuple[Any, ...]) -> bool:
-    if kind is typing.Annotated:
-        return any(is_pydantic(type(arg)) for arg in args[1:])
-    if isinstance(kind, type) and issubclass(kind, Enum):
-        return any("_missing_" in vars(base) for base in kind.__mro__ if base not in (Enum, Flag))
-    return isinstance(kind, type) and is_pydantic(kind)
-
-
-def _or_coerced(schema: Schema) -> Schema:
-    return {"anyOf": [schema, {"description": "A value that converts to the first type."}]}
 
 
 def _positions(items: list[Schema], least: int) -> Schema:

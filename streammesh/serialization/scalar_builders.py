@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
-from enum import Enum
+from enum import Enum, EnumType, Flag
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -102,6 +102,12 @@ def whole_key(name: str) -> int:
     if number is None or str(number) != name:
         raise expected("a key that contains an integer, such as '7'", name)
     return number
+
+
+def has_custom_lookup(kind: type[Enum]) -> bool:
+    """Return whether application code decides which values an enum accepts."""
+    overridden = any("_missing_" in vars(base) for base in kind.__mro__ if base not in (Enum, Flag))
+    return overridden or type(kind).__call__ is not EnumType.__call__
 
 
 def member_key(kind: type[Enum], members: Mapping[str | None, Enum], name: str) -> Enum:

@@ -288,7 +288,7 @@ class _ShapeCompiler:
 
     def _object(self, args: tuple[Any, ...]) -> Shape:
         check = partial(exactly, (dict,), KINDS[dict])
-        key = _key(args[0]) if args else None
+        key = key_builder(args[0]) if args else None
         item = self._shape(args[1]) if args else None
         if key is None and item is None:
             return Shape(check, dict, plain=True)
@@ -543,7 +543,7 @@ def _construct(make: Callable[..., Any], *args: Any, **fields: Any) -> Any:
         raise ValueMismatch(error_text(error), error) from None
 
 
-def _key(annotation: Any) -> Callable[[str], Any] | None:
+def key_builder(annotation: Any) -> Callable[[str], Any] | None:
     """Return the converter for dict keys of this type, or None if they stay strings. Raises Unbuildable."""
     if annotation in (str, *_ANYTHING) or isinstance(annotation, typing.TypeVar):
         return None
@@ -559,10 +559,10 @@ def _key(annotation: Any) -> Callable[[str], Any] | None:
         shape = _ShapeCompiler().shape(annotation)
         return shape.build if shape is not None else None
     if isinstance(annotation, typing.NewType):
-        return _key(annotation.__supertype__)
+        return key_builder(annotation.__supertype__)
     if not isinstance(annotation, type) and not lacks_a_name(annotation) and hasattr(annotation, "__value__"):
         # A `type X = ...` alias (Python 3.12).
-        return _key(annotation.__value__)
+        return key_builder(annotation.__value__)
     raise Unbuildable(
         error_message(
             "unsupported-key-type",

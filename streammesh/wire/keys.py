@@ -114,7 +114,7 @@ and build the same names.
     {mesh}:offers                  HASH    agent ID -> the capabilities that it offers
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
-    {mesh}:cap:<name>:<kind>       HASH    input schema and docstring of a `capability`, or of a `workflow` version
+    {mesh}:cap:<name>:<kind>       HASH    schemas and docstring of a `capability`, or of a `workflow` version
     {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL

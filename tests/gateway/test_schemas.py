@@ -26,6 +26,7 @@ from streammesh.gateway.problems import InvalidInput
 from streammesh.gateway.validation import validate
 from streammesh.registry import interfaces
 from streammesh.serialization import codec
+from streammesh.serialization.accepted_schema import AcceptedWriter
 from streammesh.serialization.interface_schema import SchemaWriter
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import ValueMismatch
@@ -170,10 +171,10 @@ def nested(data, case, others):
     return case[0], codec.decode(codec.encode(data.draw(case[1])))
 
 
-def altered(data, value):
+def altered(data, value, replacements=JSON):
     """Replace, remove or add one part of a JSON value."""
     if not value or not isinstance(value, dict | list) or not (action := data.draw(st.integers(0, 5))):
-        return data.draw(JSON)
+        return data.draw(replacements)
     items = dict(value if isinstance(value, dict) else enumerate(value))
     key = data.draw(st.sampled_from(list(items)))
     if action == 1:
@@ -181,12 +182,12 @@ def altered(data, value):
     elif action == 2:
         items["extra"] = items[key]
     else:
-        items[key] = altered(data, items[key])
+        items[key] = altered(data, items[key], replacements)
     return items if isinstance(value, dict) else list(items.values())
 
 
-def schema_for(annotation, **options):
-    writer = SchemaWriter(**options)
+def schema_for(annotation, kind=SchemaWriter, **options):
+    writer = kind(**options)
     return writer.document(writer.write(annotation))
 
 
@@ -218,13 +219,15 @@ def test_every_encoded_result_matches_its_output_schema(case, data):
 @pytest.mark.parametrize("case", PLAIN + MODELS)
 @generated
 @given(data=st.data())
-def test_input_schema_accepts_the_values_that_the_agent_accepts_and_no_others(case, data):
+def test_input_schemas_accept_the_canonical_values_that_the_agent_accepts_and_no_others(case, data):
     annotation, value = nested(data, case, PLAIN)
-    schema, shape = schema_for(annotation), shape_of(annotation)
+    schema, enforced, shape = schema_for(annotation), schema_for(annotation, AcceptedWriter), shape_of(annotation)
     validate(value, schema, "input")
-    # Pydantic also coerces values, which its schemas do not describe.
+    # Published schemas omit coercions. test_accepted_input.py covers them.
     for other in [altered(data, value) for _ in range(4 if case in PLAIN else 0)]:
-        assert accepts(validate, other, schema, "input") == (not shape or accepts(shape.build, other)), annotation
+        valid = not shape or accepts(shape.build, other)
+        assert accepts(validate, other, schema, "input") == valid, annotation
+        assert accepts(validate, other, enforced, "input") == valid, annotation
 
 
 def published(function):
@@ -252,13 +255,6 @@ def test_schema_covers_extra_keyword_arguments_and_implicitly_optional_unions():
 
     for function, good, bad in [(tag, {"id": None, "x": 1}, {"x": "1"}), (store, {"item": 1}, {"note": ""})]:
         assert [accepts(validate, value, published(function), "input") for value in (good, bad)] == [True, False]
-
-
-def test_coercions_inside_a_mapping_are_left_to_the_agent():
-    rows = {"first": {"created": 0, "took": 5, "price": 1}}
-    assert accepts(shape_of(dict[str, Row]).build, rows)
-    assert accepts(validate, rows, schema_for(dict[str, Row]), "input")
-    assert "createdAt" in json.dumps(schema_for(dict[str, Row]))
 
 
 def test_string_default_of_a_referenced_type_is_not_published():

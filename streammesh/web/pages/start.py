@@ -54,7 +54,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         problem=problem,
         status=status,
         command=["run", "start", name, "--version", str(version)] if kind == "workflow" else ["enqueue", name],
-        redis=["HGET", console.mesh.keys.interface(kind, interface.name), "input"],
+        redis=["HGETALL", console.mesh.keys.interface(kind, interface.name)],
     )
 
 
