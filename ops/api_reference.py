@@ -21,7 +21,7 @@ SUBJECTS = {
     ),
     "agents.md": (
         "Agents and handlers",
-        "Agent TaskContext Retry Reject Defer Refuse Throttled injected Work Load add_log_fields",
+        "Agent TaskContext idempotency_key Retry Reject Defer Refuse Throttled injected Work Load add_log_fields",
     ),
     "tasks.md": (
         "Tasks",

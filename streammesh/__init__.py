@@ -46,6 +46,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.voting.scatter_gather import Collected
     from streammesh.wire.deduplication import Debounce, Unique
     from streammesh.wire.lineage import new_flow
+    from streammesh.wire.work_key import idempotency_key
 
 __all__ = [
     "Agent",
@@ -98,6 +99,7 @@ __all__ = [
     "add_log_fields",
     "current_run",
     "errors",
+    "idempotency_key",
     "injected",
     "new_flow",
     "remote_capability",
@@ -159,6 +161,7 @@ _HOMES = {
     "Work": "handlers.around",
     "add_log_fields": "text.log_fields",
     "current_run": "runs.run",
+    "idempotency_key": "wire.work_key",
     "injected": "declarations.signature",
     "new_flow": "wire.lineage",
     "remote_capability": "declarations.declared",

@@ -41,6 +41,7 @@ from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, with_caller_text
 from streammesh.wire import option_checks
 from streammesh.wire.lineage import lineage
+from streammesh.wire.work_key import IN_BATCH, current_work
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -284,6 +285,7 @@ class _Gatherer:
     async def _work(self, group: _Group) -> None:
         # A batch serves many traces, so work that it enqueues starts a new trace.
         lineage.set(None)
+        current_work.set(IN_BATCH)
         batch, items = self._batch, group.open
         timer = CallTimeout(self.loop, batch.timeout, self._on_timeout, group) if batch.timeout is not None else None
         call = group.call = _Call(batch, items, group.given)

@@ -1,11 +1,11 @@
 #!lua flags=allow-oom
 -- Records the winner's answer to an award. On confirm, the work becomes a running task in the winner's inbox. On
 -- decline, the next best bidder gets the award.
--- Uses streams, limits, tasks, auction_endings, enqueue, auctions
+-- Uses streams, limits, tasks, auction_endings, enqueue, auctions, task_identity
 -- KEYS 1 prefix of the shard
 -- ARGV 1 auction ID  2 agent  3 award number  4 'confirm' | 'decline'
--- Returns {'ok', entry, task ID, attempt, failures, entry fields} | {'declined'} | {'stale'} (the agent does not hold
---      this award)
+-- Returns {'ok', entry, task ID, attempt, failures, entry fields, task identity} | {'declined'} | {'stale'} (the agent
+--      does not hold this award)
 -- Called by auctions.auctions.Auctions.confirm
 local id, agent = ARGV[1], ARGV[2]
 local now = clock()
@@ -19,7 +19,9 @@ local stream = TAG .. 'inbox:' .. agent
 
 local function confirmation(entry, attempt, failures)
   local got = redis.call('XRANGE', stream, entry, entry)
-  return {'ok', entry, work, tonumber(attempt), tonumber(failures) or 0, got[1] and got[1][2] or {}}
+  local stored = redis.call('HMGET', task_key, 'identity', 'enqueued_at')
+  return {'ok', entry, work, tonumber(attempt), tonumber(failures) or 0, got[1] and got[1][2] or {},
+    task_identity(work, stored[1], stored[2])}
 end
 
 if auction.state == 'working' and task.state == 'running' and task.agent == agent and auction.begun == task.attempt then
@@ -62,6 +64,7 @@ else
     award_next(id, auction, now)
     return {'declined'}
   end
+  if auction.identity then redis.call('HSET', task_key, 'identity', auction.identity) end
 end
 local attempt = (tonumber(task.attempt) or 0) + 1
 redis.call('HSET', task_key, 'state', 'running', 'agent', agent, 'attempt', attempt, 'started_at', at)

@@ -24,6 +24,7 @@ from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 from streammesh.wire.rewording import current_wording
+from streammesh.wire.work_key import IN_WORKFLOW, current_work
 
 #: The run ID that is used if neither the caller nor a child's name provides one.
 UNKNOWN_ID = "replayed"
@@ -119,7 +120,9 @@ def replay(
     execution.cursor.idle_point = IdlePoint.read(rested)
     try:
         # Keep the workflow's context variables from leaking to the caller.
-        copy_context().run(execution.load, [json.dumps(record) for record in journal])
+        context = copy_context()
+        context.run(current_work.set, IN_WORKFLOW)
+        context.run(execution.load, [json.dumps(record) for record in journal])
         ended, remark = "", ""
         if execution.done:
             ended, value = execution.ending()

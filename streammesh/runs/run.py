@@ -303,9 +303,13 @@ class Run:
         path = commands.path(capability)
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID, self._retries)
-        flat = [item for pair in terms.items() for item in pair]
-        record = {"bidders": eligible, **digested(body)}
+        record: dict[str, Any] = {"bidders": eligible, **digested(body)}
         commands.identify(path, "auction", capability, record, partial(payload_digest, body, to=named))
+        if "first" in record:
+            # The task keeps the idempotency key that it had before the retry.
+            first_path, retries = record["first"]
+            terms["identity"] = f"{self._child_id(first_path, LONGEST_ID, retries)}/work"
+        flat = [item for pair in terms.items() for item in pair]
         commands.issue("auction", capability, record, Effect("auction", path, (id, len(terms), *flat, *eligible)), path)
         return await with_type(commands.outcome(path, (f"auction {id}",)))
 

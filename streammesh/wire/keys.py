@@ -56,6 +56,7 @@ and build the same names.
     {mesh}:started:~archive:excluded HASH  workflow with `archive=False` -> ms at which an agent last declared that
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
+    {mesh}:started:~outboxes       HASH    the counts and errors that the relays of each SQL outbox last reported
     {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
     {mesh}:started:~limit:workflows HASH   workflow -> the names of its limits, in the order in which a run joins them
     {mesh}:started:~limit:line:<bucket> ZSET  run -> arrival number, negative if it holds a slot of `<limit>[:<key>]`
@@ -382,6 +383,10 @@ class Keys:
     @property
     def storage_lock(self) -> str:
         return self.started("~storage:lock", 0)
+
+    @property
+    def outboxes(self) -> str:
+        return self.started("~outboxes", 0)
 
     def index(self, kind: str, part: str, shard: int = 0) -> str:
         return self.started(f"~{kind}:{part}", shard)

@@ -151,7 +151,9 @@ class Bidder:
     def _free(self) -> int:
         return max(0, self._slots.open)
 
-    def _begin(self, id: str, entry: str, task: str, attempt: int, failures: int, flat: list[str]) -> bool:
+    def _begin(
+        self, id: str, entry: str, task: str, attempt: int, failures: int, flat: list[str], identity: str
+    ) -> bool:
         """Start the task in the reserved slot. Return False if a duplicate award has already started it."""
         keys = self._mesh.keys
         shard = keys.shard_of(id)
@@ -160,6 +162,7 @@ class Bidder:
             return False
         fields = dict(zip(flat[::2], flat[1::2], strict=True))
         held = TaskClaim(shard, stream, entry, task, attempt, fields.get("capability", ""), fields, failures=failures)
+        held.identity = identity
         self._tasks.hold(held)
         self._start(held.decode(self._me))
         return True

@@ -21,6 +21,7 @@ from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.text_checks import check_entry
 from streammesh.wire.times import milliseconds
+from streammesh.wire.work_key import IN_MESSAGE, current_work
 
 SLOW_HANDLER_WARNING_S = 60.0
 
@@ -81,6 +82,7 @@ class MessageHandlers:
         message = Message.of(fields, line, self._mesh)
         # Only requests propagate their deadline, because a late event is still valid.
         lineage.set(line if request else line._replace(deadline=None))
+        current_work.set(IN_MESSAGE)
         warning_timer = asyncio.get_running_loop().call_later(SLOW_HANDLER_WARNING_S, self._warn_slow, fields)
         try:
             reply: str = await self._threads.call(listener, message, left=left, finish=partial(_encode_reply, listener))

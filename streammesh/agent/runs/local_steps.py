@@ -24,6 +24,7 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
+from streammesh.runs.engine.step_identity import identity_of, keyless_reason
 from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
@@ -35,6 +36,7 @@ from streammesh.serialization import codec
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
+from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
 
 #: After SLOT_WAIT_S, a step starts even if all slots are taken, because the steps in them may be waiting for its run.
 THREADS, SLOT_WAIT_S = 256, 1.0
@@ -194,6 +196,7 @@ class LocalSteps:
         claim: RunClaim,
         threads: Threads,
         *,
+        namespace: str,
         now: Callable[[], str],
         on_outcome: Callable[[], None],
         agent_cancelled: Callable[[], bool],
@@ -209,6 +212,7 @@ class LocalSteps:
         self._commands, self._pending = execution.commands, execution.commands.pending
         self._claim = claim
         self._id = execution.id
+        self._namespace, self._cursor = namespace, execution.cursor
         self._threads = threads
         self._now = now
         self._on_outcome = on_outcome
@@ -403,6 +407,7 @@ class LocalSteps:
             while True:
                 attempt += 1
                 current_fields.set({**(current_fields.get() or {}), "step": path, "attempt": attempt})
+                current_work.set(current := self._new_attempt(start))
                 try:
                     if attempt > 1:
                         await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt - 1, 10)))
@@ -421,6 +426,8 @@ class LocalSteps:
                         return
                     if await self._attempt_failed(start, stream, _error_of(me, caught), attempt):
                         break
+                finally:
+                    current.problem = ENDED
         finally:
             stream.close()
         if self.tasks.get(path) is me:
@@ -430,6 +437,13 @@ class LocalSteps:
             self._queued.pop(path, None)
             self._in_threads.discard(path)
         self._on_outcome()
+
+    def _new_attempt(self, start: StepStart) -> WorkAttempt:
+        run, step = self._cursor.start, identity_of(start.name, start.fields)
+        attempt = WorkAttempt((self._namespace, "step", self._id, run.life, run.generation, *step))
+        if "keyless" in start.fields:
+            attempt.problem = keyless_reason(self._id, start.fields)
+        return attempt
 
     async def _attempt_failed(self, start: StepStart, stream: StepStream, error: BaseException, attempt: int) -> bool:
         """Log a failed attempt. If it was the last one, record the failure and return True."""

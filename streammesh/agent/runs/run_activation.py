@@ -60,6 +60,7 @@ from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.rewording import current_wording
 from streammesh.wire.text_checks import is_text, truncated
 from streammesh.wire.times import iso
+from streammesh.wire.work_key import IN_WORKFLOW, current_work
 
 #: New records of up to this size are read without a memory reservation.
 UNBUDGETED_BYTES = 64 * 1024
@@ -220,6 +221,7 @@ class RunActivation:
             execution,
             claim,
             services.threads,
+            namespace=services.mesh.keys.namespace,
             now=services.now_iso,
             on_outcome=self._wakeup.set,
             agent_cancelled=services.slots.agent_cancelled,
@@ -232,6 +234,7 @@ class RunActivation:
     async def execute(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
         claim = self._claim
+        current_work.set(IN_WORKFLOW)
         current_fields.set(
             {"agent": self._services.me, "run": self._id, "workflow": claim.capability, "attempt": claim.attempt}
         )

@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 from contextlib import nullcontext
 from typing import Any
 
-from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.claimed_entry import TaskClaim, task_identity
 from streammesh.agent.claiming.outcome import Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
 from streammesh.agent.claiming.storage_waits import MAX_WAITING_BYTES, StorageWaits
 from streammesh.agent.claiming.timing import MaintenanceWakeup
@@ -127,13 +127,15 @@ class ForwardedTasks:
             self._wakeup.within(0.0)
 
     async def _check_origin(self, claim: TaskClaim, keep: int) -> Outcome | None:
-        """Cancel a proxy task whose original has already finished."""
+        """Cancel a proxy task whose original has already finished. Otherwise give it the original's identity."""
         origin = claim.fields.get("causation", "")
         if not origin or not claim.id.startswith(self._keys.work_of(origin)):
             return None
-        state = await self._mesh.store.command("HGET", self._keys.task(origin), "state")
+        names = "state", "identity", "enqueued_at", "step"
+        state, *fields = await self._mesh.store.command("HMGET", self._keys.task(origin), *names)
         if state is None or state in _ENDED:
             return Cancel(f"the original task {origin} has ended", keep)
+        claim.identity = task_identity(origin, *fields)
         # Settling a proxy creates a due item. See lua/lib/replies.lua.
         claim.on_settled = lambda: self._wakeup.within(0.0)
         return None

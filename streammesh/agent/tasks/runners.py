@@ -30,6 +30,7 @@ from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization.value_errors import caller_text, with_caller_text
+from streammesh.wire.work_key import current_attempt
 
 
 class HandlerCall:
@@ -189,6 +190,8 @@ class _SubprocessRunner(Runner):
         call.stop_timeout()
         handler = call.handler
         scope: dict[str, Any] = {"trace": export_trace()} if self.tracing else {}
+        if attempt := current_attempt():
+            scope["identity"] = attempt.identity
         if self.hooks and not handler.asynchronous:
             handler = replace(handler, thread_hooks=self.hooks)
             scope["work"] = astuple(call.describe())

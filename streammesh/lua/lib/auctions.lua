@@ -77,6 +77,7 @@ local function fall_back(id, auction, reason, now)
     if status ~= 'ok' then
       return end_auction(id, 'failed', 'the task could not be enqueued: ' .. status, now, reason)
     end
+    if auction.identity then redis.call('HSET', TAG .. 'task:' .. work, 'identity', auction.identity) end
   end
 end
 

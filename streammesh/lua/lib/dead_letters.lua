@@ -1,19 +1,21 @@
 -- Dead letters.
--- Uses large_values
+-- Uses large_values, task_identity
 
 -- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
 
--- Returns the field `headers` and its JSON value, by which an erasure finds a dead letter after its task has expired.
--- Returns nothing if there is no task record.
-local function letter_headers(id, reason)
+-- Returns the fields and values that must outlive the task record, or nothing if there is no record. An erasure finds
+-- the dead letter by its `headers` (JSON), and a replay restores the task's `identity`.
+local function fields_from_record(id, reason)
   local flat = string.sub(reason, 1, 8) ~= 'message_' and redis.pcall('HGETALL', TAG .. 'task:' .. id) or {}
   if not flat[1] then return end
   local headers = {}
   for j = 1, #flat, 2 do
     if string.sub(flat[j], 1, 7) == 'header.' then headers[string.sub(flat[j], 8)] = flat[j + 1] end
   end
-  return 'headers', next(headers) and cjson.encode(headers) or '{}'
+  local task = fields(flat)
+  return 'headers', next(headers) and cjson.encode(headers) or '{}',
+    'identity', task_identity(id, task.identity, task.enqueued_at, task.step)
 end
 
 -- Returns the headers that the dead letter `letter` has stored, as record fields.
@@ -35,7 +37,7 @@ local function write_dead_letter(capability, id, payload, reason, why, attempts,
   soft('SADD', TAG .. 'caps', capability)
   local stream = TAG .. 'dead:' .. capability
   local entry = redis.pcall('XADD', stream, '*', 'id', id, 'payload', payload or '{}', 'reason', reason,
-    'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at, letter_headers(id, reason))
+    'error', why, 'attempts', attempts or '0', 'agent', agent or '', 'at', at, fields_from_record(id, reason))
   if type(entry) ~= 'table' then
     soft('ZADD', TAG .. 'letters', string.match(entry, '%d+'), capability)
     hold_value('dead', capability .. ' ' .. entry, payload)

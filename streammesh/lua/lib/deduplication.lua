@@ -92,6 +92,10 @@ local function merge_call(first, task, id, payload, extra, due, collect, now)
   redis.call('HSET', key, 'due', text(due), 'delay', text(due - now))
   if not fits then return nil end
   redis.call('HSET', key, 'payload', payload)
+  if payload ~= task.payload and string.find(first, '~', 1, true) then
+    -- The task is no longer the step that its ID names, and that a retried run would enqueue again.
+    redis.call('HSET', key, 'identity', first .. ' ' .. id)
+  end
   hold_value('task', first, payload)
   replace_call(key, task, extra)
   reindex_task(first, now)

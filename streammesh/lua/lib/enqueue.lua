@@ -14,6 +14,7 @@ end
 -- `extra` is a flat list of record fields and values:
 --   `waiters`, `priority`, `to`, `chosen` and `emit_to` are not copied to the entry, and `header.x` is copied as `x`.
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
+--   `identity` replaces the task's default identity (see task_identity.lua).
 -- Returns a status and the stream's new kind. Only 'ok' means that the task was enqueued. The other statuses are:
 --   'duplicate <state>', 'conflict <state>' or 'conflict other <capability>': the ID exists
 --   'refused due <ms>': the task would be due that long after its deadline
@@ -67,7 +68,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       record[#record + 1] = name
       record[#record + 1] = value
     end
-    if name == 'to' then name, value = 'capability', capability end
+    if name == 'to' or name == 'identity' then name, value = 'capability', capability end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
       and name ~= 'place' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end

@@ -1,5 +1,5 @@
 -- Reruns finished tasks.
--- Uses large_values, dead_letters, tasks, record_index, gateway_calls
+-- Uses large_values, dead_letters, tasks, record_index, gateway_calls, task_identity
 
 -- Requeues a finished task with a fresh retry budget, and removes its dead letter. `letter` is the dead letter's entry
 -- ID, or '' to read it from the record. `token` makes a repeated call idempotent. task_retry lists the statuses.
@@ -15,7 +15,8 @@ local function retry_task(id, capability, letter, token, now)
   local task = got.err and {} or fields(got)
   local is_message = dead_letter and string.sub(dead_letter.reason or '', 1, 8) == 'message_'
   if not task.state and dead_letter and not got.err and not is_message then
-    task = {state = 'dead', capability = capability, payload = dead_letter.payload, letter = letter}
+    task = {state = 'dead', capability = capability, payload = dead_letter.payload, letter = letter,
+      identity = dead_letter.identity}
   end
   if is_message then return 'message' end
   if task.retried == token then return 'ok ' .. id end
@@ -31,6 +32,11 @@ local function retry_task(id, capability, letter, token, now)
     return 'unwanted ' .. task.run .. ' ' .. task.step
   end
   redis.call('PERSIST', key)
+  if task.attempt or task.identity then
+    -- Keep the idempotency key, although `enqueued_at` changes.
+    task.identity = task_identity(id, task.identity, task.enqueued_at, task.step)
+    redis.call('HSET', key, 'identity', task.identity)
+  end
   redis.call('HDEL', key, 'failures', 'deaths', 'tried', 'error', 'error_detail', 'reason', 'letter', 'finished_at',
     'result', 'cancel', 'deadline', 'progress', 'to', 'chosen', 'refused', 'first_attempt_at')
   task.deadline, task.to, task.refused, task.first_attempt_at = nil, nil, nil, nil

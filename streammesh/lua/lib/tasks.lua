@@ -59,7 +59,7 @@ local function put_entry(id, task, now)
   local args = {'id', id, 'payload', task.payload or '{}', 'attempt', text((tonumber(task.attempt) or 0) + 1),
     'at', iso(now)}
   for _, name in ipairs(WIRE) do
-    if task[name] and (name ~= 'capability' or task.to) then
+    if task[name] and (name ~= 'capability' or task.to or task.identity) then
       args[#args + 1] = name
       args[#args + 1] = task[name]
     end

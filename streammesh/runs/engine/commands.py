@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
-from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests
+from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests, main_part
 from streammesh.runs.engine.call_matching import Ambiguous
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
@@ -230,10 +230,13 @@ class Commands:
             self.identify(path, "step", name, fields, digest, once)
             if retry and self._reuse_step(path, name, fields, once):
                 return
-            if once:
-                # A step in doubt has only this record.
-                shown = self.arguments.fields(call, MAX_BEGIN_BYTES) if self.arguments else {}
-                self.issue("begin", name, fields | shown, None, path)
+        else:
+            fields |= digest()
+        cursor.step_numbers.assign(path, name, fields, cursor.consumed)
+        if once and known is None:
+            # A step in doubt has only this record.
+            shown = self.arguments.fields(call, MAX_BEGIN_BYTES) if self.arguments else {}
+            self.issue("begin", name, fields | shown, None, path)
         if self.arguments:
             fields |= self.arguments.fields(call)
         start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now, plain)
@@ -278,9 +281,11 @@ class Commands:
         self.identify(path, "step", name, fields, digest)
         if path in cursor.known:
             self.issue("step", name, fields, None, path)
+            cursor.step_numbers.hold(name, cursor.known[path])
             return
         if self._reuse_step(path, name, fields):
             return
+        cursor.step_numbers.assign(path, name, fields, cursor.consumed)
         start = StepStart(path, name, function, (), {}, frozenset(), cursor.consumed, 0, False, fields, None)
         start.library, start.issued_at = options, self.loop.now
         if options.tracker is not None:
@@ -320,6 +325,13 @@ class Commands:
             return False
         command = {"what": "step", "path": path, "name": name, **fields, "after": self.cursor.consumed}
         if (record := self.cursor.retry.outcome(command)) is not None:
+            numbers, earlier = self.cursor.step_numbers, self.cursor.retry.repeated(path)
+            if main_part(earlier) == main_part(fields):
+                numbers.inherit(name, fields, earlier)
+            else:
+                numbers.assign(path, name, fields, self.cursor.consumed)
+            # The stub of a long record keeps only the fields before the outcome.
+            record = command | fields | record
             record |= {"reused": True} if "changes" in record else {}
             self.outbox.records.append(record | {"once": True} if once else record)
         return record is not None

@@ -13,7 +13,8 @@ has completed work that a new run would repeat.
 Release 0.3 used the path ``retry/``, wrote neither of these two fields, and left the failed command in place.
 
 A later command that repeats a superseded one has that record's index in ``repeats``. Its ``task`` or ``run`` field has
-the earlier ID. A ``resent`` record notes that the commands without an outcome were sent again.
+the earlier ID. An auction needs a new ID, so ``first`` has the path and the retry count of its first ID.
+A ``resent`` record notes that the commands without an outcome were sent again.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.engine.journal_records import ANSWERS, COMMANDS, OLD_WAY, RETRY_MARKS, is_told, named
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
+from streammesh.runs.engine.step_identity import StepNumbers
 
 
 class RunStart(NamedTuple):
@@ -71,6 +72,7 @@ class ReplayCursor:
         #: The journal's commands by path, and the paths that the code has issued.
         self.known: dict[str, dict[str, Any]] = {}
         self.issued: set[str] = set()
+        self.step_numbers = StepNumbers()
         self._expected: deque[dict[str, Any]] = deque()
         #: This execution's answers to `run.patched` and to the engine's own version marks.
         self.marks: dict[str, bool] = {}
@@ -86,6 +88,8 @@ class ReplayCursor:
                 self.last_command_after = max(self.last_command_after, record["after"])
         if [self.known.pop(mark) for mark in RETRY_MARKS if mark in self.known]:
             self.retry = RetryHistory(self.id, records)
+            self.step_numbers.read_retries(records, self.retry.calls)
+        self.step_numbers.read(self.known.values())
         self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
         self.seen = len(records)
         self.headers = self.headers or first.get("headers", {})
@@ -120,6 +124,7 @@ class ReplayCursor:
                 "run must be replayed from the start"
             )
         self.known |= commands
+        self.step_numbers.read(commands.values())
         self._expected = deque(sorted(commands.values(), key=itemgetter("after")))
         if self._expected:
             self.last_command_after = self._expected[-1]["after"]

@@ -31,7 +31,7 @@ class RetryHistory:
     def __init__(self, id: str, records: Sequence[Record]) -> None:
         retries = [(index, record) for index, record in enumerate(records) if record["what"] == "retry"]
         last_index, last = retries[-1] if retries else (0, {})
-        calls = read_calls(records)
+        self.calls = calls = read_calls(records)
         self.count = len(retries)
         self._resent = any(record["what"] == "resent" for record in records[last_index:])
         #: The failed steps that release 0.3 left in place, until they are resent.
@@ -124,6 +124,8 @@ class RetryHistory:
         call = self._matcher.match(path, name, fields, consumed, once, others)
         if call is not None:
             self._repeated[path], fields["repeats"] = call, call.index
+            if name[0] == "auction" and compare(call.record, fields) is not Match.DIFFERENT:
+                fields["first"] = call.record.get("first") or [call.path, call.attempt]
         if name[0] not in ("call", "child") or "run" in fields:
             return
         if path in self._used_paths:
@@ -147,6 +149,10 @@ class RetryHistory:
             return outcome | {"of": record["path"]}
         result = {name: value for name, value in outcome.items() if name in _STEP_OUTCOME}
         return {**record, "what": "step", **result}
+
+    def repeated(self, path: str) -> Record:
+        """Return the record of the call that the command at ``path`` repeats."""
+        return self._repeated[path].record
 
     def defaults(self, path: str) -> Any:
         """Return the generated fields of the result that the command at ``path`` has reused, or None."""

@@ -1,0 +1,113 @@
+"""The reports in which SQL outbox relays tell operators about their outboxes.
+
+One hash holds all reports of a mesh. A field is a kind and an outbox name, and its value is `<server ms> <JSON>`:
+
+    counts <name>    the newest report that has counts
+    working <name>   when a relay last reported no error
+    error <name>     the newest error of a relay
+
+Several relays report on one outbox. With separate fields, a broken relay and a working relay do not hide each other.
+Reports never expire, because an outbox without a relay is the problem that they must show.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from streammesh.errors import PayloadError
+from streammesh.serialization import codec
+from streammesh.store.lenient_replies import fields_of, number, whole
+from streammesh.store.store import Store
+from streammesh.text.printable import clean
+from streammesh.wire.keys import Keys
+
+#: Relays report about every 5 seconds. An older report than this no longer describes the present.
+STALE_S = 60.0
+MAX_ERROR_CHARS = 500
+_KINDS = ("counts", "working", "error")
+
+
+class _Mesh(Protocol):
+    @property
+    def store(self) -> Store: ...
+    @property
+    def keys(self) -> Keys: ...
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxReport:
+    """What one relay knows about the outbox of the database ``name``. An unknown count is None.
+
+    ``last_error`` describes the newest undeliverable row. ``relay_error`` says why this relay cannot work.
+    """
+
+    name: str
+    backlog: int | None
+    oldest_age_s: float | None
+    undeliverable: int | None
+    last_error: str = ""
+    relay_error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OutboxStatus:
+    """The reports of all relays of one outbox. ``report`` has only the counts and errors that are not stale."""
+
+    report: OutboxReport
+    #: Seconds since any relay reported.
+    silent_s: float
+    #: Whether a relay has recently reported without an error.
+    working: bool
+
+
+async def publish_report(mesh: _Mesh, report: OutboxReport) -> None:
+    """Store a relay's report. Raises MeshError if Redis cannot take it."""
+    parts: dict[str, dict[str, Any]] = {}
+    if report.relay_error:
+        parts["error"] = {"text": clean(report.relay_error[:MAX_ERROR_CHARS])}
+    else:
+        parts["working"] = {}
+    if report.backlog is not None or report.undeliverable is not None:
+        parts["counts"] = {
+            "backlog": report.backlog,
+            "oldest_age_s": 0 if report.backlog == 0 else report.oldest_age_s,
+            "undeliverable": report.undeliverable,
+            "text": clean(report.last_error[:MAX_ERROR_CHARS]),
+        }
+    pairs = [item for kind, part in parts.items() for item in (f"{kind} {report.name}", codec.encode(part))]
+    await mesh.store.run("outbox_report", [mesh.keys.prefix(), mesh.keys.outboxes], pairs)
+
+
+async def read_outboxes(store: Store, keys: Keys, now_ms: int) -> list[OutboxStatus]:
+    """Return the status of each outbox that a relay has ever reported, sorted by name."""
+    stored = fields_of(await store.look("HGETALL", keys.outboxes))
+    return [_status(name, stored, now_ms) for name in sorted({field.partition(" ")[2] for field in stored})]
+
+
+async def forget_outbox(store: Store, keys: Keys, name: str) -> bool:
+    """Delete the reports of a retired outbox, and return whether it had any."""
+    return bool(await store.command("HDEL", keys.outboxes, *(f"{kind} {name}" for kind in _KINDS)))
+
+
+def _status(name: str, stored: dict[str, str], now_ms: int) -> OutboxStatus:
+    ages, fresh = [], {}
+    for kind in _KINDS:
+        at, _, body = stored.get(f"{kind} {name}", "").partition(" ")
+        # If the server's clock was set back, an old report must not look recent.
+        ages.append(abs(now_ms - whole(at)) / 1000)
+        if ages[-1] <= STALE_S:
+            with suppress(PayloadError):
+                fresh[kind] = codec.decode_object(body)
+    counts = fresh.get("counts", {})
+    backlog, oldest, undeliverable = map(counts.get, ("backlog", "oldest_age_s", "undeliverable"))
+    report = OutboxReport(
+        name,
+        None if backlog is None else whole(backlog),
+        None if oldest is None else max(0.0, number(oldest)),
+        None if undeliverable is None else whole(undeliverable),
+        str(counts.get("text", "")),
+        str(fresh.get("error", {}).get("text", "")),
+    )
+    return OutboxStatus(report, min(ages), "working" in fresh)

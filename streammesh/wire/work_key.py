@@ -1,0 +1,82 @@
+"""The idempotency key of the task or local step that is running.
+
+A key is a hash of the mesh's namespace and the work's identity. `lua/lib/task_identity.lua` defines the identity of a
+task, and `runs/engine/step_identity.py` that of a local step. Other systems store keys, so these must never change.
+"""
+
+from __future__ import annotations
+
+import os
+from contextvars import ContextVar
+from hashlib import sha256
+
+from streammesh.errors import ConfigError
+
+# Why code has no key, and what to do about it.
+IN_WORKFLOW = "workflow code runs again in every replay; move the call into a step, as in `await run.step(function)`"
+IN_BATCH = (
+    "a batch handler may get its tasks in other batches after a failure; use a capability without batching, or "
+    "deduplicate each item by a field of its payload"
+)
+IN_MESSAGE = "a message handler is not a task; enqueue a task with an id=, and make the call in that task"
+OLD_AGENT = "an agent of an earlier streammesh release sent this task to the worker; upgrade that agent"
+ENDED = (
+    "the attempt that started this code has ended; await the call in the handler or step, or start background work "
+    "that serves many tasks in a lifespan"
+)
+_FORKED = 'a forked process may serve other tasks too; pass the key as an argument, or use isolation="process"'
+_OUTSIDE = (
+    "no task or local step is running; call it in a handler or step, and start threads there with asyncio.to_thread "
+    "or contextvars.copy_context().run"
+)
+
+
+class WorkAttempt:
+    """One attempt of a task or local step. Its threads and asyncio tasks share this object."""
+
+    __slots__ = ("identity", "problem", "transactions")
+
+    def __init__(self, identity: tuple[object, ...]) -> None:
+        #: Strings and integers. Most work never asks for its key, so they are hashed on demand.
+        self.identity = identity
+        #: Why the key must not be used, or ''.
+        self.problem = ""
+        #: The names of the transaction functions that this attempt has called.
+        self.transactions: set[str] = set()
+
+    @property
+    def key(self) -> str:
+        """The value of `idempotency_key`."""
+        return sha256("\0".join(map(str, self.identity)).encode(errors="surrogatepass")).hexdigest()[:32]
+
+
+#: The running attempt, or the reason why code that the mesh repeats has no key.
+current_work: ContextVar[WorkAttempt | str | None] = ContextVar("streammesh_work", default=None)
+os.register_at_fork(after_in_child=lambda: current_work.set(current_work.get() and _FORKED))
+
+
+def current_attempt() -> WorkAttempt | None:
+    """Return the running attempt, or None outside any work. Raises ConfigError in repeated code that has no key."""
+    work = current_work.get()
+    if isinstance(work, str):
+        raise _no_key(work)
+    if work is not None and work.problem:
+        raise _no_key(work.problem)
+    return work
+
+
+def idempotency_key() -> str:
+    """Return 32 hex digits that are the same in every attempt of the current task or step, and differ for other work.
+
+    Pass the key to services that deduplicate requests, such as payment APIs. It survives crashes, dead-letter replays
+    and retries of the task or its run. A task or run that reuses an ID gets new keys, and so does a fork.
+
+    Raises `ConfigError` anywhere else, including in workflow code, batch handlers and message handlers.
+    """
+    if (attempt := current_attempt()) is None:
+        raise _no_key(_OUTSIDE)
+    return attempt.key
+
+
+def _no_key(reason: str) -> ConfigError:
+    return ConfigError(f"this code has no idempotency key, because {reason}")
