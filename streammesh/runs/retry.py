@@ -84,6 +84,9 @@ class _Reopening:
         """Return the script's items for this run and its descendants, the run itself first."""
         plan = self.plan
         children = {id: child is None or child.has_results for id, child in self.children.items()}
+        members = {"steps": [*plan.steps], "kept": plan.kept, "children": children}
+        if plan.interrupted:
+            members["interrupted"] = plan.interrupted
         item = {
             "id": self.head.id,
             "state": self.head.state,
@@ -91,9 +94,7 @@ class _Reopening:
             "superseded": sorted(plan.superseded),
             "read": plan.index,
             "number": plan.number,
-            "members": codec.encode_record({"steps": [*plan.steps], "kept": plan.kept, "children": children})[
-                1:-1
-            ].decode(),
+            "members": codec.encode_record(members)[1:-1].decode(),
             "work": self.work,
         }
         return [item, *(item for child in self.children.values() if child for item in child.items())]

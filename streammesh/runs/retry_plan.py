@@ -37,6 +37,8 @@ class RetryPlan:
     unfinished: list[int]
     #: Where a fork would start.
     fork_path: str
+    #: The local steps that were issued and left no record (see `step_identity`).
+    interrupted: list[Record]
 
 
 def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> RetryPlan:
@@ -84,6 +86,7 @@ def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> Ret
         number - 1 if cuts else number,
         unfinished,
         fork_path,
+        [step for step in (ending or {}).get("interrupted", ()) if step["path"] not in journal.work],
     )
 
 

@@ -417,7 +417,8 @@ class Run:
         - ``retry_key``: a string that describes the call's whole input, or a function that returns it. A replay ignores
           it. `RunHandle.retry` reuses a result from after the failure only if this string and the fingerprint are
           unchanged. If the step has neither, that retry is rejected.
-        - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``.
+        - ``error_data``: converts the function's exception to a JSON value, which becomes ``StepFailed.data``. If that
+          has ``"again": true``, the next equal step is another attempt, with the same `idempotency_key`.
         - ``inherit_context``: if False, the function sees none of the workflow's context variables except its span.
         - ``shown_input``: returns a JSON value that the console shows as the step's input. It is called just before
           ``function``, and never in a replay. Long strings are cut so that the value fits in 128 KiB.

@@ -4,7 +4,7 @@ import contextlib
 
 import pytest
 
-from streammesh import Agent, Reject
+from streammesh import Agent, Reject, idempotency_key
 from streammesh.errors import ConfigError, StepFailed, TaskDead
 from streammesh.testing import run_until_idle, working
 from tests.integrations.both_ways import both_ways, effects, finish
@@ -98,8 +98,11 @@ async def test_feedback_from_a_mesh_tool_reaches_the_model_without_retries_or_de
     [(5, OSError, 3), ({"flaky": 1}, OSError, 2), ({"other": 5}, OSError, 1), (5, Reject, 1)],
 )
 async def test_tool_is_retried_as_often_as_configured(mesh, framework, retries, error, attempts):
+    keys = []
+
     def flaky() -> str:
         effects.append("attempt")
+        keys.append(idempotency_key())
         if len(effects) < 3:
             raise error
         return "worked"
@@ -111,6 +114,7 @@ async def test_tool_is_retried_as_often_as_configured(mesh, framework, retries, 
             return (await chat(run))["output"]
 
     assert (await both_ways(mesh, flow) == "worked", len(effects)) == (attempts == 3, attempts)
+    assert len(set(keys[-attempts:])) == 1, "the attempts of one call share their idempotency key"
 
 
 @pytest.mark.parametrize("retries", [-1, True, "3", {"search": 1.5}, {pay: 1}])

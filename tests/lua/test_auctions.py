@@ -217,7 +217,7 @@ def test_auction_ranks_bids_by_client_scores_and_falls_back_to_weights_after_a_t
 def test_confirming_an_award_starts_the_task_on_the_winner(sale: Sale) -> None:
     sale.open(payload='{"n":1}', deadline=60_000)
     sale.all_bid()
-    word, entry, task, attempt, failures, flat = sale.confirm()
+    word, entry, task, attempt, failures, flat, _ = sale.confirm()
     assert (word, task, attempt, failures) == ("ok", "a/work", 1, 0)
     record = sale.shard.record("a/work")
     assert (record["state"], record["agent"], record["to"], record["entry"]) == ("running", "b1.1", "b1.1", entry)

@@ -125,9 +125,9 @@ class World:
         return self.act(value)
 
 
-def agent_for(world):
+def agent_for(world, lease=30):
     """Return an agent with the workflow ``program``."""
-    agent = Agent("programs", slots=256, lease=30)
+    agent = Agent("programs", slots=256, lease=lease)
 
     @agent.capability("work", retries=0)
     async def work(ctx: TaskContext, value) -> str:
@@ -140,6 +140,9 @@ def agent_for(world):
 
     async def perform(value):
         return world.act(value)
+
+    async def tick(case):
+        world.act(f"{case}/tick")
 
     def perform_in_thread(value):
         return world.act(value)
@@ -165,6 +168,8 @@ def agent_for(world):
                 return receipt
             case ["ping"]:
                 await run.call("ping", case=item.partition(".")[0])
+            case ["tick"]:
+                await run.step(tick, item.partition(".")[0])
             case ["sleep"]:
                 await run.sleep(0.001)
             case ["sequence", *nodes]:

@@ -67,6 +67,8 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     if then in ("failed", "cancelled"):
         # A retry needs these facts, and the journal alone does not show them.
         ending = {**execution.commands.handlers.ending(failure), "compensated": execution.lifecycle.compensated}
+        if interrupted := execution.cursor.step_numbers.interrupted():
+            ending["interrupted"] = interrupted
         if execution.input_problem:
             ending["invalid"] = truncated(execution.input_problem)
         notes.append(Effect("ending", "", (json.dumps(ending | rejection_of(failure)),)))

@@ -35,6 +35,8 @@ FORWARDED_FIELDS = frozenset(["deadline", "hops", "via", "traceparent", "by", "k
 FIRST_CHECK_S, NEXT_CHECK_S = 2, 600
 CLOSE_TIMEOUT_S = 1.0
 
+#: This text is stored and compared, also by agents of older releases. Do not reword it.
+_MARKER = "task {} does its work, in the shard of its limits"
 _ENDED = frozenset(str(state) for state in TaskState if state.final)
 _log = logger("streammesh.agent")
 
@@ -65,12 +67,16 @@ class ForwardedTasks:
         if claim.attempt > 1:
             retried, error = await self._mesh.store.command("HMGET", self._keys.task(claim.id), "retried", "error")
         id = self._keys.work_of(claim.id, retried or "")
-        # This text is stored and compared, also by agents of older releases. Do not reword it.
-        marker = f"task {id} does its work, in the shard of its limits"
+        marker = _MARKER.format(id)
         if error != marker and not await self._mesh.queue.limited.has(claim.capability):
             return None
         flat = await self._mesh.store.command("HGETALL", self._keys.task(id))
         work = TaskRecord(id, fields_of(flat))
+        if flat and claim.attempt == 1 and work.state.final and work.state != TaskState.SUCCEEDED:
+            # This proxy belongs to an earlier task with the same ID, such as the step before its run was retried.
+            await self._mesh.store.command("HSET", self._keys.task(claim.id), "retried", claim.entry)
+            id, flat = self._keys.work_of(claim.id, claim.entry), []
+            marker = _MARKER.format(id)
         if flat and work.state.final:
             large = reference_in(work.fields.get("result", ""))
             with waits.waiting(claim, large.size) if large else nullcontext():

@@ -227,6 +227,7 @@ class Execution:
                     commands.respondents[record["of"]] = record.get("by", ""), record.get("note", "")
                 commands.resolve(record["of"], record["result"], None)
             case "step" if not done:
+                self.cursor.step_numbers.finished(record)
                 tracked = commands.tracker or "changes" in record
                 result = commands.apply_changes(record) if tracked else record.get("result")
                 commands.resolve(record["path"], result, error_of_step(record))

@@ -42,6 +42,12 @@ class RetryHistory:
         self._matcher = CallMatcher(calls, self._children, any("new_input" in record for _, record in retries))
         self._ids = StartedIds(id, records)
         superseded = [call for call in calls if call.record["what"] == "superseded"]
+        #: By name and digest: the IDs of the tasks that have no outcome, and that no command has taken over.
+        self._unused_ids: dict[tuple[Name, str], list[str]] = {}
+        tasks = {self._ids.of(call.index, call.record): call for call in calls if call.name[0] == "call"}
+        for task, call in tasks.items():
+            if call.record["what"] == "superseded" and call.outcome is None:
+                self._unused_ids.setdefault((call.name, call.record.get("args", "")), []).append(task)
         self._used_paths = {call.path for call in superseded}
         #: The notification counts at which the workflow may issue the commands that it has to send again.
         self.reopened = {call.record["after"] for call in superseded if call.is_fixed_in_place and not call.repeated}
@@ -130,10 +136,22 @@ class RetryHistory:
             return
         if path in self._used_paths:
             fields["retry"] = self.count
-        # Handlers use the ID as an idempotency key, so different work needs a new one.
-        if call is not None and (compare(call.record, fields) is not Match.DIFFERENT or self._is_reopened(call)):
-            fields["task" if name[0] == "call" else "run"] = self._ids.of(call.index, call.record)
+        if id := self._earlier_id(name, fields, call):
+            fields["task" if name[0] == "call" else "run"] = id
             fields.setdefault("retry", self.count)
+
+    def _earlier_id(self, name: Name, fields: Record, call: RecordedCall | None) -> str:
+        """Return the ID that a task or child keeps, or ''. Idempotency keys depend on it, so it follows the work."""
+        if call is not None and (compare(call.record, fields) is not Match.DIFFERENT or self._is_reopened(call)):
+            id = self._ids.of(call.index, call.record)
+            if name[0] == "child" or call.outcome is not None:
+                return id
+            if id in (unused := self._unused_ids.get((name, call.record.get("args", "")), [])):
+                unused.remove(id)
+                return id
+        # A fix may have put another call in the place of this one.
+        unused = self._unused_ids.get((name, fields["args"]), [])
+        return unused.pop(0) if unused else ""
 
     def _is_reopened(self, call: RecordedCall) -> bool:
         return call.name[0] == "child" and self._ids.of(call.index, call.record) in self._children

@@ -4,13 +4,15 @@ A path cannot identify a step: a retry shifts paths, and an interrupted step lea
 A step is therefore identified by its name, the main part of its digest, and a number that tells equal calls apart.
 
 A new step takes the lowest number that no other step holds. Its record stores the number as ``nth``, unless it is 0.
-Interrupted steps leave gaps, which the next execution fills in the same order. A retry frees the numbers of the failed
-steps that it runs again. If a step may or may not be one of those, it has no key, and its record has ``keyless``.
+Interrupted steps leave gaps, which the next execution fills in the same order. A retry frees the numbers of the steps
+that it runs again, including those in the ``interrupted`` field of its record. If a step may or may not be one of
+those, it has no key, and its record has ``keyless``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from operator import attrgetter
 from typing import Any
 
 from streammesh.runs.engine.call_digest import Match, compare, is_provable, main_part
@@ -33,7 +35,7 @@ def identity_of(name: str, fields: Record) -> tuple[str, str, int]:
 def keyless_reason(run: str, fields: Record) -> str:
     """Explain why a step with the field ``keyless`` has no key."""
     return (
-        f"the retry cannot tell whether this step repeats the failed step {fields['keyless']}: an argument cannot be "
+        f"the retry cannot tell whether this step repeats the unfinished step {fields['keyless']}: an argument cannot be "
         "compared, or only a default value or a module name differs. Check whether that step took effect, then start "
         f"a fork: streammesh run fork {run} --from STEP"
     )
@@ -42,7 +44,7 @@ def keyless_reason(run: str, fields: Record) -> str:
 class StepNumbers:
     """Numbers the local steps of one execution."""
 
-    __slots__ = ("_failed", "_held", "_kept", "_next", "_released", "_unread")
+    __slots__ = ("_failed", "_held", "_kept", "_next", "_released", "_unread", "_unrecorded")
 
     def __init__(self) -> None:
         #: Records are indexed on demand, because many executions start no local step.
@@ -54,6 +56,8 @@ class StepNumbers:
         self._failed: dict[_Call, dict[int, RecordedCall]] = {}
         #: The record fields of the library steps whose next attempt may follow, by number.
         self._released: dict[_Call, dict[int, Record]] = {}
+        #: By path: the name, fields and notification count of each step that has no outcome yet.
+        self._unrecorded: dict[str, tuple[str, Record, int]] = {}
         #: For each retry: how many leading notifications it left unchanged.
         self._kept: Sequence[int] = ()
 
@@ -63,14 +67,26 @@ class StepNumbers:
 
     def read_retries(self, records: Sequence[Record], calls: Sequence[RecordedCall]) -> None:
         """Note the journal of a retried run, and its ``calls``."""
-        self._kept = [record.get("kept", -1) for record in records if record["what"] == "retry"]
-        latest = {identity_of(call.name[1], call.record): call for call in calls if call.name[0] == "step"}
+        retries = [(index, record) for index, record in enumerate(records) if record["what"] == "retry"]
+        self._kept = [retry.get("kept", -1) for _, retry in retries]
+        steps = [call for call in calls if call.name[0] == "step"] + [
+            RecordedCall(index, step, retried=True, kept=min(self._kept[attempt:]), attempt=attempt)
+            for attempt, (index, retry) in enumerate(retries)
+            for step in retry.get("interrupted", ())
+        ]
+        latest: dict[tuple[str, str, int], RecordedCall] = {}
+        for call in sorted(steps, key=attrgetter("index")):
+            former = latest.get(identity := identity_of(call.name[1], call.record))
+            # A library starts again with its first attempt.
+            if not (former and former.retried and call.retried and former.attempt == call.attempt):
+                latest[identity] = call
         self._held.update(latest)
         for name, main, number in sorted(identity for identity, call in latest.items() if call.retried):
             self._failed.setdefault((name, main), {})[number] = latest[name, main, number]
 
     def assign(self, path: str, name: str, fields: dict[str, Any], after: int) -> None:
         """Add a number to the record ``fields`` of a step that is issued after ``after`` notifications."""
+        self._unrecorded[path] = name, fields, after
         if self._unread:
             steps = (record for record in self._unread if record["what"] in ("step", "begin"))
             self._held.update(identity_of(step["name"], step) for step in steps)
@@ -101,9 +117,19 @@ class StepNumbers:
             if free and (numbers := free.get((name, main_part(fields)))):
                 numbers.pop(fields.get("nth", 0), None)
 
-    def release(self, name: str, fields: Record) -> None:
-        """Pass a failed library step's number to the next equal step, which is how a library makes another attempt."""
-        self._released.setdefault((name, main_part(fields)), {})[fields.get("nth", 0)] = fields
+    def finished(self, record: Record) -> None:
+        """Note a step's outcome. If a library announces another attempt, the next equal step gets the same number."""
+        self._unrecorded.pop(record["path"], None)
+        if "data" in record and isinstance(record["data"], dict) and record["data"].get("again"):
+            self._released.setdefault((record["name"], main_part(record)), {})[record.get("nth", 0)] = record
+
+    def interrupted(self) -> list[Record]:
+        """Describe the steps without an outcome, so that a retry can recognize them."""
+        return [
+            {"what": "step", "path": path, "name": name, "after": after}
+            | {field: fields[field] for field in ("args", *_FIELDS) if field in fields}
+            for path, (name, fields, after) in self._unrecorded.items()
+        ]
 
     def _first_number(self, after: int) -> int:
         """Skip the gaps from before a retry that changed the events up to here. They may belong to other calls."""
