@@ -98,6 +98,30 @@ groups:
         annotations:
           summary: "Agents or clients cannot use the external storage"
           cure: "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors"
+      - alert: StreammeshOutboxNoRelay
+        expr: |
+          max by (mesh, database) (streammesh_outbox_relay_up{mesh="mesh"}) == 0
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "No relay is working for the outbox of {{ $labels.database }}"
+          cure: "streammesh doctor names the cause; for a retired outbox, run streammesh outbox forget"
+      - alert: StreammeshOutboxLate
+        expr: |
+          max by (mesh, database) (streammesh_outbox_oldest_age_seconds{mesh="mesh"}) > 60
+        for: 2m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "A row has waited in the outbox of {{ $labels.database }} for more than a minute"
+          cure: "streammesh doctor; read the logs of the agents that run the relay"
+      - alert: StreammeshOutboxUndeliverable
+        expr: |
+          max by (mesh, database) (streammesh_outbox_undeliverable{mesh="mesh"}) > 0
+        for: 0m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "The outbox of {{ $labels.database }} has rows that cannot be sent"
+          cure: "streammesh doctor shows the newest error, and how to retry or delete the row"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0

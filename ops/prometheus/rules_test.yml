@@ -18,6 +18,9 @@ tests:
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="succeeded"}', values: '0+9x80' }
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="cancelled"}', values: '0+1x80' }
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="failed"}', values: '0x20 4x59' }
+      - { series: 'streammesh_outbox_relay_up{mesh="mesh",database="shop"}', values: '1x80' }
+      - { series: 'streammesh_outbox_oldest_age_seconds{mesh="mesh",database="shop"}', values: '1x80' }
+      - { series: 'streammesh_outbox_undeliverable{mesh="mesh",database="shop"}', values: '0x80' }
       - { series: 'streammesh_storage_failing_agents{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_storage_errors_total{mesh="mesh"}', values: '0x68 3x11' }
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x80' }
@@ -45,6 +48,9 @@ tests:
       - { eval_time: 70m, alertname: StreammeshArchiveLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsFail, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshStorageFails, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshOutboxNoRelay, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshOutboxLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshOutboxUndeliverable, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshKeysUnreadable, exp_alerts: [] }
@@ -178,6 +184,45 @@ tests:
             exp_annotations:
               summary: "Tasks are waiting for the limit openai, and none has started in 15 minutes"
               cure: "streammesh limits show openai; the limit may be 0 or throttled, or no agent may be running"
+  - name: StreammeshOutboxNoRelay fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_outbox_relay_up{mesh="mesh",database="shop"}', values: '0x10' }
+      - { series: 'streammesh_outbox_relay_up{mesh="mesh",database="billing"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: StreammeshOutboxNoRelay
+        exp_alerts:
+          - exp_labels: { mesh: mesh, database: shop, severity: critical }
+            exp_annotations:
+              summary: "No relay is working for the outbox of shop"
+              cure: "streammesh doctor names the cause; for a retired outbox, run streammesh outbox forget"
+  - name: StreammeshOutboxLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_outbox_oldest_age_seconds{mesh="mesh",database="shop"}', values: '90x10' }
+      - { series: 'streammesh_outbox_oldest_age_seconds{mesh="mesh",database="billing"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: StreammeshOutboxLate
+        exp_alerts:
+          - exp_labels: { mesh: mesh, database: shop, severity: warning }
+            exp_annotations:
+              summary: "A row has waited in the outbox of shop for more than a minute"
+              cure: "streammesh doctor; read the logs of the agents that run the relay"
+  - name: StreammeshOutboxUndeliverable fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_outbox_undeliverable{mesh="mesh",database="shop"}', values: '2x10' }
+      - { series: 'streammesh_outbox_undeliverable{mesh="mesh",database="billing"}', values: '0x10' }
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: StreammeshOutboxUndeliverable
+        exp_alerts:
+          - exp_labels: { mesh: mesh, database: shop, severity: warning }
+            exp_annotations:
+              summary: "The outbox of shop has rows that cannot be sent"
+              cure: "streammesh doctor shows the newest error, and how to retry or delete the row"
   - name: StreammeshStorageFails fires
     interval: 1m
     input_series:

@@ -142,6 +142,30 @@ ALERTS = (
         "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors",
     ),
     Alert(
+        "StreammeshOutboxNoRelay",
+        "max by (mesh, database) (streammesh_outbox_relay_up{}) == 0",
+        "2m",
+        "critical",
+        "No relay is working for the outbox of {{ $labels.database }}",
+        "streammesh doctor names the cause; for a retired outbox, run streammesh outbox forget",
+    ),
+    Alert(
+        "StreammeshOutboxLate",
+        "max by (mesh, database) (streammesh_outbox_oldest_age_seconds{}) > 60",
+        "2m",
+        "warning",
+        "A row has waited in the outbox of {{ $labels.database }} for more than a minute",
+        "streammesh doctor; read the logs of the agents that run the relay",
+    ),
+    Alert(
+        "StreammeshOutboxUndeliverable",
+        "max by (mesh, database) (streammesh_outbox_undeliverable{}) > 0",
+        "0m",
+        "warning",
+        "The outbox of {{ $labels.database }} has rows that cannot be sent",
+        "streammesh doctor shows the newest error, and how to retry or delete the row",
+    ),
+    Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
         "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"

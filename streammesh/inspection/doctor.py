@@ -12,6 +12,7 @@ from typing import Any
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.archive_check import examine_archive
 from streammesh.inspection.limit_explain import holders_of
+from streammesh.inspection.outbox_check import examine_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_limit_explain import examine_run_limits
 from streammesh.inspection.run_listing import RunListing, RunNumbers
@@ -80,12 +81,13 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     `brief` skips the key scan and reads fewer events, for pages that refresh often.
     """
     overview = await MeshOverview(store, keys).overview()
-    sweep, incidents, runs, storage, archive, schedules, limits, topics, streams = await asyncio.gather(
+    sweep, incidents, runs, storage, archive, outboxes, schedules, limits, topics, streams = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
         _runs(store, keys),
         examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
+        examine_outboxes(store, keys, overview.now_ms),
         _schedules(store, keys, overview),
         _limits(store, keys, overview.now_ms),
         _topics(store, keys),
@@ -101,6 +103,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *runs,
         *storage,
         *archive,
+        *outboxes,
         *schedules,
         *limits,
         *topics,

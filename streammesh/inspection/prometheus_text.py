@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from operator import attrgetter
 
+from streammesh.inspection.outbox_reports import OutboxStatus, read_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
@@ -50,6 +52,14 @@ _RUN_COUNTERS = (
     ("run_cache_hits_total", "Wake-ups of runs with long journals that continued from memory.", "cache_hits"),
     ("run_cache_misses_total", "Wake-ups of runs with long journals that needed a replay.", "cache_misses"),
 )
+#: Gauges per SQL outbox: name, help text and the `OutboxStatus` attribute.
+_OUTBOX = (
+    ("outbox_waiting", "Outbox rows that wait to be sent.", "report.backlog"),
+    ("outbox_oldest_age_seconds", "Age of the oldest waiting outbox row, or 0.", "report.oldest_age_s"),
+    ("outbox_undeliverable", "Outbox rows that have an error and need an operator.", "report.undeliverable"),
+    ("outbox_relay_up", "1 if a relay has reported without an error in the last minute.", "working"),
+    ("outbox_report_age_seconds", "Time since any relay reported.", "silent_s"),
+)
 _TIMES = (
     ("task_wait_seconds", "Time from queueing a task to the start of an attempt.", "wait"),
     ("task_duration_seconds", "Duration of an attempt.", "run"),
@@ -88,7 +98,18 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
     found += run_metrics(await run_totals(store, keys, runs.offered))
     found += archive_metrics(await ArchiveQueue(store, keys).backlog(overview.now_ms))
     found += storage_metrics(await read_storage_health(store, keys, overview))
+    found += outbox_metrics(await read_outboxes(store, keys, overview.now_ms))
     return [*found, *await _questions(store, keys, overview.now_ms)]
+
+
+def outbox_metrics(outboxes: Sequence[OutboxStatus]) -> list[Metric]:
+    """Build the metrics of the SQL outboxes. An unknown value has no sample."""
+    found = []
+    for name, help_text, attribute in _OUTBOX:
+        values = {outbox.report.name: attrgetter(attribute)(outbox) for outbox in outboxes}
+        samples = [("", {"database": key}, float(value)) for key, value in values.items() if value is not None]
+        found.append(_metric(name, "gauge", help_text, samples))
+    return found
 
 
 def storage_metrics(health: StorageHealth) -> list[Metric]:

@@ -14,7 +14,13 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from streammesh.inspection.alert_rules import ALERTS, alert_rules, rules_text
 from streammesh.inspection.overview import Overview
-from streammesh.inspection.prometheus_text import archive_metrics, metrics_of, run_metrics, storage_metrics
+from streammesh.inspection.prometheus_text import (
+    archive_metrics,
+    metrics_of,
+    outbox_metrics,
+    run_metrics,
+    storage_metrics,
+)
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.storage_check import StorageHealth
 from streammesh.runs.archive_queue import Backlog
@@ -73,6 +79,7 @@ def test_every_queried_metric_exists() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
     known = {one.name for one in (*nothing, *run_metrics({}), *archive_metrics(Backlog(0, 0, 0)))} | QUESTIONS
     known |= {one.name for one in storage_metrics(StorageHealth(0, {}))}
+    known |= {metric.name for metric in outbox_metrics([])}
     asked = set(re.findall(r"\bstreammesh_\w+", RULES.read_text(encoding="utf-8") + "".join(expressions())))
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= known
 

@@ -1,0 +1,49 @@
+"""The health of the SQL outboxes, for `streammesh doctor`. It reads the relays' reports, and needs no database."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+
+from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
+from streammesh.inspection.server_checks import Finding
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+from streammesh.wire.times import duration
+
+#: The same threshold as in the alert `StreammeshOutboxLate`.
+LATE_S = 60.0
+_READ_LOGS = "read the logs of the agents that run the relay"
+
+
+async def examine_outboxes(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
+    """Report each outbox that has no working relay, is late, or has undeliverable rows."""
+    found: list[Finding] = []
+    for outbox in await read_outboxes(store, keys, now_ms):
+        text = f"{outbox.report.name}: a relay is running; {outbox.report.backlog} waiting"
+        found += [*_problems(outbox)] or [Finding("outbox", "ok", text)]
+    return found
+
+
+def _problems(outbox: OutboxStatus) -> Iterator[Finding]:
+    report, name = outbox.report, outbox.report.name
+    if outbox.silent_s > STALE_S:
+        text = f"{name}: no relay has reported for {duration(outbox.silent_s)}, so rows may be piling up"
+        forget = f"streammesh outbox forget {shlex.quote(name)}"
+        fix = f"start an agent with agent.lifespan(db.relay); if the outbox is retired, run {forget}"
+        yield Finding("outbox", "fault", text, fix)
+        return
+    if not outbox.working:
+        text = f"{name}: no relay is working: {report.relay_error or 'the cause is unknown'}"
+        yield Finding("outbox", "fault", text, f"{_READ_LOGS}; waiting rows are sent once you have fixed the cause")
+    elif report.relay_error:
+        yield Finding("outbox", "note", f"{name}: a relay failed in the last minute: {report.relay_error}", _READ_LOGS)
+    elif report.backlog is None or report.undeliverable is None:
+        yield Finding("outbox", "note", f"{name}: a relay is running, but has not counted the rows", _READ_LOGS)
+    if report.oldest_age_s is not None and report.oldest_age_s > LATE_S:
+        text = f"{name}: {report.backlog} waiting, the oldest for {duration(report.oldest_age_s)}"
+        yield Finding("outbox", "fault", text, f"if the backlog is not shrinking, {_READ_LOGS}")
+    if report.undeliverable:
+        text = f"{name}: {report.undeliverable} undeliverable; the newest: {report.last_error}"
+        fix = "retry a row with UPDATE streammesh_outbox SET error = NULL WHERE seq = N, or DELETE it"
+        yield Finding("outbox", "fault", text, fix)
