@@ -38,7 +38,7 @@ class _Mesh(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OutboxReport:
-    """What one relay knows about the outbox of the database ``name``. An unknown count is None.
+    """One relay's view of the outbox of the database ``name``. An unknown count is None.
 
     ``last_error`` describes the newest undeliverable row. ``relay_error`` says why this relay cannot work.
     """

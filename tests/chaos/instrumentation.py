@@ -69,7 +69,7 @@ def listen_in(recorder: Recorder) -> None:
             return await settling(self, name, keys, args, link, durability)
         reply = await run(self, name, keys, args, link, durability)
         if name == "task_claim":
-            for _, entry, id, attempt, _, deaths, _ in map(claimed_item, reply[0]):
+            for _, entry, id, attempt, _, deaths, *_ in map(claimed_item, reply[0]):
                 recorder.write("claim", "ok", id, attempt=attempt, agent=args[0], entry=entry, deaths=deaths)
         return reply
 

@@ -230,7 +230,7 @@ def test_dead_outcome_writes_a_dead_letter(shard: Shard) -> None:
     assert record["letter"] == place
     assert letter.pop("at") == record["finished_at"]
     assert letter == {
-        "identity": f"a {shard.task('a')['enqueued_at']}",
+        "identity": f"a {record['enqueued_at']}",
         "id": "a",
         "payload": '{"n":1}',
         "reason": "attempts",

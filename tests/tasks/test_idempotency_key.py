@@ -111,7 +111,7 @@ async def test_retries_and_replays_keep_the_key_and_a_reused_id_gets_another(mes
             options = {"delayed": {"delay": 0.01}, "headers": {"headers": {"tenant": "acme"}}}.get(how, {})
             await mesh.enqueue("charge", id=id, **options)
         await fails(task)
-        await task.retry()
+        await mesh.store.run("task_retry", [mesh.keys.prefix(shard)], [new_id(), id, "charge", ""])
         await fails(task)
         # The record expires before the dead letter.
         letter = (await task.record()).fields["letter"]
@@ -173,7 +173,7 @@ async def test_code_that_is_no_running_task_or_step_has_no_key(mesh, serve):
 
     await serve(agent)
     assert "batch handler" in await mesh.call("many")
-    assert "message handler" in await mesh.request("leak", None, type="ask")
+    assert "message handler" in await mesh.request("ask")
     run = await mesh.start("flow")
     assert "workflow code" in await run.result()
     assert_replays(agent, await run.history(), id=run.id)

@@ -35,9 +35,9 @@ def identity_of(name: str, fields: Record) -> tuple[str, str, int]:
 def keyless_reason(run: str, fields: Record) -> str:
     """Explain why a step with the field ``keyless`` has no key."""
     return (
-        f"the retry cannot tell whether this step repeats the unfinished step {fields['keyless']}: an argument cannot be "
-        "compared, or only a default value or a module name differs. Check whether that step took effect, then start "
-        f"a fork: streammesh run fork {run} --from STEP"
+        f"the retry cannot tell whether this step repeats the unfinished step {fields['keyless']}: an argument "
+        "cannot be compared, or only a default value, a generated field or a module name differs. Check whether that "
+        f"step took effect, then start a fork: streammesh run fork {run} --from STEP"
     )
 
 
