@@ -471,7 +471,7 @@ class Run:
         dependencies. A retry compares it as it does the argument of a local step. Raises ConfigError for a bad name.
         """
         self._commands.check_inside()
-        digest = None if depends_on is None else self._commands.digest_of("", id, (depends_on,), {})
+        digest = None if depends_on is None else self._commands.section_digest(depends_on)
         return open_section(name, option_checks.switch(inline_threads, "inline_threads"), digest)
 
     # -- time, randomness and waiting

@@ -334,7 +334,7 @@ async def test_retried_run_gets_the_changes_of_reused_steps_unless_a_total_would
     await handle.retry()
     if counts:
         await reaches(handle, "stuck")
-        assert "would overwrite the change" in (await handle.head()).fields["error"]
+        assert "may overwrite the change" in (await handle.head()).fields["error"]
     else:
         assert (await handle.result(30), calls) == ([*"abc"], [*"abca"])
 
@@ -365,3 +365,18 @@ async def test_deployment_may_add_a_field_but_a_renamed_field_makes_the_run_stuc
     await handle.resume()
     await run_until_idle(mesh, release("items", True))
     assert await handle.result(10) == {"number": 7, "tags": []}
+
+
+async def test_section_digests_a_table_like_the_argument_of_a_step(mesh):
+    shared = [[number] for number in range(200)]
+
+    async def flow(run):
+        deps, digests = Record([{"id": number} for number in range(2000)], shared), []
+        for table in (shared, deps.a, []):
+            digests.append(run._commands.section_digest(deps))
+            assert digests[-1] == run._commands.digest_of("", id, (deps,), {})
+            table.reverse()
+        return digests
+
+    first, after_shared_change, after_own_change = await result_of(mesh, flow)
+    assert first == after_shared_change != after_own_change

@@ -646,7 +646,7 @@ class RunActivation:
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
         if execution.commands.tracker:
-            execution.commands.tracker.add_changes(execution.outbox.records)
+            execution.commands.tracker.add_changes(execution.outbox.records, execution.cursor.consumed)
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
         effects += execution.signals.news()
         written = records

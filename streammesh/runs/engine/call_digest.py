@@ -23,11 +23,12 @@ from hashlib import sha256
 from itertools import chain, islice
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
 from streammesh.runs.engine.input_digest import difference
+from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, contents_of, is_data, reachable
 from streammesh.runs.step_arguments.named_objects import is_others
 from streammesh.runtime.argument_copies import Tables, content_of
 from streammesh.serialization import codec
@@ -120,6 +121,29 @@ def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = No
     digest = _with_parts(f"{_text_digest(own + main)} {detail}", [own, main])
     digest["parts"] += section.get("parts", "")
     return digest
+
+
+def description_of(value: Any) -> str:
+    """Return a string that only equal values share, or '' if the value cannot be compared. Raises RecursionError."""
+    main, detail = _CallReader((), str, (), {}).read(value)
+    return "" if _UNKNOWN in detail else f"{main} {detail}"
+
+
+def json_tables(value: Any, outlives: Callable[[Any], bool]) -> frozenset[int]:
+    """Return the IDs of the run's large lists and dicts of JSON data in ``value``. Each is digested as a whole."""
+    tables = set[int]()
+
+    def read(key: int, part: Any) -> Contents | None:
+        if not is_data(kind := cast(type, type(part)), "") or outlives(part):
+            return None
+        if len(contents := contents_of(part)) <= MAX_SEARCHED_ITEMS:
+            return contents
+        if kind in (list, dict) and _as_json(part):
+            tables.add(key)
+        return None
+
+    reachable(value, read)
+    return frozenset(tables)
 
 
 def _json_digest(value: Any, **options: Any) -> str:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
 from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
-from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests, main_part
+from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests, json_tables, main_part
 from streammesh.runs.engine.call_matching import Ambiguous
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
@@ -251,7 +252,7 @@ class Commands:
             return call, partial(self._digests.of, *call, str)
         # A replay does not run the step, so the workflow must not see changes to the arguments now either.
         owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
-        seed = f"{self.cursor.start.seed} {self.cursor.start.generation} {path}"
+        seed = self._seed(path)
         call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True, plain=plain)
         return call, partial(self._digests.of, *call, owners.name_of)
 
@@ -263,6 +264,19 @@ class Commands:
             return self._copy(path, function, args, kwargs, plain_step(function) is not None)[1]()
         except ConfigError:
             return {"args": f"- {OPAQUE}"}
+
+    def section_digest(self, value: Any) -> Digest:
+        """Digest the value that a section depends on, like a step's argument, but without copying its tables."""
+        owners = LazyOwnerSearch(self.lifecycle.root, self.loop, id)
+        if tables := json_tables(value, lambda part: owners().outlives(part)):
+            with suppress(ConfigError):
+                # This copy shares the tables with the workflow, so it must stay out of the cache that steps use.
+                _, args, _, kept = detached(id, (value,), {}, owners, self._seed(""), tables)
+                return self._digests.of(id, args, {}, kept - tables, owners.name_of)
+        return self.digest_of("", id, (value,), {})
+
+    def _seed(self, path: str) -> str:
+        return f"{self.cursor.start.seed} {self.cursor.start.generation} {path}"
 
     def library_step(
         self,
@@ -298,7 +312,7 @@ class Commands:
         if self.tracker is None:
             code = getattr(self.lifecycle.root and self.lifecycle.root.get_coro(), "cr_code", None)
             self.tracker = StateTracker(code.co_filename if code else "")
-        self.tracker.declare(path, state)
+        self.tracker.declare(path, state, self.cursor.known.get(path))
         return self.tracker
 
     def apply_changes(self, record: dict[str, Any]) -> Any:
@@ -309,7 +323,8 @@ class Commands:
         except LostUpdate as lost:
             self._stop_retry(
                 f"the recorded step at path {record['path']!r} has changed {lost!s:.80} in the agent's dependencies or "
-                "context, and would overwrite the change of a step that has run again"
+                "context. The value that it replaced is now different or cannot be compared, so it may overwrite the "
+                "change of a step that has run again"
             )
         except Exception as error:
             self.mismatch(

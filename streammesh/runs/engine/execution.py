@@ -221,6 +221,9 @@ class Execution:
 
     def _deliver(self, record: dict[str, Any], done: bool) -> None:
         commands = self.commands
+        if commands.tracker and not done:
+            for path in commands.tracker.due(self.cursor.consumed):
+                commands.apply_changes(self.cursor.known[path])
         match record["what"]:
             case "done" if not done:
                 if "via" in record:

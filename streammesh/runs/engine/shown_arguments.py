@@ -63,7 +63,8 @@ def _by_name(
 ) -> dict[str, Any]:
     """Return the arguments, with the values of the run that a partial, method or closure carries."""
     while isinstance(function, partial):
-        function, args, kwargs = function.func, (*function.args, *args), function.keywords | kwargs
+        args, kwargs = (*function.args, *args), function.keywords | kwargs
+        function = function.func
     carried = {}
     if isinstance(function, MethodType | BuiltinMethodType):
         if not issubclass(type(function.__self__), ModuleType | type | None):

@@ -4,19 +4,29 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from enum import Enum
 from functools import lru_cache
+from operator import is_
 from types import MemberDescriptorType, SimpleNamespace
-from typing import Any
+from typing import Any, cast
 
 from streammesh.runs.engine.code_location import is_application_file
 from streammesh.runtime.argument_copies import is_record
 
 SCALARS = frozenset((type(None), bool, int, float, str, bytes))
+_SEQUENCES = (list, deque, tuple)
 COLLECTIONS: dict[str, type] = {
     kind.__name__: kind for kind in (list, deque, set, dict, defaultdict, OrderedDict, Counter)
 }
+#: The items of a longer collection count as the run's own. Finding the owner of each would block the agent.
+MAX_SEARCHED_ITEMS = 100
+#: Library classes whose attributes are their whole state. They are named, so that nothing has to be imported.
+_LIBRARY_DATA = ("argparse.Namespace", "collections.ChainMap", "collections.UserDict", "collections.UserList")
+_DJANGO_MODELS = ("django.db.models.base.Model", "django.db.models.base.ModelState")
+_DJANGO_FILES = ("django.db.models.fields.files.FieldFile",)
+#: The results of queries, which Django repeats, and the clear text that `set_password` keeps.
+_DJANGO_TRANSIENT = ("fields_cache", "_prefetched_objects_cache", "_password")
 
 #: The keys, indexes and attribute names that lead from the state to an object.
 Path = tuple[Any, ...]
@@ -27,7 +37,7 @@ Contents = list[Any] | set[Any] | dict[Any, Any]
 @lru_cache(1024)
 def is_data(kind: type, workflow_file: str) -> bool:
     """Return whether a replay can create instances: of a collection, dataclass, model or plain application class."""
-    if kind in COLLECTIONS.values() or kind is SimpleNamespace:
+    if kind in COLLECTIONS.values() or kind is SimpleNamespace or _name_of(kind) in _LIBRARY_DATA:
         return True
     bases = [base for base in kind.__mro__[:-1] if base.__module__ not in ("abc", "typing", "collections.abc")]
     if not bases or any(base.__module__ in ("builtins", "enum") for base in bases) or hasattr(kind, "__del__"):
@@ -39,11 +49,20 @@ def is_data(kind: type, workflow_file: str) -> bool:
 
 @lru_cache(1024)
 def is_tracked(kind: type, workflow_file: str) -> bool:
-    """Return whether changes to instances are journaled. That includes the application's ORM models and subclasses."""
-    if is_data(kind, workflow_file):
+    """Return whether changes to instances are journaled. That includes Django models and the application's subclasses."""
+    if is_data(kind, workflow_file) or _inherits(kind, _DJANGO_MODELS):
         return True
     is_value = issubclass(kind, Enum | type | tuple | frozenset | str | bytes | int | float)
     return not (is_value or _is_client(kind)) and _is_application_class(kind, workflow_file)
+
+
+def _name_of(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+@lru_cache(1024)
+def _inherits(kind: Any, names: tuple[str, ...]) -> bool:
+    return any(_name_of(base) in names for base in kind.__mro__)
 
 
 def _is_client(kind: type) -> bool:
@@ -62,15 +81,27 @@ def is_tuple(kind: type) -> bool:
 
 def contents_of(value: Any) -> Contents:
     """Return a shallow snapshot of a tuple or a data object."""
-    if isinstance(value, list | deque | tuple):
-        return list(value)
-    if isinstance(value, dict):
+    # `isinstance` would run the code of a lazy proxy.
+    kind: Any = type(value)
+    if issubclass(kind, dict):
         return dict(value)
-    if isinstance(value, set):
+    if issubclass(kind, _SEQUENCES):
+        return list(value)
+    if issubclass(kind, set):
         return set(value)
-    state: Any = object.__getstate__(value) if type(value) is not SimpleNamespace else vars(value)
+    state: Any = object.__getstate__(value) if kind is not SimpleNamespace else vars(value)
     attributes, slots = state if isinstance(state, tuple) else (state, None)
-    return {**(attributes or {}), **(slots or {})}
+    contents = {**(attributes or {}), **(slots or {})}
+    return _model_contents(contents) if _inherits(kind, _DJANGO_MODELS) else contents
+
+
+def _model_contents(attributes: dict[str, Any]) -> dict[str, Any]:
+    """Reading a file field of a Django model replaces the file's name with an object, which is not a change."""
+    return {
+        name: value.name if _inherits(cast(type, type(value)), _DJANGO_FILES) and value._committed else value
+        for name, value in attributes.items()
+        if name not in _DJANGO_TRANSIENT
+    }
 
 
 def is_same(one: Any, other: Any) -> bool:
@@ -82,9 +113,9 @@ def is_unchanged(before: Any, now: Any) -> bool:
     """Compare two snapshots of an object."""
     if isinstance(before, set) or len(before) != len(now):
         return len(before) == len(now) and bool(before == now)
-    return all(map(is_same, before, now)) and (
-        isinstance(before, list) or all(map(is_same, before.values(), now.values()))
-    )
+    if isinstance(before, dict):
+        before, now = [*before, *before.values()], [*now, *now.values()]
+    return all(map(is_, before, now)) or all(map(is_same, before, now))
 
 
 def blank(kind: type) -> Any:
@@ -129,17 +160,47 @@ def follow(state: Any, path: Iterable[Any]) -> Any:
     return state
 
 
-def reachable(state: Any, read: Callable[[Any], Contents | None]) -> dict[int, tuple[Any, Path]]:
-    """Return the objects of a state and their shortest paths by ID. ``read`` returns the contents to look into."""
-    found: dict[int, tuple[Any, Path]] = {}
-    queue = deque[tuple[Any, Path]]([(state, ())])
-    while queue:
-        value, path = entry = queue.popleft()
-        if (key := id(value)) in found:
+def reachable(state: Any, read: Callable[[int, Any], Contents | None]) -> dict[int, Any]:
+    """Return the objects of a state by ID. ``read(id, object)`` returns the contents to look into."""
+    found: dict[int, Any] = {}
+    queue = [state]
+    for value in queue:  # The list grows.
+        # Call `id` only once, because each call runs the process's audit hooks.
+        if type(value) in SCALARS or (key := id(value)) in found:
             continue
-        found[key] = entry
-        contents = value if is_tuple(type(value)) else read(value)
-        if contents and not isinstance(contents, set):
-            pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
-            queue += [(item, (*path, name)) for name, item in pairs if type(item) not in SCALARS]
+        found[key] = value
+        if (contents := read(key, value)) is None:
+            queue += value if is_tuple(type(value)) else ()
+        elif not isinstance(contents, set):
+            queue += contents.values() if isinstance(contents, dict) else contents
     return found
+
+
+class Paths:
+    """Finds the shortest paths of objects in a state, and searches no further than it has to.
+
+    ``read`` is as in `reachable`. Only the objects whose IDs are in ``known`` are searched for.
+    """
+
+    def __init__(self, state: Any, read: Callable[[int, Any], Contents | None], known: Container[int]) -> None:
+        self._known = known
+        self._found: dict[int, Path] = {id(state): ()}
+        self._search = _search(state, read, self._found)
+
+    def get(self, key: int) -> Path | None:
+        """Return the path of the object with the ID ``key``, or None if the state does not have it."""
+        return self._found[key] if key in self._known and (key in self._found or key in self._search) else None
+
+
+def _search(state: Any, read: Callable[[int, Any], Contents | None], found: dict[int, Path]) -> Iterator[int]:
+    """Add each object's path to ``found``, and yield its ID."""
+    queue = deque([(id(state), state)])
+    while queue:
+        holder, value = queue.popleft()
+        contents = value if is_tuple(type(value)) else read(holder, value)
+        if contents and not isinstance(contents, set):
+            for name, item in contents.items() if isinstance(contents, dict) else enumerate(contents):
+                if type(item) not in SCALARS and (key := id(item)) not in found:
+                    found[key] = (*found[holder], name)
+                    queue.append((key, item))
+                    yield key

@@ -2,24 +2,25 @@
 
 Steps change the workflow's own objects. Just before outcomes are committed, the objects are compared with a snapshot.
 The difference may include writes of concurrent steps and of workflow code, so each change gives the resulting value.
+A replay applies the changes at the point of that comparison, which may be several notifications before the outcome.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import lru_cache
+from heapq import heappop, heappush
+from itertools import count
 from typing import Any
 
-from streammesh.runs.engine.step_state import changes, objects
-from streammesh.runs.engine.step_state.objects import Contents, Path
+from streammesh.runs.engine.step_state import changes, library_objects, objects
+from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, Paths
 from streammesh.runs.engine.step_state.values import Classes, Decoder, Encoder
 from streammesh.serialization import codec
 from streammesh.text.printable import logger
 
 #: Larger changes go into the record's result, which is the only field that can be stored as a large value.
 MAX_INLINE_BYTES = 256 * 1024
-#: The items of a longer collection count as the run's own. Finding the owner of each would block the agent.
-MAX_SEARCHED_ITEMS = 100
 
 _log = logger("streammesh.agent")
 
@@ -32,40 +33,60 @@ class StateTracker:
         #: By path: the states of the steps that have not started here, and of those that have no record yet.
         self._waiting: dict[str, Any] = {}
         self._running: dict[str, Any] = {}
-        #: By ID: the objects of the running steps, with the contents that a replay knows of.
-        self._snapshots: dict[int, tuple[Any, Contents]] = {}
+        #: By ID: the objects of the running steps, the contents that a replay knows of, and those that it will lack.
+        self._objects: dict[int, Any] = {}
+        self._snapshots: dict[int, Contents] = {}
+        self._observed: dict[int, library_objects.Observation] = {}
         #: By ID: the objects that outlive the run, and those that a replay will not have.
         self._shared: dict[int, Any] = {}
         self._lost: dict[int, Any] = {}
+        self._comparisons = count()
+        #: A heap of the recorded steps whose changes are not applied yet: their field ``compared``, and their path.
+        self._recorded: list[tuple[list[int], str]] = []
 
-    def declare(self, path: str, state: Any) -> None:
-        """Let the record of the step at ``path`` change ``state``."""
+    def declare(self, path: str, state: Any, record: dict[str, Any] | None) -> None:
+        """Let the record of the step at ``path`` change ``state``. In a replay, that ``record`` exists already."""
         self._waiting[path] = state
+        if record and "compared" in record:
+            heappush(self._recorded, (record["compared"], path))
+
+    def due(self, notification: int) -> Iterator[str]:
+        """Yield the paths of the recorded steps whose changes were found before this notification was delivered."""
+        while self._recorded and self._recorded[0][0][0] < notification:
+            yield heappop(self._recorded)[1]
 
     def exclude(self, path: str, outlives: Callable[[Any], bool]) -> None:
         """Ignore the objects of a step's state that outlive the run. A replay must not change them again."""
 
-        def read(value: Any) -> Contents | None:
-            if self._is_tracked(value) and outlives(value):
-                self._shared[id(value)] = value
-            contents = objects.contents_of(value) if self._is_tracked(value) else []
-            return contents if len(contents) <= MAX_SEARCHED_ITEMS else None
+        def read(key: int, value: Any) -> Contents | None:
+            kind: type = type(value)
+            is_tracked = objects.is_tracked(kind, self._workflow_file)
+            if key in self._shared or key in self._lost or not (is_tracked or library_objects.is_watched(kind)):
+                return None
+            if outlives(value):
+                self._shared[key] = value
+            elif is_tracked and len(contents := objects.contents_of(value)) <= MAX_SEARCHED_ITEMS:
+                return contents
+            return None
 
         objects.reachable(self._waiting[path], read)
 
-    def _is_tracked(self, value: Any) -> bool:
-        kind: type = type(value)
-        return objects.is_tracked(kind, self._workflow_file) and not (
-            id(value) in self._shared or id(value) in self._lost
-        )
-
-    def _snapshot(self, value: Any) -> Contents | None:
-        """Return the known contents of an object, which are its present ones if it is new."""
-        if not self._is_tracked(value):
+    def _snapshot(self, key: int, value: Any) -> Contents | None:
+        """Return the known contents of the object with the ID ``key``, which are its present ones if it is new."""
+        if key in self._lost:
             return None
-        if (known := self._snapshots.get(id(value))) is None:
-            known = self._snapshots[id(value)] = value, objects.contents_of(value)
-        return known[1]
+        self._objects[key] = value
+        if key in self._shared:
+            return None
+        kind: type = type(value)
+        if (known := self._snapshots.get(key)) is None:
+            if kind is dict or kind is list:
+                known = self._snapshots[key] = value.copy()
+            elif objects.is_tracked(kind, self._workflow_file):
+                known = self._snapshots[key] = objects.contents_of(value)
+            elif key not in self._observed and library_objects.is_watched(kind):
+                self._observed[key] = library_objects.observe(value)
+        return known
 
     def begin(self, path: str) -> None:
         """Take a snapshot before a step runs."""
@@ -74,43 +95,51 @@ class StateTracker:
 
     def abandon(self, path: str) -> None:
         """Note that a step was cancelled, so that it will have no record."""
-        state = self._running.pop(path, None)
-        if not self._running and self._changed(objects.reachable(state, self._snapshot)):
+        self._running.pop(path, None)
+        self._check_library_objects()
+        if not self._running and self._changed():
             _warn_once(
                 "a step was cancelled after the agent's dependencies or context had changed, so a replay lacks "
                 "the step's changes; make them at the end of the tool"
             )
         self._forget_unused()
 
-    def add_changes(self, records: list[dict[str, Any]]) -> None:
-        """Complete the step outcomes among the records that are about to be committed."""
+    def add_changes(self, records: list[dict[str, Any]], consumed: int) -> None:
+        """Complete the step outcomes that are about to be committed, after ``consumed`` notifications."""
         outcomes = {place: record for place, record in enumerate(records) if record["what"] == "step"}
         ended = [record for record in outcomes.values() if record["path"] in self._running]
+        if not ended:
+            return
+        self._check_library_objects()
         # The first record takes the common changes, and a retry of the run would discard those of a failed step.
+        changed = self._changed()
         for record in sorted(ended, key=lambda record: "error" in record):
-            if found := self._take_changes(self._running.pop(record["path"]), record["name"]):
+            state = self._running.pop(record["path"])
+            if changed and (found := self._take_changes(state, record["name"], changed)):
+                record["compared"] = [consumed, next(self._comparisons)]
                 _store(record, found)
-        if ended:
-            # Workflow code sees the changes from the first outcome on, so a replay has to apply them first too.
-            ordered = sorted(outcomes.values(), key=lambda record: "error" in record if "changes" in record else 2)
-            for place, record in zip(outcomes, ordered, strict=True):
-                records[place] = record
-            self._forget_unused()
+        # Workflow code sees the changes from the first outcome on, so a fork that keeps an outcome must keep them too.
+        ordered = sorted(outcomes.values(), key=lambda record: "error" in record if "changes" in record else 2)
+        for place, record in zip(outcomes, ordered, strict=True):
+            records[place] = record
+        self._forget_unused()
 
-    def _changed(self, known: dict[int, tuple[Any, Path]]) -> list[tuple[Any, Contents, Contents]]:
-        snapshots = (self._snapshots[key] for key in known if key in self._snapshots and key not in self._lost)
-        compared = ((value, before, objects.contents_of(value)) for value, before in snapshots)
-        return [(value, before, now) for value, before, now in compared if not objects.is_unchanged(before, now)]
+    def _changed(self) -> dict[int, Contents]:
+        """Return the present contents of the changed objects by ID."""
+        return {
+            key: now
+            for key, before in self._snapshots.items()
+            if not objects.is_unchanged(before, now := objects.contents_of(self._objects[key]))
+        }
 
-    def _take_changes(self, state: Any, name: str) -> list[changes.Change]:
-        known = objects.reachable(state, self._snapshot)
-        if not (changed := self._changed(known)):
-            return []
-        paths = {key: path for key, (_, path) in known.items() if key not in self._lost}
+    def _take_changes(self, state: Any, name: str, pending: dict[int, Contents]) -> list[changes.Change]:
+        """Describe the ``pending`` contents that belong to a state, and make them its snapshot."""
+        paths = Paths(state, self._snapshot, self._objects.keys() - self._lost.keys())
+        changed = {key: pending.pop(key) for key in [*pending] if paths.get(key) is not None}
         encoder, found = Encoder(Classes(state, self._workflow_file), paths, self._snapshot), list[changes.Change]()
-        for value, before, now in changed:
-            found += changes.describe(value, before, now, encoder)
-            self._snapshots[id(value)] = value, now
+        for key, now in changed.items():
+            found += changes.describe(self._objects[key], self._snapshots[key], now, encoder)
+        self._snapshots |= changed
         for value, class_name in encoder.lost:
             self._lost[id(value)] = value
             _warn_once(
@@ -119,9 +148,22 @@ class StateTracker:
             )
         return found
 
+    def _check_library_objects(self) -> None:
+        for key, before in self._observed.items():
+            if library_objects.has_changed(before, self._snapshots):
+                kind = type(self._objects[key])
+                _warn_once(
+                    f"a {kind.__module__}.{kind.__qualname__} in the agent's dependencies or context "
+                    "changed during a step, and a replay will not restore a step's changes to it; keep the values "
+                    "that tools change in a dataclass, dict or list, and build the object from them"
+                )
+
     def _forget_unused(self) -> None:
-        used = objects.reachable(tuple(self._running.values()), self._snapshot)
-        self._snapshots = {key: self._snapshots[key] for key in used if key in self._snapshots}
+        used = self._objects = objects.reachable(tuple(self._running.values()), self._snapshot)
+        self._snapshots = {
+            key: self._snapshots[key] for key in used if key in self._snapshots and key not in self._lost
+        }
+        self._observed = {key: before for key, before in self._observed.items() if key in used}
 
     def apply(self, record: dict[str, Any]) -> None:
         """Apply the changes in a step's record, unless the step has made them in this execution."""

@@ -7,7 +7,7 @@ A JSON scalar stands for itself. Any other value is a list that starts with a ta
     ["list", item, …]           likewise for the other collections; the items of a mapping are pairs
     ["object", class, {…}]      also ["enum", class, value], ["url", class, text] and ["namedtuple", class, item, …]
     ["date", text]              likewise for the other types in `_TEXT_TYPES`
-    ["lost", class, class]      a value that has no JSON form, because of a part of the second class
+    ["lost", class, digest]     a value that has no JSON form, because of a part of that class
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ from zoneinfo import ZoneInfo
 
 from streammesh.errors import ConfigError
 from streammesh.runs.engine.step_state import objects
-from streammesh.runs.engine.step_state.objects import COLLECTIONS, Contents, Path
+from streammesh.runs.engine.step_state.digests import Incomparable, digest_of
+from streammesh.runs.engine.step_state.objects import COLLECTIONS, Contents, Paths
 from streammesh.wire.text_checks import is_text
 
 #: Keeps a record below the size limit of a value.
@@ -70,12 +71,8 @@ class NotPlainData(Exception):
 class Lost:
     """Takes the place of a value that could not be journaled, and raises if it is used."""
 
-    def __init__(self, class_name: str, cause: str) -> None:
-        self._class_name, self._cause = class_name, cause
-
-    def stands_for(self, value: object) -> bool:
-        """Return whether ``value`` has the class of the lost value."""
-        return type(value).__name__ == self._class_name
+    def __init__(self, cause: str, digest: str) -> None:
+        self._cause, self._digest = cause, digest
 
     def _refuse(self, *_: object) -> NoReturn:
         raise ConfigError(
@@ -92,6 +89,18 @@ class Lost:
     __hash__ = object.__hash__
 
 
+def _digest(value: Any, read: Callable[[Any], Contents | None]) -> str:
+    """Digest a value. A `Lost` has the digest of its original, and a value that holds a `Lost` has none."""
+
+    def read_part(part: Any) -> Contents | None:
+        if type(part) is Lost:
+            raise Incomparable
+        # A URL is journaled as text, so a replay does not keep its identity.
+        return None if _is_url(type(part)) else read(part)
+
+    return value._digest if type(value) is Lost else digest_of(value, read_part)
+
+
 class Classes:
     """Finds classes by name, among the loaded modules and the annotations of ``state``. Nothing is imported."""
 
@@ -102,6 +111,10 @@ class Classes:
     def is_data(self, kind: type) -> bool:
         """Return whether the instances of a class are plain data."""
         return objects.is_data(kind, self._workflow_file)
+
+    def data_in(self, value: Any) -> Contents | None:
+        """Return the contents of plain data, or None for any other object."""
+        return objects.contents_of(value) if self.is_data(type(value)) else None
 
     def name_of(self, kind: type) -> str:
         """Return the name under which `find` returns the class. Raises NotPlainData."""
@@ -127,11 +140,9 @@ class Classes:
 
     @cached_property
     def _annotated(self) -> set[type]:
-        known = objects.reachable(
-            self._state, lambda one: objects.contents_of(one) if self.is_data(type(one)) else None
-        )
-        pending: list[Any] = [type(value) for value, _ in known.values()]
-        pending += [value for value, _ in known.values() if issubclass(type(value), type) or typing.get_args(value)]
+        known = objects.reachable(self._state, lambda _, value: self.data_in(value)).values()
+        pending: list[Any] = [*{*map(type, known)}]
+        pending += [value for value in known if issubclass(type(value), type) or typing.get_args(value)]
         found = set[type]()
         while pending:
             hint = pending.pop()
@@ -148,12 +159,12 @@ def _is_url(kind: type) -> bool:
 
 
 class Encoder:
-    """Encodes the values of one step. ``paths`` has the objects that the state had before, by ID.
+    """Encodes the values of one step. ``paths`` has the objects that the state had before.
 
     ``read`` returns the snapshot of an object, if it has one. Another thread may be changing the object itself.
     """
 
-    def __init__(self, classes: Classes, paths: Mapping[int, Path], read: Callable[[Any], Contents | None]) -> None:
+    def __init__(self, classes: Classes, paths: Paths, read: Callable[[int, Any], Contents | None]) -> None:
         self._classes = classes
         self._paths = paths
         self._read = read
@@ -173,7 +184,14 @@ class Encoder:
                 self._numbers.popitem()
             cause = str(error) if isinstance(error, NotPlainData) and error.args else type(value).__name__
             self.lost.append((value, cause))
-            return ["lost", type(value).__name__, cause]
+            return ["lost", cause, _digest(value, self._classes.data_in)]
+
+    def former_digest(self, value: Any) -> str:
+        """Digest a value as it was before the step."""
+        return _digest(value, lambda part: self._contents(part) if self._classes.is_data(type(part)) else None)
+
+    def _contents(self, value: Any) -> Any:
+        return objects.contents_of(value) if (known := self._read(id(value), value)) is None else known
 
     def loses(self, value: Any) -> bool:
         """Return whether a value has no JSON form, and add it to `lost` if so."""
@@ -202,8 +220,8 @@ class Encoder:
             return [kind.__name__, *map(self._encoded, value)]
         if objects.is_tuple(kind):
             return ["namedtuple", self._classes.name_of(kind), *map(self._encoded, value)]
-        if id(value) in self._paths:
-            return ["at", *map(self._encoded, self._paths[id(value)])]
+        if (path := self._paths.get(id(value))) is not None:
+            return ["at", *map(self._encoded, path)]
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
         if not self._classes.is_data(kind):
@@ -213,7 +231,7 @@ class Encoder:
 
     def _new_object(self, value: Any) -> list[Any]:
         kind = type(value)
-        contents: Any = objects.contents_of(value) if (known := self._read(value)) is None else known
+        contents = self._contents(value)
         if kind not in COLLECTIONS.values():
             return ["object", self._classes.name_of(kind), {key: self._encoded(item) for key, item in contents.items()}]
         head: list[Any] = [kind.__name__]
@@ -243,8 +261,8 @@ class Decoder:
                 return objects.follow(self._state, map(self.value, path))
             case ["again", number]:
                 return self._created[number]
-            case ["lost", class_name, cause]:
-                return Lost(class_name, cause)
+            case ["lost", cause, digest]:
+                return Lost(cause, digest)
             case ["enum", name, value]:
                 return self._classes.find(name, lambda kind: issubclass(kind, Enum))(self.value(value))
             case ["url", name, text]:
@@ -268,6 +286,10 @@ class Decoder:
             case [tag, *items]:
                 return self._filled(COLLECTIONS[tag](), items)
         return encoded
+
+    def digest(self, value: Any) -> str:
+        """Digest a present or decoded value."""
+        return _digest(value, self._classes.data_in)
 
     def _filled(self, collection: Any, items: Iterable[Any]) -> Any:
         self._created.append(collection)
