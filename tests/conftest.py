@@ -295,6 +295,7 @@ async def serve(mesh: Mesh) -> AsyncIterator[Serve]:
 
     async def work(agent: Agent) -> None:
         async with Mesh.connect(mesh.url, namespace=mesh.namespace, patience=None) as connection:
+            connection.store.replays_every_step = mesh.store.replays_every_step
             await agent.serve(connection)
 
     async def start(agent: Agent) -> str:

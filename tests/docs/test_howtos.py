@@ -38,13 +38,21 @@ from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
 
 SMALLER = {"20000": "200", "19999": "199"}
+#: The example in testing-llm-agents.md runs both ways by itself.
+ADAPTER_GUIDES = [
+    "integrations/pydantic-ai",
+    "integrations/openai-agents",
+    "integrations/llm-recipes",
+    "integrations/langgraph",
+    "integrations/writing-an-adapter",
+    "operations/llm-runs",
+]
 
 
 class OneProcess:
     """Types lines into this process; the modules of the page are in its folder."""
 
-    def __init__(self, mesh: Mesh, port: int, replay_every_step: bool = False) -> None:
-        self._replay_every_step = replay_every_step
+    def __init__(self, mesh: Mesh, port: int) -> None:
         self._mesh = mesh
         self._port = port
         self._serving = ExitStack()
@@ -68,7 +76,7 @@ class OneProcess:
         agents = [copy(find_agent(told.app)) for _ in range(told.agents)]
         for agent in agents:
             agent.lease = 2.0
-        self._serving.enter_context(sync_working(self._mesh, *agents, replay_every_step=self._replay_every_step))
+        self._serving.enter_context(sync_working(self._mesh, *agents))
 
     def _serve_asgi(self, app: Any) -> None:
         server = uvicorn.Server(uvicorn.Config(app, port=self._port, log_level="warning"))
@@ -166,16 +174,19 @@ def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path,
 
 @pytest.mark.full
 @pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")
-@pytest.mark.parametrize("name", ["pydantic-ai", "openai-agents", "llm-recipes", "langgraph", "writing-an-adapter"])
+@pytest.mark.parametrize("name", ADAPTER_GUIDES)
 def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, folder, url, namespace, monkeypatch):
+    # This also reaches the meshes that a guide's own program connects.
+    always = property(lambda _: True, lambda *_: None)
+    monkeypatch.setattr("streammesh.store.store.Store.replays_every_step", always, raising=False)
     # One guide turns tracing off for the whole process.
     monkeypatch.setattr("agents.set_tracing_disabled", bool)
     import_module("agents").set_trace_processors([])
-    follow(Page(ROOT / "docs" / "integrations" / f"{name}.md"), folder, url, namespace, replay_every_step=True)
+    follow(Page(ROOT / "docs" / f"{name}.md"), folder, url, namespace)
     gc.collect()
 
 
-def follow(page: Page, folder: Path, url: str, namespace: str, *, replay_every_step: bool = False) -> None:
+def follow(page: Page, folder: Path, url: str, namespace: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     text = page.text
@@ -186,7 +197,7 @@ def follow(page: Page, folder: Path, url: str, namespace: str, *, replay_every_s
     known = set(sys.modules)
     try:
         with Mesh.connect(url, namespace=namespace) as mesh:
-            wrong = type_into(OneProcess(mesh, port, replay_every_step), typed(found))
+            wrong = type_into(OneProcess(mesh, port), typed(found))
     finally:
         for name in set(sys.modules) - known:
             if str(getattr(sys.modules[name], "__file__", "")).startswith(str(folder)):

@@ -41,7 +41,7 @@ async def test_open_run_survives_a_new_optional_parameter_and_changed_defaults(m
         assert (await finish(mesh, handle))["output"] == "ada 1 10 | paid"
 
 
-async def test_mismatch_in_a_mesh_tool_points_to_the_workflow(mesh, framework):
+async def test_mismatch_in_a_mesh_tool_points_to_the_workflow(mesh, replayed, framework):
     async def renamed(customer: str, page: int) -> None: ...
 
     renamed.__name__ = "list_orders"

@@ -318,7 +318,7 @@ async def test_llm_agent_used_as_a_tool_is_journaled_as_one_step(
 
 
 async def test_replay_does_not_export_tracing_spans_again(
-    kit: Any, sdk: Any, execute: Execute, caplog: pytest.LogCaptureFixture
+    kit: Any, sdk: Any, execute: Execute, replayed: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     exported: list[Any] = []
     exporter = type("Exporter", (), {"export": staticmethod(exported.extend)})()
@@ -335,7 +335,8 @@ async def test_replay_does_not_export_tracing_spans_again(
         sdk.set_trace_processors([])
         processor.shutdown()
     kinds = [item.span_data.type for item in exported if hasattr(item, "span_data")]
-    assert (kinds.count("response"), kinds.count("function")) == (2, 1)
+    # A replay does not resume the trace.
+    assert (kinds.count("response"), kinds.count("function")) == ((0, 0) if replayed else (2, 1))
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 

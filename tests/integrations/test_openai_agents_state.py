@@ -71,20 +71,24 @@ async def test_retry_policy_replaces_the_clients_retries_and_the_key_is_redacted
     assert "overloaded" not in f"{await handle.history()} {(await handle.head()).fields} {caplog.text}"
 
 
-async def test_attachment_is_digested_once_and_stays_out_of_the_journal(kit, sdk, mesh, serve, monkeypatch):
+async def test_attachment_is_digested_once_per_execution_and_stays_out_of_the_journal(
+    kit, sdk, mesh, serve, replayed, monkeypatch
+):
     hashed, host, image = [], Agent("host"), "data:image/png;base64," + "AAAA" * 50_000
     for module in ("integrations.llm.retry_keys", "runs.engine.call_digest"):
         monkeypatch.setattr(
-            f"streammesh.{module}.sha256", lambda text: hashed.append(len(text)) or hashlib.sha256(text)
+            f"streammesh.{module}.sha256", lambda text: hashed.append(hashed.pop() + len(text)) or hashlib.sha256(text)
         )
     provider = kit.Provider([*([kit.call("lookup", id, kind="none")] for id in "123"), [kit.say("done")]])
 
     @host.workflow("ticket")
     async def ticket(run):
+        hashed.append(0)
         prompt = [{"role": "user", "content": [{"type": "input_image", "image_url": image}]}]
         await kit.run_agent(run, sdk.Agent("a", tools=[kit.lookup]), prompt, run_config=provider.config)
 
     await serve(host)
     await finish(mesh, handle := await mesh.start("ticket"))
-    assert len(image) <= sum(hashed) < 1.2 * len(image)
+    assert len(image) <= max(hashed) < 1.2 * len(image)
+    assert (len(hashed) > 1) == replayed
     assert len(str(await handle.history())) < len(image) / 5

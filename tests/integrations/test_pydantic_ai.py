@@ -57,7 +57,7 @@ def test_the_conformance_suite_passes_without_skips() -> None:
     )
     summary = re.search(r"^(\d+) passed in ", done.stdout, re.MULTILINE)
     assert summary, done.stdout + done.stderr
-    assert int(summary[1]) >= 14
+    assert int(summary[1]) >= 28
 
 
 def test_importing_streammesh_does_not_import_llm_frameworks_or_django() -> None:

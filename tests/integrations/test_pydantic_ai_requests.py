@@ -83,7 +83,9 @@ async def test_each_http_request_has_a_permit_and_only_one_layer_retries(apps, m
 
 
 @pytest.mark.parametrize("case", ["fails", "streams", "falls back", "all fail", "sub-agent"])
-async def test_api_key_in_a_provider_error_is_neither_stored_nor_logged(apps, mesh, serve, provider, caplog, case):
+async def test_api_key_in_a_provider_error_is_neither_stored_nor_logged(
+    apps, mesh, serve, provider, caplog, replayed, case
+):
     from pydantic_ai.models.fallback import FallbackModel
 
     caplog.set_level(logging.DEBUG, "streammesh")

@@ -230,21 +230,25 @@ async def test_runs_that_share_a_concurrency_limiter_obey_it_and_all_finish(apps
     assert ((await llm.run("outside a workflow")).output, limiter.running_count) == ("done", 0)
 
 
-async def test_attachment_is_digested_once_and_stays_out_of_the_journal(apps, ai, mesh, serve, monkeypatch):
+async def test_attachment_is_digested_once_per_execution_and_stays_out_of_the_journal(
+    apps, ai, mesh, serve, replayed, monkeypatch
+):
     hashed, host, data = [], Agent("host"), b"%PDF" * 50_000
     for module in ("integrations.llm.retry_keys", "runs.engine.call_digest"):
         monkeypatch.setattr(
-            f"streammesh.{module}.sha256", lambda text: hashed.append(len(text)) or hashlib.sha256(text)
+            f"streammesh.{module}.sha256", lambda text: hashed.append(hashed.pop() + len(text)) or hashlib.sha256(text)
         )
     llm = apps.durable(apps.scripted(*[[("look", {})] * 2] * 3), ai.Tool(lambda: "", name="look"))
 
     @host.workflow("ticket")
     async def ticket(run):
+        hashed.append(0)
         await llm.run(["See the file.", ai.BinaryContent(data, media_type="application/pdf")])
 
     await serve(host)
     await finish(mesh, handle := await mesh.start("ticket"))
-    assert len(data) <= sum(hashed) < 1.2 * len(data)
+    assert len(data) <= max(hashed) < 1.2 * len(data)
+    assert (len(hashed) > 1) == replayed
     assert len(str(await handle.history())) < len(data) / 5
 
 
@@ -273,19 +277,20 @@ async def test_override_of_the_model_never_reaches_the_real_model(apps, ai, mesh
     assert (await llm.run("x")).output == "hello"
 
 
-def test_override_reaches_the_worker_of_a_synchronous_test(apps, url, namespace):
+@pytest.mark.parametrize("replayed", [False, True], ids=["live", "replayed"])
+def test_override_reaches_the_worker_of_a_synchronous_test(apps, url, namespace, replayed):
     from streammesh.sync import Mesh
 
     llm = apps.durable("openai:never-called")
     with (
         Mesh.connect(url, namespace=namespace) as mesh,
-        sync_working(mesh, apps.hosting(llm), replay_every_step=True),
+        sync_working(mesh, apps.hosting(llm), replay_every_step=replayed),
         llm.override(model=apps.scripted()),
     ):
         assert mesh.start("ticket").result(60) == "hello"
 
 
-async def test_override_in_another_task_does_not_reach_a_production_worker(apps, mesh, serve):
+async def test_override_in_another_task_does_not_reach_a_production_worker(apps, mesh, serve, replayed):
     llm = apps.durable(apps.scripted())
     await serve(apps.hosting(llm))
     with llm.override(model="test"):
@@ -300,7 +305,7 @@ async def test_failure_points_to_the_application_and_not_into_the_framework(apps
     assert any(value.startswith(f"{apps.__file__}:") for value in (await handle.head()).fields.values())
 
 
-async def test_change_that_the_framework_guards_with_a_patch_skips_runs_that_have_passed_it(apps, ai, mesh):
+async def test_change_that_the_framework_guards_with_a_patch_skips_runs_that_have_passed_it(apps, ai, mesh, replayed):
     from pydantic_ai.durable_exec._patches import replay_patched
 
     answers = {}

@@ -1,4 +1,4 @@
-"""The journal reader agrees with the installed frameworks about what a model said and used."""
+"""The journal reader agrees with the installed frameworks about what a model answered and used."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from streammesh.inspection.conversation import conversation
 from streammesh.inspection.run_history import RunHistory
 from tests.support.serving import Serve
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("dropped_runs")]
 
 
-async def test_usage_and_replies_match_both_frameworks(mesh: Mesh, serve: Serve) -> None:
+async def test_usage_and_replies_match_both_frameworks(mesh: Mesh, serve: Serve, replayed: bool) -> None:
     import pydantic_ai
 
     from streammesh.integrations.openai_agents import run_agent
@@ -39,5 +39,5 @@ async def test_usage_and_replies_match_both_frameworks(mesh: Mesh, serve: Serve)
     handle = await mesh.start("ticket")
     assert TokenUsage(*await handle.result(60)) == await handle.usage()
     steps = conversation(await RunHistory(mesh.store, mesh.keys).read(handle.id))
-    said = [step.reply.summary if step.reply else step.output for step in steps]
-    assert said == ["calls track", "shipped", "shipped", "calls lookup", None, "done"]
+    outputs = [step.reply.summary if step.reply else step.output for step in steps]
+    assert outputs == ["calls track", "shipped", "shipped", "calls lookup", None, "done"]

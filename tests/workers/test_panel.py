@@ -36,8 +36,9 @@ def _collect_streams() -> Iterator[None]:
     gc.collect()
 
 
-@pytest.fixture
-async def _panel(serve: Serve) -> None:
+@pytest.fixture(params=[False, True], ids=["live", "replayed"])
+async def _panel(request: pytest.FixtureRequest, mesh: Mesh, serve: Serve) -> None:
+    mesh.store.replays_every_step = request.param
     await serve(panel.create_agent(scripted_model.MODEL))
 
 
