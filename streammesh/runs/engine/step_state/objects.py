@@ -49,7 +49,7 @@ def is_data(kind: type, workflow_file: str) -> bool:
 
 @lru_cache(1024)
 def is_tracked(kind: type, workflow_file: str) -> bool:
-    """Return whether changes to instances are journaled. That includes Django models and the application's subclasses."""
+    """Return whether changes to instances are journaled, as for Django models and the application's subclasses."""
     if is_data(kind, workflow_file) or _inherits(kind, _DJANGO_MODELS):
         return True
     is_value = issubclass(kind, Enum | type | tuple | frozenset | str | bytes | int | float)
