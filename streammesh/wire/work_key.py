@@ -32,17 +32,22 @@ _OUTSIDE = (
 
 
 class WorkAttempt:
-    """One attempt of a task or local step. Its threads and asyncio tasks share this object."""
+    """One attempt of a task or local step. Its threads and asyncio tasks share this object.
 
-    __slots__ = ("identity", "problem", "transactions")
+    Every task creates one and few use it, so there is no ``__init__``, and the properties work on demand.
+    """
 
-    def __init__(self, identity: tuple[object, ...]) -> None:
-        #: Strings and integers. Most work never asks for its key, so they are hashed on demand.
-        self.identity = identity
-        #: Why the key must not be used, or ''.
-        self.problem = ""
-        #: The names of the transaction functions that this attempt has called.
-        self.transactions: set[str] = set()
+    #: The strings and integers that identify the work. The creator sets them.
+    identity: tuple[object, ...]
+    #: Why the key must not be used, or ''.
+    problem = ""
+
+    @property
+    def transactions(self) -> set[str]:
+        """The names of the transaction functions that this attempt has called."""
+        # Unlike `cached_property`, this gives concurrent threads the same set.
+        names: set[str] = vars(self).setdefault("_transactions", set())
+        return names
 
     @property
     def key(self) -> str:

@@ -440,7 +440,8 @@ class LocalSteps:
 
     def _new_attempt(self, start: StepStart) -> WorkAttempt:
         run, step = self._cursor.start, identity_of(start.name, start.fields)
-        attempt = WorkAttempt((self._namespace, "step", self._id, run.life, run.generation, *step))
+        attempt = WorkAttempt()
+        attempt.identity = self._namespace, "step", self._id, run.life, run.generation, *step
         if "keyless" in start.fields:
             attempt.problem = keyless_reason(self._id, start.fields)
         return attempt

@@ -27,6 +27,7 @@ class AttemptServices:
     """Shared by all task attempts of one agent."""
 
     mesh: Mesh
+    namespace: str
     agent_id: str
     handlers: Mapping[str, Handler]
     #: By isolation, plus "batch".

@@ -70,6 +70,7 @@ class TaskExecutor:
         hooks, tracing = around.thread_hooks, mesh.spans is not None
         self._services = AttemptServices(
             mesh=mesh,
+            namespace=mesh.namespace,
             agent_id=me,
             handlers=handlers,
             runners={
