@@ -23,10 +23,11 @@ COLLECTIONS: dict[str, type] = {
 MAX_SEARCHED_ITEMS = 100
 #: Library classes whose attributes are their whole state. They are named, so that nothing has to be imported.
 _LIBRARY_DATA = ("argparse.Namespace", "collections.ChainMap", "collections.UserDict", "collections.UserList")
-_DJANGO_MODELS = ("django.db.models.base.Model", "django.db.models.base.ModelState")
+_DJANGO_STATE = "django.db.models.base.ModelState"
+_DJANGO_MODELS = ("django.db.models.base.Model", _DJANGO_STATE)
 _DJANGO_FILES = ("django.db.models.fields.files.FieldFile",)
 #: The results of queries, which Django repeats, and the clear text that `set_password` keeps.
-_DJANGO_TRANSIENT = ("fields_cache", "_prefetched_objects_cache", "_password")
+_DJANGO_TRANSIENT = ("_prefetched_objects_cache", "_password")
 
 #: The keys, indexes and attribute names that lead from the state to an object.
 Path = tuple[Any, ...]
@@ -92,11 +93,14 @@ def contents_of(value: Any) -> Contents:
     state: Any = object.__getstate__(value) if kind is not SimpleNamespace else vars(value)
     attributes, slots = state if isinstance(state, tuple) else (state, None)
     contents = {**(attributes or {}), **(slots or {})}
-    return _model_contents(contents) if _inherits(kind, _DJANGO_MODELS) else contents
+    return _model_contents(kind, contents) if _inherits(kind, _DJANGO_MODELS) else contents
 
 
-def _model_contents(attributes: dict[str, Any]) -> dict[str, Any]:
-    """Reading a file field of a Django model replaces the file's name with an object, which is not a change."""
+def _model_contents(kind: type, attributes: dict[str, Any]) -> dict[str, Any]:
+    """Return the attributes of a Django model or its ``_state``, without the caches that reading the model fills."""
+    if _name_of(kind) == _DJANGO_STATE:
+        return {name: value for name, value in attributes.items() if name in ("adding", "db")}
+    # Reading a file field replaces the file's name with an object.
     return {
         name: value.name if _inherits(cast(type, type(value)), _DJANGO_FILES) and value._committed else value
         for name, value in attributes.items()
