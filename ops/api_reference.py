@@ -45,6 +45,7 @@ SUBJECTS = {
         ),
     ),
     "sync.md": ("Synchronous client", "sync.Mesh sync.*"),
+    "sql.md": ("SQL databases", "sql.*"),
     "testing.md": ("Testing", "testing.*"),
     "gateway.md": ("Gateway and console", "gateway.* gateway.push.push_agent web.*"),
     "integrations.md": (
@@ -53,13 +54,13 @@ SUBJECTS = {
     ),
 }
 #: The modules that users import from. Entries from other modules are reached through an attribute or an argument.
-PUBLIC_MODULE = re.compile(r"streammesh(\.(sync|testing|web|gateway|gateway\.push|integrations\.\w+))?")
+PUBLIC_MODULE = re.compile(r"streammesh(\.(sql|sync|testing|web|gateway|gateway\.push|integrations\.\w+))?")
 #: Exported names that errors.md describes.
 ERRORS = {"errors", "MeshError"}
 #: Classes that users instantiate, so that their constructor is shown.
 INSTANTIATED = {
     *("Agent", "Bid", "Defer", "Refusal", "Refuse", "Reject", "Retry", "Throttled", "Veto"),
-    *("Gateway", "MeshDurability"),
+    *("Database", "Gateway", "MeshDurability"),
 }
 INTERNAL_FIELDS = {"beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
 INTERNAL_METHODS = {"await_end", "encloses", "make", "of", "through"}

@@ -15,6 +15,7 @@ import re
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -30,7 +31,8 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
-from streammesh.errors import BoundaryError, InvalidName, MeshError, PayloadError, TaskNotFound
+from streammesh.errors import BoundaryError, ConfigError, InvalidName, MeshError, PayloadError, TaskNotFound
+from streammesh.sql import Database, PendingMessage
 from streammesh.sync import Mesh as SyncMesh
 
 if django.VERSION >= (6, 0):
@@ -47,7 +49,16 @@ else:
 __all__ = ["Backend", "create_agent"]
 
 _log = logging.getLogger("streammesh.agent")
-_OPTIONS = ("URL", "NAMESPACE", "RETRIES", "RETENTION", "IMPORTS", "UNKNOWN_TASK_TIMEOUT")
+_OPTIONS = (
+    "URL",
+    "NAMESPACE",
+    "RETRIES",
+    "RETENTION",
+    "IMPORTS",
+    "UNKNOWN_TASK_TIMEOUT",
+    "DATABASE",
+    "MARKER_RETENTION",
+)
 #: Leaves room for several processes within PostgreSQL's default of 100 connections.
 _DEFAULT_SLOTS = 8
 _MAX_REOFFER_DELAY_S = 30.0
@@ -78,8 +89,9 @@ _declared: dict[str, Any] = {}
 class Backend(BaseTaskBackend):  # type: ignore[misc]
     """Stores Django tasks in a mesh. Each queue is a capability.
 
-    ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION``, ``IMPORTS`` and ``UNKNOWN_TASK_TIMEOUT``.
-    Raises ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is empty.
+    ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION``, ``IMPORTS``, ``UNKNOWN_TASK_TIMEOUT``,
+    ``DATABASE`` and ``MARKER_RETENTION``. Raises ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is
+    empty.
     """
 
     supports_defer = True
@@ -99,6 +111,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         prefix = "django" if alias == "default" else f"django.{alias}"
         #: Queue name -> capability name.
         self.capabilities = {queue: f"{prefix}.{queue}" for queue in sorted(self.queues)}
+        self._database = _database_of(self)
 
     @property
     def _mesh(self) -> SyncMesh:
@@ -121,34 +134,30 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             "run_after": run_after and run_after.isoformat(),
             "enqueued_at": _aware(timezone.now()).isoformat(),
         }
-        handle = self._mesh.enqueue(
-            self.capabilities[task.queue_name],
-            payload,
-            at=run_after,
-            priority="high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
-        )
-        result = _task_result(task, handle.id, payload)
+        capability = self.capabilities[task.queue_name]
+        options: dict[str, Any] = {
+            "at": run_after,
+            "priority": "high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
+        }
+        if self._database:
+            id = self._database.outbox().enqueue(capability, payload, **options)
+        else:
+            id = self._mesh.enqueue(capability, payload, **options).id
+        result = _task_result(task, id, payload)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> Any:
         """Return the current ``TaskResult``. Raises ``TaskResultDoesNotExist``."""
         try:
+            # A task moves from the outbox to Redis, so a search in this order cannot miss it.
+            if self._database and (message := self._database.outbox().pending(result_id)):
+                return _pending_result(self._task_of(result_id, message.name, message.payload), result_id, message)
             record = self._mesh.task(result_id).record()
         except (TaskNotFound, InvalidName):
             raise TaskResultDoesNotExist(result_id) from None
-        queue = next((queue for queue, name in self.capabilities.items() if name == record.capability), None)
-        if queue is None:
-            raise TaskResultDoesNotExist(
-                f"task {result_id} does not belong to any queue of the backend {self.alias!r}; get the result from the "
-                "backend that enqueued the task"
-            )
-        _import_tasks(self)
         payload = record.payload
-        try:
-            task = _find_task(payload, self.alias, queue)
-        except LookupError as error:
-            raise TaskResultDoesNotExist(f"{result_id}: {error}") from None
+        task = self._task_of(result_id, record.capability, payload)
         result = _task_result(
             task,
             result_id,
@@ -161,6 +170,19 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             worker_ids=_worker_ids(record.agent, record.attempt),
         )
         return _with_return_value(result, record.result)
+
+    def _task_of(self, result_id: str, capability: str, payload: Any) -> Any:
+        queue = next((queue for queue, name in self.capabilities.items() if name == capability), None)
+        if queue is None:
+            raise TaskResultDoesNotExist(
+                f"task {result_id} does not belong to any queue of the backend {self.alias!r}; get the result from the "
+                "backend that enqueued the task"
+            )
+        _import_tasks(self)
+        try:
+            return _find_task(payload, self.alias, queue)
+        except LookupError as error:
+            raise TaskResultDoesNotExist(f"{result_id}: {error}") from None
 
 
 def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:
@@ -203,6 +225,8 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
                 _log.warning("DATABASES[%r] %s", alias, problem)
         yield
 
+    for backend in _relaying_backends(backends, served):
+        agent.lifespan(_relay_of(backend))
     return agent
 
 
@@ -212,6 +236,52 @@ def __getattr__(name: str) -> Agent:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     agent = globals()["agent"] = create_agent()
     return agent
+
+
+def _database_of(backend: Backend) -> Database | None:
+    """Return the database that holds the backend's outbox, or None if the backend enqueues directly."""
+    where, alias = f"TASKS[{backend.alias!r}]['OPTIONS']", backend.options.get("DATABASE")
+    if alias is None:
+        return None
+    if alias not in list(connections):
+        raise ImproperlyConfigured(
+            f"{where}: invalid DATABASE; expected an alias from settings.DATABASES, which has: {list(connections)}"
+        )
+    retention = backend.options.get("MARKER_RETENTION")
+    try:
+        return Database(connections[alias], **({} if retention is None else {"retention": retention}))
+    except ConfigError as error:
+        raise ImproperlyConfigured(f"{where}: check DATABASE and MARKER_RETENTION: {error}") from None
+
+
+def _relaying_backends(backends: Sequence[Backend], served: Sequence[Backend]) -> list[Backend]:
+    """Return one backend for each database whose outbox the agent relays. A relay sends the rows of all backends."""
+    by_database = {backend.options["DATABASE"]: backend for backend in served if backend.options.get("DATABASE")}
+    for backend in backends:
+        other = by_database.get(backend.options.get("DATABASE"), backend)
+        for option in ("URL", "NAMESPACE", "MARKER_RETENTION"):
+            if backend.options.get(option) != other.options.get(option):
+                raise ImproperlyConfigured(
+                    f"TASKS[{backend.alias!r}] and TASKS[{other.alias!r}] share the outbox of one DATABASE, so they "
+                    f"need the same {option}"
+                )
+    return list(by_database.values())
+
+
+def _relay_of(backend: Backend) -> Callable[[Mesh], AsyncIterator[None]]:
+    database = _database_of(backend)
+    assert database is not None
+
+    async def relay(mesh: Mesh) -> AsyncIterator[None]:
+        if (namespace := backend.options.get("NAMESPACE")) not in (None, mesh.namespace):
+            raise ConfigError(
+                f"the agent would move the outbox of TASKS[{backend.alias!r}] to the wrong mesh, {mesh.namespace!r}; "
+                f"pass --namespace {namespace}"
+            )
+        async with asynccontextmanager(database.relay)(mesh):
+            yield
+
+    return relay
 
 
 def _close_connections(work: Work) -> Iterator[None]:
@@ -409,6 +479,13 @@ def _task_result(task: Any, id: str, payload: Mapping[str, Any], **progress: Any
         enqueued_at=_time(payload.get("enqueued_at")),
         **not_started | progress,
     )
+
+
+def _pending_result(task: Any, id: str, message: PendingMessage) -> Any:
+    if message.error is None:
+        return _task_result(task, id, message.payload)
+    error = base.TaskError(exception_class_path="streammesh.errors.MeshError", traceback=message.error)
+    return _task_result(task, id, message.payload, status=base.TaskResultStatus.FAILED, errors=[error])
 
 
 def _with_return_value(result: Any, value: Any) -> Any:

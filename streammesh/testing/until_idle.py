@@ -207,6 +207,8 @@ async def _fire_everything(mesh: Mesh, timers: bool) -> int:
 
 async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
+    # Work moves from an outbox to a stream, so look in that order.
+    outside = [await backlog() for backlog in [*mesh.store.outside_backlogs]]
     keys = mesh.keys
     capabilities = await mesh.registry.capabilities()
     streams = {
@@ -229,7 +231,7 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     names = [name for agent in agents for name in agent.handlers if not capabilities.get(name, {}).get("paused")]
     queues = (await mesh.limits.lines(names)).items()
     pending += [f"{count} of {name} waiting for its limits" for name, (count, _) in queues if count]
-    return pending
+    return [*pending, *filter(None, outside)]
 
 
 async def _states(mesh: Mesh) -> Counter[str]:

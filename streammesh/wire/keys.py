@@ -160,14 +160,7 @@ class Keys:
 
     def shard_of(self, id: str) -> int:
         """Return the shard that holds the task, run, vote or auction ``id``."""
-        if self.shards == 1:
-            return 0
-        id = id.removeprefix("run ").removeprefix("auction ").removeprefix("vote ").removeprefix("update ")
-        raw = _RAW_ID.match(id)
-        if raw:
-            return int(raw[1] or 0) % self.shards
-        # IDs within a run start with the run ID and a separator, so they map to the run's shard.
-        return crc32(_ID_SEPARATOR.split(id, maxsplit=1)[0].encode()) % self.shards
+        return 0 if self.shards == 1 else shard_hash(id) % self.shards
 
     def new_id(self, shard: int = 0) -> str:
         """Generate a task ID that maps to ``shard``."""
@@ -456,3 +449,12 @@ def _shard_zero_prefix(shards: int) -> str:
     """Return an ID prefix that maps to shard 0: `work`, with a numeric suffix if necessary."""
     prefixes = (f"work{n or ''}" for n in count())
     return next(prefix for prefix in prefixes if crc32(prefix.encode()) % shards == 0)
+
+
+def shard_hash(id: str) -> int:
+    """Return the number whose remainder, for a mesh's number of shards, is the shard of ``id``."""
+    id = id.removeprefix("run ").removeprefix("auction ").removeprefix("vote ").removeprefix("update ")
+    if raw := _RAW_ID.match(id):
+        return int(raw[1] or 0)
+    # IDs within a run start with the run ID and a separator, so they map to the run's shard.
+    return crc32(_ID_SEPARATOR.split(id, maxsplit=1)[0].encode())

@@ -23,7 +23,7 @@ GROUPS = {
     "Tasks": ("tasks scheduling limits",),
     "Collaboration": ("gossip messaging", "voting", "auctions routing"),
     "Workflows": ("runs",),
-    "Client": ("inspection erasure", "client", "sync"),
+    "Client": ("inspection erasure", "client", "sync sql"),
     "Worker": ("handlers", "isolation", "rq", "agent"),
     # Only these packages may import from the top-level `streammesh`, which is `__init__`.
     "Entry points": ("__init__", "web integrations", "gateway", "testing cli", "__main__"),
@@ -71,6 +71,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
+        **{name: f"sql.drivers.{name}" for name in ("sqlalchemy", "psycopg", "django")},
         "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()
 }
@@ -229,7 +230,7 @@ def adapters_use_only_public_names(root: Path) -> list[str]:
         tree = parsed(path.read_text())
         for line, target in imports(tree):
             ours = target.partition(".")[0] == "streammesh"
-            in_public_module = target.rpartition(".")[0] in ("streammesh.errors", "streammesh.sync")
+            in_public_module = target.rpartition(".")[0] in ("streammesh.errors", "streammesh.sql", "streammesh.sync")
             if ours and not (target in public or in_public_module or target.startswith("streammesh.integrations.")):
                 violations.append(f"{name}:{line}: {target} is not public")
         violations += [
@@ -431,7 +432,7 @@ MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
 #: The modules that users may import from. All other modules may change.
 PUBLIC_MODULES = (
-    *("streammesh.gateway", "streammesh.gateway.push"),
+    *("streammesh.gateway", "streammesh.gateway.push", "streammesh.sql"),
     *("streammesh", "streammesh.errors", "streammesh.sync", "streammesh.testing", "streammesh.web"),
     *(f"streammesh.integrations.{name}" for name in ADAPTERS),
 )

@@ -34,6 +34,7 @@ from streammesh.sync import Mesh
 MODULES = (
     "streammesh",
     "streammesh.errors",
+    "streammesh.sql",
     "streammesh.sync",
     "streammesh.testing",
     "streammesh.web",

@@ -14,6 +14,7 @@ from streammesh import Reject, Retry
 
 task = import_module(os.environ["SHOP_FRAMEWORK"]).task
 connections = []
+callbacks = []
 gate = threading.Semaphore(0)
 
 
@@ -111,3 +112,11 @@ if not os.environ.get("SHOP_OLD_RELEASE"):
     @task
     def export():
         return "exported"
+
+
+@task(takes_context=True)
+def call_back_then_fail_once(context):
+    for callback in callbacks:
+        callback()
+    if context.attempt == 1:
+        raise OutOfStock

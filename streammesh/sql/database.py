@@ -1,0 +1,133 @@
+"""The public entry point for an application's SQL database."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine
+from datetime import timedelta
+from functools import partial
+from pathlib import PurePath
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+
+from streammesh.client.mesh import Mesh
+from streammesh.errors import ConfigError
+from streammesh.sql.drivers.selection import driver_for
+from streammesh.sql.outbox import TransactionalOutbox
+from streammesh.sql.relay import OutboxRelay
+from streammesh.sql.statements import Statements
+from streammesh.sql.transactions import exactly_once
+from streammesh.wire.names import check_id
+from streammesh.wire.option_checks import seconds
+
+
+class _AnyConnection(Protocol):
+    def commit(self) -> Any: ...
+
+
+class _BlockingConnection(Protocol):
+    def commit(self) -> None: ...
+
+
+class _AsyncConnection(Protocol):
+    async def commit(self) -> None: ...
+
+
+P = ParamSpec("P")
+R = TypeVar("R")
+C = TypeVar("C", bound=_AnyConnection)
+
+
+class _TransactionDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[Concatenate[C, P], R], /) -> Callable[P, R]: ...
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Callable[P, R]: ...
+
+
+class Database:
+    """An application's PostgreSQL or SQLite database. Creating this object opens no connection.
+
+    - ``source``: A SQLAlchemy engine or sessionmaker, a psycopg pool, a ``postgresql://`` URL for psycopg, or Django's
+      ``connection``. Engines, sessionmakers and pools may be async.
+    - ``retention``: The age at which `relay` deletes the marker of a `transaction`, in seconds or as a timedelta.
+      A retry after that time repeats the write.
+    - ``name``: The outbox's name in logs, metrics and ``doctor``. The default is the database's name.
+
+    Raises `ConfigError` for any other source or kind of database.
+    """
+
+    def __init__(
+        self, source: Any, *, retention: float | timedelta = timedelta(days=30), name: str | None = None
+    ) -> None:
+        self._driver = driver_for(source)
+        self._statements = Statements(self._driver.dialect)
+        self._retention = seconds(retention, "retention", least=1)
+        self._name = (PurePath(self._driver.database).name or "default") if name is None else check_id(name, "name")
+
+    def create_tables(self) -> Any:
+        """Create the tables ``streammesh_outbox`` and ``streammesh_done``, unless they exist.
+
+        Await the call if the source is async. Several processes may call it concurrently.
+        """
+        if not self._driver.supports_blocking:
+            return self._create_tables_async()
+        with self._driver.begin() as connection:
+            if not self._driver.execute(connection, self._statements.tables_exist).rows[0][0]:
+                for statement in self._statements.create_tables:
+                    self._driver.execute(connection, statement)
+        return None
+
+    async def _create_tables_async(self) -> None:
+        async with self._driver.begin_async() as connection:
+            if not (await self._driver.execute(connection, self._statements.tables_exist)).rows[0][0]:
+                for statement in self._statements.create_tables:
+                    await self._driver.execute(connection, statement)
+
+    @overload
+    def outbox(self, tx: _BlockingConnection | None = None) -> TransactionalOutbox[str]: ...
+    @overload
+    def outbox(self, tx: _AsyncConnection) -> TransactionalOutbox[Coroutine[Any, Any, str]]: ...
+    def outbox(self, tx: Any = None) -> TransactionalOutbox[Any]:
+        """Return the outbox of the transaction on ``tx``.
+
+        ``tx`` is a SQLAlchemy session or connection, or a psycopg connection. With Django, omit it.
+        """
+        return TransactionalOutbox(self._driver.current_connection() if tx is None else tx, self._statements)
+
+    async def relay(self, mesh: Mesh) -> AsyncIterator[None]:
+        """Move the outbox to ``mesh`` while an agent runs. Register it with ``agent.lifespan(db.relay)``.
+
+        Any number of agents may run the relay, but all must belong to one mesh. The relay waits through outages of
+        the database and of Redis. Raises `ConfigError` for an in-memory SQLite database.
+        """
+        file = self._driver.database
+        if not self._statements.postgres and (not file or ":memory:" in file or "mode=memory" in file):
+            raise ConfigError("the relay needs a separate connection, so it cannot use in-memory SQLite; use a file")
+        async with OutboxRelay(mesh, self._driver, self._statements, self._name, self._retention).running():
+            yield
+
+    @overload
+    def transaction(self, function: Callable[Concatenate[C, P], R], /) -> Callable[P, R]: ...
+    @overload
+    def transaction(self, function: Callable[P, R], /) -> Callable[P, R]: ...
+    @overload
+    def transaction(self, /, *, name: str) -> _TransactionDecorator: ...
+    def transaction(self, function: Any = None, /, *, name: str | None = None) -> Any:
+        """Decorate a function so that it runs in a transaction that commits once for each task or step.
+
+        The function receives a SQLAlchemy session or a psycopg connection as its first argument, which callers omit.
+        With Django, it receives nothing and runs in ``atomic``. Its result is stored as JSON and deserialized by the
+        return annotation. A later attempt returns that result without calling the function. Failures are not stored.
+        Outside a task or step, every call commits.
+
+        ``name`` identifies the function within a task or step. The default is its ``__qualname__``. If you rename the
+        function while work is open, pass its old name.
+
+        A call raises `ConfigError` in workflow code, in a batch handler, inside another transaction function, and if
+        the same attempt has already called the function successfully.
+        """
+        name = None if name is None else check_id(name, "transaction name")
+        decorate = partial(exactly_once, name=name, driver=self._driver, statements=self._statements)
+        return decorate if function is None else decorate(function)
+
+    def __repr__(self) -> str:
+        return f"Database({self._name!r})"

@@ -1,0 +1,73 @@
+"""Classifies and describes the errors of database libraries, without importing those libraries."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from streammesh.wire.error_text import message_of
+
+#: The note on an error that must not cause a retry of the transaction.
+AFTER_COMMIT = "an on_commit callback raised this error after the transaction had committed"
+
+_LIBRARIES = ("sqlalchemy", "django.db", "psycopg", "asyncpg", "sqlite3")
+#: The connection errors that psycopg detects itself. They have no SQLSTATE.
+_CLIENT_ERRORS = ("OperationalError", "ConnectionTimeout")
+_SQLITE_BUSY = 5
+_MISSING_TABLE_FIX = "create the tables of streammesh.sql with a migration, or call db.create_tables()"
+
+
+def is_conflict(error: BaseException) -> bool:
+    """Return whether a concurrent transaction caused the error: a serialization failure, a deadlock or a busy file."""
+    return any(
+        _sqlstate(layer) in ("40001", "40P01") or getattr(layer, "sqlite_errorcode", 0) & 0xFF == _SQLITE_BUSY
+        for layer in _layers(error)
+    )
+
+
+def is_disconnect(error: BaseException) -> bool:
+    """Return whether the connection to PostgreSQL was lost or could not be opened."""
+    return any(
+        getattr(layer, "connection_invalidated", False)
+        or _sqlstate(layer).startswith(("08", "57P0", "53300"))
+        or (type(layer).__module__.startswith("psycopg") and type(layer).__name__ in _CLIENT_ERRORS)
+        for layer in _layers(error)
+    )
+
+
+def describe(error: BaseException) -> str:
+    """Describe an error in one line. Wrappers and further lines are omitted, because they can quote a payload."""
+    innermost = [error, *_layers(error)][-1]
+    first_line = message_of(innermost).partition("\n")[0]
+    return f"{type(innermost).__name__}: {first_line}" + (f"; {_MISSING_TABLE_FIX}" if _lacks_table(error) else "")
+
+
+@contextmanager
+def explain_missing_table() -> Iterator[None]:
+    """Add the fix to a database's error about a missing streammesh table."""
+    try:
+        yield
+    except Exception as error:
+        if _lacks_table(error) and _MISSING_TABLE_FIX not in getattr(error, "__notes__", ()):
+            error.add_note(_MISSING_TABLE_FIX)
+        raise
+
+
+def _lacks_table(error: BaseException) -> bool:
+    return any(
+        (_sqlstate(layer) == "42P01" or "no such table" in str(layer))
+        and re.search("streammesh_(outbox|done)", str(layer))
+        for layer in _layers(error)
+    )
+
+
+def _layers(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield a library's error and the errors that it wraps. An error that the application raised has no layers."""
+    while error is not None and type(error).__module__.startswith(_LIBRARIES):
+        yield error
+        error = error.__cause__
+
+
+def _sqlstate(error: BaseException) -> str:
+    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")

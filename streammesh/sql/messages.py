@@ -1,0 +1,135 @@
+"""The stored format of outbox messages. Building a message checks everything that can be known without Redis."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from streammesh.errors import InvalidPayload
+from streammesh.runtime.trace_context import export_trace
+from streammesh.serialization import codec
+from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
+from streammesh.wire.limit_options import check_key, gate_pairs
+from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
+from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
+from streammesh.wire.text_checks import check_text
+from streammesh.wire.times import moment, when
+
+FORMAT = 1
+_COMMON_OPTIONS = ("id", "delay", "at", "deadline", "headers", "key")
+OPTIONS = {"enqueue": (*_COMMON_OPTIONS, "priority", "cost"), "start": (*_COMMON_OPTIONS, "version", "retention")}
+#: The largest payload, plus room for the headers and the trace context.
+_MAX_BYTES = codec.MAX_VALUE_BYTES + codec.MAX_BYTES
+
+
+@dataclass(frozen=True)
+class OutboxMessage:
+    """A call of `Mesh.enqueue`, `Mesh.start` or `RunHandle.signal`. The only option of a signal is its ``run``."""
+
+    id: str
+    verb: str
+    name: str
+    payload: Any
+    options: dict[str, Any]
+    trace: dict[str, str] = field(default_factory=dict)
+    #: Identifies the row. A task that is sent again after its record has expired thus keeps its idempotency key.
+    origin: str = field(default_factory=new_id)
+
+    @staticmethod
+    def for_call(verb: str, name: str, payload: Mapping[str, Any], options: Mapping[str, Any]) -> OutboxMessage:
+        """Build the message for a task or a run. Raises the errors of `Mesh` for an invalid argument."""
+        is_task = verb == "enqueue"
+        name = check_name(name, "capability" if is_task else "workflow")
+        checked, id = _checked_options(options), options.get("id")
+        if id is not None:
+            id = check_id(id, "task id") if is_task else check_run_id(id)
+        elif "key" in checked:
+            id = id_in_first_shard() if is_task else id_in_shard_of(checked["key"])
+        payload = _as_json(codec.fields_of(payload), "payload" if is_task else "input of the run")
+        # No span can be open unless the application has imported OpenTelemetry.
+        trace = export_trace() if "opentelemetry.trace" in sys.modules else {}
+        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace)
+
+    @staticmethod
+    def for_signal(run: str, name: str, payload: Any, id: str) -> OutboxMessage:
+        """Build the message for a signal. Raises the errors of `RunHandle.signal` for an invalid argument."""
+        id = new_id() if id == "" else check_id(id, "signal id")
+        name = check_text(name, "the name of a signal")
+        return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), {"run": known_id(run, "run id")})
+
+    def encode(self) -> str:
+        """Return the JSON for the ``message`` column. It starts with `prefix_of` the ID."""
+        fields = {"v": FORMAT, **vars(self)}
+        if not self.trace:
+            del fields["trace"]
+        return codec.encode(fields, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1).decode()
+
+    @staticmethod
+    def decode(text: str) -> OutboxMessage:
+        """Parse and check a stored message, which an operator may have edited. Raises MeshError."""
+        stored = codec.decode_object(text, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1)
+        if stored.get("v") != FORMAT:
+            raise InvalidPayload(
+                f"the outbox message has format {stored.get('v')!r:.20}, but this relay reads format {FORMAT}; "
+                "upgrade streammesh on the agents"
+            )
+        try:
+            verb, options = stored["verb"], dict(stored["options"])
+            if verb != "signal":
+                known_only(options, OPTIONS[verb], "the outbox")
+                times = {name: datetime.fromisoformat(options[name]) for name in options.keys() & {"at", "deadline"}}
+                options = _checked_options(options | times)
+            id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
+            return OutboxMessage(id, verb, stored["name"], stored["payload"], options, trace, origin)
+        except (KeyError, TypeError, ValueError) as error:
+            raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None
+
+
+def prefix_of(id: str) -> str:
+    """Return the text with which the stored message with this ID starts."""
+    return f'{{"v":{FORMAT},"id":"{known_id(id)}",'
+
+
+def _as_json(value: Any, what: str) -> Any:
+    return codec.decode_own(codec.encode(value, what=what, limit=codec.MAX_VALUE_BYTES))
+
+
+def _checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Validate the options, and return them without the ID and in their stored form."""
+    checked: dict[str, Any] = _absolute_times(options.get("delay"), options.get("at"), options.get("deadline"))
+    if sent_headers(options.get("headers")):
+        checked["headers"] = dict(options["headers"])
+    if options.get("key") is not None:
+        checked["key"] = check_key(options["key"])
+    if gate_pairs(None, options.get("cost")):
+        checked["cost"] = float(options["cost"])
+    if options.get("retention") is not None:
+        checked["retention"] = seconds(options["retention"], "retention")
+    if "priority" in options:
+        checked["priority"] = priority_of(options["priority"])
+    if "version" in options:
+        checked["version"] = whole(options["version"], "version", least=1)
+    return checked
+
+
+def _absolute_times(delay: Any, at: Any, deadline: Any) -> dict[str, datetime]:
+    """Fix the start and the deadline now, so that the time that a row waits does not move them."""
+    now = datetime.now(UTC)
+    given = {
+        "at": (at, when(delay, at)),
+        "deadline": (deadline, "" if deadline is None else moment(deadline, "deadline")),
+    }
+    times = {
+        name: value if isinstance(value, datetime) else now + timedelta(milliseconds=int(encoded))
+        for name, (value, encoded) in given.items()
+        if encoded
+    }
+    if len(times) == 2 and (late := times["at"].timestamp() - times["deadline"].timestamp()) >= 0:
+        raise InvalidPayload(
+            f"the work would be due {late:.1f} s after its deadline and would never run; use a shorter delay or a "
+            "later deadline"
+        )
+    return times

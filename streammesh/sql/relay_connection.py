@@ -1,0 +1,55 @@
+"""Gives the relay async transactions on any driver. A blocking driver runs in a dedicated thread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
+from functools import partial
+from typing import Any
+
+from streammesh.sql.drivers.driver import Driver, SqlResult
+
+#: ``await query(statement, **values)`` runs a statement in the open transaction.
+Query = Callable[..., Awaitable[SqlResult]]
+
+
+class RelayConnection:
+    """Runs one transaction at a time."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver.for_relay()
+        # The thread starts on first use. Connections of Django and SQLite must stay in one thread.
+        self._thread = ThreadPoolExecutor(1, "streammesh-relay")
+
+    def begin(self) -> AbstractAsyncContextManager[Query]:
+        """Open a transaction, which commits unless the block raises."""
+        return self._begin_in_thread() if self._driver.supports_blocking else self._begin_on_loop()
+
+    async def close(self, timeout: float) -> None:
+        """Close the connection. If a statement hangs, the thread closes it later."""
+        if self._driver.supports_blocking:
+            closing = self._in_thread(self._driver.close)
+            self._thread.shutdown(wait=False)
+            await asyncio.wait([closing], timeout=timeout)
+
+    @asynccontextmanager
+    async def _begin_on_loop(self) -> AsyncIterator[Query]:
+        async with self._driver.begin_async() as connection:
+            yield partial(self._driver.execute, connection)
+
+    @asynccontextmanager
+    async def _begin_in_thread(self) -> AsyncIterator[Query]:
+        transaction = ExitStack()
+        try:
+            connection = await self._in_thread(transaction.enter_context, self._driver.begin())
+            yield partial(self._in_thread, self._driver.execute, connection)
+            await self._in_thread(transaction.close)
+        except BaseException as error:
+            # The thread rolls back before its next job. Waiting for that could hang a shutdown.
+            self._thread.submit(transaction.__exit__, type(error), error, None)
+            raise
+
+    def _in_thread(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> asyncio.Future[Any]:
+        return asyncio.wrap_future(self._thread.submit(function, *args, **kwargs))

@@ -1,0 +1,227 @@
+"""Exactly-once transactions. A marker row commits together with the function's writes and holds its result.
+
+The marker is inserted first. A concurrent attempt therefore waits at its insert, and never runs the function.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from streammesh.declarations.declaration_checks import signature_of
+from streammesh.declarations.signature import returned_by_call, written
+from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.serialization import codec
+from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.sql.database_errors import AFTER_COMMIT, describe, explain_missing_table, is_conflict, is_disconnect
+from streammesh.sql.drivers.driver import Driver, SqlResult
+from streammesh.sql.statements import Statements
+from streammesh.text.printable import logger
+from streammesh.wire.work_key import current_attempt
+
+_log = logger("streammesh.sql")
+
+MAX_RETRIES = 10
+#: The delays between reconnections double up to this value, and add up to about 30 seconds.
+MAX_RECONNECT_DELAY_S = 5.0
+
+_running: ContextVar[_Declared | None] = ContextVar("streammesh_transaction", default=None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Declared:
+    name: str
+    function: Callable[..., Any]
+    driver: Driver
+    sql: Statements
+
+
+def exactly_once(function: Any, name: str | None, driver: Driver, statements: Statements) -> Callable[..., Any]:
+    """Wrap a transaction function. Raises ConfigError if the driver cannot run it."""
+    _check_function(function, driver)
+    declared = _Declared(name or function.__qualname__, function, driver, statements)
+
+    def blocking(*args: Any, **kwargs: Any) -> Any:
+        call = _TransactionCall(declared, args, kwargs)
+        with call.reserved():
+            while True:
+                try:
+                    return call.run()
+                except Exception as error:
+                    time.sleep(call.delay_or_raise(error))
+
+    async def asynchronous(*args: Any, **kwargs: Any) -> Any:
+        call = _TransactionCall(declared, args, kwargs)
+        with call.reserved():
+            while True:
+                try:
+                    return await call.run_async()
+                except Exception as error:
+                    await asyncio.sleep(call.delay_or_raise(error))
+
+    wrapper: Any = functools.wraps(function)(asynchronous if inspect.iscoroutinefunction(function) else blocking)
+    signature = signature_of(function)
+    parameters = [*signature.parameters.values()]
+    wrapper.__signature__ = signature.replace(parameters=parameters[1:] if driver.passes_connection else parameters)
+    return wrapper  # type: ignore[no-any-return]
+
+
+def _check_function(function: Any, driver: Driver) -> None:
+    if not (inspect.isfunction(function) or inspect.ismethod(function)) or hasattr(function, "__streammesh__"):
+        raise ConfigError(
+            "@db.transaction needs a plain function; put it directly above the def, below decorators such as "
+            "@agent.capability(…) or @task"
+        )
+    where = f"@db.transaction on {function.__name__}"
+    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+        raise ConfigError(f"{where}: a generator would run after the commit; return a list instead")
+    if inspect.iscoroutinefunction(function):
+        if not driver.supports_async:
+            raise ConfigError(f"{where}: this Database has synchronous connections; use def instead of async def")
+    elif not driver.supports_blocking:
+        raise ConfigError(f"{where}: this Database has async connections; use async def instead of def")
+    first = next(iter(signature_of(function).parameters.values()), None)
+    if driver.passes_connection and (not first or first.kind > first.POSITIONAL_OR_KEYWORD or first.name == "self"):
+        raise ConfigError(
+            f"{where}: the first parameter must receive the session or connection, as in "
+            f"def {function.__name__}(session, …)"
+        )
+
+
+class _TransactionCall:
+    """One call of a transaction function, with its retries."""
+
+    def __init__(self, declared: _Declared, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._declared, self._args, self._kwargs = declared, args, kwargs
+        self._name, self._driver, self._sql = declared.name, declared.driver, declared.sql
+        self._attempt = current_attempt()
+        #: None outside a task or step.
+        self._marker = None if self._attempt is None else f"{self._attempt.key} {self._name}"
+        self._retries = 0
+        self._connected = self._committing = self._in_doubt = False
+        try:
+            self._shape = returned_by_call(declared.function, self._arguments(None), kwargs)
+        except Unbuildable as error:
+            raise ConfigError(
+                f"transaction {self._name} has an unsupported return annotation: {error}. Its result is stored as "
+                "JSON, so return an ID, a dataclass or a Pydantic model"
+            ) from None
+
+    @contextmanager
+    def reserved(self) -> Iterator[None]:
+        """Reject a second call in this attempt, which would find the marker of the first call and do nothing."""
+        if (outer := _running.get()) is not None and outer.driver is self._driver:
+            raise ConfigError(
+                f"transaction {outer.name} called transaction {self._name}, but transactions cannot be nested; move "
+                "the shared code to a function without @db.transaction"
+            )
+        called = set() if self._attempt is None else self._attempt.transactions
+        if self._name in called:
+            raise ConfigError(
+                f"transaction {self._name} was already called in this task or step, and commits only once for each; "
+                "loop inside the function, or make each call a separate step or task. If two functions share this "
+                "name, use @db.transaction(name=…)"
+            )
+        called.add(self._name)
+        try:
+            with explain_missing_table():
+                yield
+        except BaseException as error:
+            if self._in_doubt:
+                error.add_note(f"transaction {self._name} may have committed, because its commit was not answered")
+            called.discard(self._name)
+            raise
+
+    def run(self) -> Any:
+        """Run one transaction on a blocking connection."""
+        with self._driver.begin() as connection:
+            self._connected, query = True, functools.partial(self._driver.execute, connection)
+            if self._marker and not query(self._sql.insert_marker, id=self._marker).changed:
+                return self._stored(query(self._sql.read_result, id=self._marker))
+            with self._driver.session(connection) as session, self._running():
+                value = self._declared.function(*self._arguments(session), **self._kwargs)
+            text, result = self._serialized(value)
+            if self._marker:
+                query(self._sql.save_result, id=self._marker, result=text)
+            self._committing = True
+            return result
+
+    async def run_async(self) -> Any:
+        """Run one transaction on an async connection."""
+        async with self._driver.begin_async() as connection:
+            self._connected, query = True, functools.partial(self._driver.execute, connection)
+            if self._marker and not (await query(self._sql.insert_marker, id=self._marker)).changed:
+                return self._stored(await query(self._sql.read_result, id=self._marker))
+            async with self._driver.session_async(connection) as session:
+                with self._running():
+                    value = await self._declared.function(*self._arguments(session), **self._kwargs)
+            text, result = self._serialized(value)
+            if self._marker:
+                await query(self._sql.save_result, id=self._marker, result=text)
+            self._committing = True
+            return result
+
+    def delay_or_raise(self, error: Exception) -> float:
+        """Return the seconds to wait before the next try. Raise ``error`` if a retry is useless or unsafe."""
+        if AFTER_COMMIT in getattr(error, "__notes__", ()):
+            raise error
+        # asyncpg raises a plain OSError if it cannot connect.
+        disconnected = is_disconnect(error) or (isinstance(error, OSError) and not self._connected)
+        self._in_doubt |= disconnected and self._committing
+        self._connected = self._committing = False
+        self._retries += 1
+        if self._retries <= MAX_RETRIES and not self._driver.in_transaction():
+            if is_conflict(error):
+                return random.uniform(0, 0.005 * 2**self._retries)
+            # Only the marker can tell whether an unanswered commit took effect.
+            if disconnected and self._marker:
+                if self._retries == 1:
+                    _log.warning("transaction %s is reconnecting to the database: %s", self._name, describe(error))
+                return min(MAX_RECONNECT_DELAY_S, 0.1 * 2.0**self._retries)
+        raise error
+
+    def _arguments(self, session: Any) -> tuple[Any, ...]:
+        return (session, *self._args) if self._driver.passes_connection else self._args
+
+    @contextmanager
+    def _running(self) -> Iterator[None]:
+        # There was no marker, so no earlier try has committed.
+        self._in_doubt = False
+        token = _running.set(self._declared)
+        try:
+            yield
+        finally:
+            _running.reset(token)
+
+    def _serialized(self, value: Any) -> tuple[str, Any]:
+        """Return a result's JSON and the value that is rebuilt from it. An invalid result prevents the commit."""
+        what = f"result of transaction {self._name}"
+        text = written(self._declared.function, value, what, strict=True, shape=self._shape).decode()
+        return text, self._built(text, "was rolled back, because its result")
+
+    def _stored(self, found: SqlResult) -> Any:
+        if not found.rows or found.rows[0][0] is None:
+            raise ConfigError(
+                f"an earlier attempt of transaction {self._name} committed without a result, so its writes may be "
+                "incomplete. The function must not commit the underlying connection. Check the data, then delete the "
+                f"row {self._marker!r} from streammesh_done to run the function again"
+            )
+        return self._built(found.rows[0][0], "has committed in an earlier attempt, but its stored result")
+
+    def _built(self, text: str, situation: str) -> Any:
+        value = codec.decode_own(text)
+        try:
+            return value if self._shape is None else self._shape.build(value)
+        except ValueMismatch as error:
+            raise InvalidPayload(
+                f"transaction {self._name} {situation} does not match the return annotation: {error}; make the "
+                "annotation accept the result"
+            ) from None

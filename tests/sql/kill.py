@@ -1,0 +1,138 @@
+"""Places orders while producers, agents, PostgreSQL and Redis are killed, then checks the ledger.
+
+    python -m tests.sql.kill --seed 3 --orders 2000 --faults 40 --pgbouncer
+
+Each committed order must have exactly one ledger row from a task, one from that task's follow-up and one from a workflow
+step. No other order may have any. Each new process uses the next database library. The seed chooses the faults.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import random
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+from streammesh.sql import Database
+from streammesh.sync import Mesh
+from tests.sql.libraries import POSTGRES, TABLES, query
+from tests.support.eventually import eventually_sync
+from tests.support.postgres import PgBouncer, Postgres
+from tests.support.servers import Server
+
+AGENT = ("-m", "streammesh", "agent", "--app", "tests.sql.shop:agent")
+PRODUCER = ("-m", "tests.sql.shop")
+
+
+class Supervised:
+    """A process of tests/sql/shop.py that `revive` starts again. ``kinds`` yields the library for each start."""
+
+    def __init__(self, words, kinds, settings, **environment):
+        self._words, self._kinds, self._settings, self._environment = words, kinds, settings, environment
+        self._process = None
+
+    def revive(self):
+        if self._process is None or self._process.poll() is not None:
+            log = Path(self._settings["folder"], "shop.log")
+            if self._process is not None and self._process.returncode != -9:
+                raise RuntimeError(log.read_text()[-3000:])
+            shop = json.dumps(self._settings | {"kind": next(self._kinds)})
+            with log.open("a") as output:
+                self._process = subprocess.Popen(
+                    [sys.executable, *self._words],
+                    cwd=Path(__file__).parents[2],
+                    env=os.environ | self._environment | {"SHOP": shop},
+                    stdout=output,
+                    stderr=output,
+                )
+
+    def kill(self):
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+
+def run(folder, *, seed, orders, faults, pgbouncer):
+    """Return the counts of orders, rows and faults. Raises AssertionError if the ledger is wrong."""
+    chance = random.Random(seed)
+    with ExitStack() as stack:
+        postgres = stack.enter_context(Postgres())
+        url = stack.enter_context(PgBouncer(postgres)).url() if pgbouncer else postgres.url()
+        redis = Server("valkey", folder, {"appendfsync": "always"})
+        redis.start()
+        stack.callback(redis.stop)
+        Database(url).create_tables()
+        query(url, ";".join(TABLES))
+        settings = {"url": url, "pgbouncer": pgbouncer, "folder": str(folder), "crash_every": 3 * orders // faults}
+        kinds = [itertools.cycle(chance.sample(POSTGRES, len(POSTGRES))) for _ in range(2)]
+        agents = [Supervised(AGENT, kinds[0], settings, STREAMMESH_REDIS_URL=redis.url) for _ in range(2)]
+        producers = [Supervised(PRODUCER, kinds[1], settings) for _ in range(2)]
+        for process in agents + producers:
+            stack.callback(process.kill)
+
+        def wait_for(condition):
+            def check():
+                for process in agents + producers:
+                    process.revive()
+                time.sleep(0.1)
+                return condition()
+
+            eventually_sync(check, timeout=120 + orders / 5)
+
+        def count(table):
+            return query(postgres.url(), f"SELECT count(*) FROM {table}")[0][0]
+
+        def wait_for_orders(total):
+            wait_for(lambda: count("orders") >= total)
+
+        names = ("postgres", "redis", "agent", "producer", "agent", "producer")
+        plan = chance.sample(list(itertools.islice(itertools.cycle(names), faults)), faults)
+        for number, fault in enumerate(plan, 1):
+            wait_for_orders(orders * number // (faults + 1))
+            # A fault should hit agents that are working.
+            rows = count("ledger")
+            wait_for(lambda rows=rows: count("ledger") > rows)
+            if fault == "postgres":
+                postgres.crash()
+                postgres.start()
+            elif fault == "redis":
+                redis.kill()
+                wait_for_orders(count("orders") + 10)
+                redis.start()
+            else:
+                chance.choice(agents if fault == "agent" else producers).kill()
+        wait_for_orders(orders)
+        while producers:
+            producers.pop().kill()
+        with Mesh.connect(redis.url) as mesh:
+            wait_for(lambda: count("ledger WHERE kind <> 'plain'") >= 3 * count("orders"))
+            wait_for(lambda: not (count("streammesh_outbox") or mesh.tasks("open") or mesh.runs("open")))
+            assert not mesh.tasks(["failed", "dead"])
+            assert not mesh.runs("failed")
+        crashes = Counter(path.name.rpartition("-")[0] for path in folder.glob("crash-*"))
+        return _checked_ledger(postgres.url()) | {"faults": Counter(plan) + crashes}
+
+
+def _checked_ledger(url):
+    committed = query(url, "SELECT id FROM orders ORDER BY id")
+    for kind in ("task", "follow-up", "step"):
+        assert query(url, f"SELECT id FROM ledger WHERE kind = '{kind}' ORDER BY id") == committed, kind
+    return {"orders": len(committed), "rows": dict(query(url, "SELECT kind, count(*) FROM ledger GROUP BY kind"))}
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--orders", type=int, default=2000, help="how many orders must commit, at least")
+    parser.add_argument("--faults", type=int, default=40, help="about as many crashes at chosen lines are added")
+    parser.add_argument("--pgbouncer", action="store_true", help="connect through PgBouncer in transaction mode")
+    options = vars(parser.parse_args())
+    logs = Path(tempfile.mkdtemp(prefix="sql-kill-"))
+    sys.stderr.write(f"logs: {logs}\n")
+    sys.stdout.write(json.dumps(run(logs, **options)) + "\n")

@@ -1,0 +1,82 @@
+"""With the DATABASE option, Django's ``enqueue()`` is part of the current transaction."""
+
+from importlib import import_module
+
+import pytest
+from asgiref.local import Local
+
+from streammesh import Mesh
+from streammesh.errors import ConfigError
+from streammesh.testing import run_until_idle
+
+BACKEND = "streammesh.integrations.django.Backend"
+pytestmark = pytest.mark.parametrize("kind", ["django", "django-pool", "django-sqlite"])
+
+
+@pytest.fixture
+def adapter(sql, mesh, monkeypatch):
+    """The adapter module, with a default backend that uses the outbox."""
+    adapter = import_module("streammesh.integrations.django")
+    options = {"DATABASE": sql.source.alias, "URL": mesh.url, "NAMESPACE": mesh.namespace, "RETRIES": 1}
+    backends = adapter.task_backends
+    monkeypatch.setitem(backends.settings, "default", {**backends.settings["default"], "OPTIONS": options})
+    # Django caches its backends for each thread and context.
+    monkeypatch.setattr(backends, "_connections", Local())
+    yield adapter
+    adapter._client(mesh.url, mesh.namespace).close()
+    adapter._client.cache_clear()
+
+
+async def test_a_task_is_ready_in_the_outbox_and_runs_only_if_the_transaction_commits(sql, adapter, mesh):
+    add, results = import_module("tests.integrations.django_shop.tasks").add, []
+
+    async def view(tx):
+        results.append(add.using(priority=5).enqueue(1, b=2))
+        if len(results) == 2:
+            raise LookupError
+
+    await sql.commit(view)
+    with pytest.raises(LookupError):
+        await sql.commit(view)
+    committed, rolled_back = results
+    waiting = await sql.call(add.get_result, committed.id)
+    assert (waiting.status, waiting.args, waiting.kwargs, waiting.task.priority) == ("READY", [1], {"b": 2}, 5)
+    assert adapter._client.cache_info().currsize == 0, "the web process has contacted Redis"
+
+    sql.query("UPDATE streammesh_outbox SET error = 'the cause'")
+    stuck = await sql.call(add.get_result, committed.id)
+    assert (stuck.status, stuck.errors[0].traceback) == ("FAILED", "the cause")
+    sql.query("UPDATE streammesh_outbox SET error = NULL")
+
+    assert (await run_until_idle(mesh, adapter.create_agent())).succeeded == 1
+    await sql.call(committed.refresh)
+    assert committed.return_value["sum"] == 3
+    for id in (rolled_back.id, "not an id"):
+        with pytest.raises(adapter.TaskResultDoesNotExist):
+            await sql.call(add.get_result, id)
+
+
+async def test_a_retried_django_task_commits_its_write_and_its_follow_up_once(sql, adapter, mesh, monkeypatch):
+    tasks = import_module("tests.integrations.django_shop.tasks")
+
+    @sql.transaction
+    async def credit(tx) -> None:
+        await sql.execute(tx, "INSERT INTO ledger VALUES ('credit', 1)")
+        tasks.add.enqueue(1)
+
+    monkeypatch.setattr(tasks, "callbacks", [credit])
+    await sql.call(tasks.call_back_then_fail_once.enqueue)
+    report = await run_until_idle(mesh, adapter.create_agent())
+    assert (report.attempts, report.succeeded, sql.ledger()) == (3, 2, [("credit", 1)])
+
+
+async def test_settings_that_would_send_rows_to_the_wrong_mesh_are_rejected(sql, adapter, mesh, monkeypatch):
+    with pytest.raises(adapter.ImproperlyConfigured, match="alias from settings"):
+        adapter.Backend("default", {"OPTIONS": {"DATABASE": "missing"}})
+    async with Mesh.connect(mesh.url, namespace="other") as other:
+        with pytest.raises(ConfigError, match="wrong mesh"):
+            await adapter.create_agent().serve(other)
+    second = {"BACKEND": BACKEND, "OPTIONS": {"DATABASE": sql.source.alias, "URL": mesh.url, "NAMESPACE": "other"}}
+    monkeypatch.setitem(adapter.task_backends.settings, "second", second)
+    with pytest.raises(adapter.ImproperlyConfigured, match="same NAMESPACE"):
+        adapter.create_agent()

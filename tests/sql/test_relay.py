@@ -1,0 +1,266 @@
+"""The relay deletes a row only after Redis has accepted it. An outage delays rows, and a bad row delays nothing."""
+
+import asyncio
+import logging
+from contextlib import asynccontextmanager
+
+import psycopg
+import pytest
+
+from streammesh import Mesh, Run
+from streammesh.sql import Database, relay
+from streammesh.sql.statements import Statements
+from streammesh.testing import run_until_idle
+from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
+from tests.support.cutting_proxy import Line
+from tests.support.eventually import eventually
+from tests.support.servers import Server
+
+
+def relaying(db, mesh):
+    return asynccontextmanager(db.relay)(mesh)
+
+
+def task(id, **payload):
+    return lambda outbox: outbox.enqueue("work", payload, id=id)
+
+
+async def task_ids(mesh):
+    return sorted(record.id for record in await mesh.tasks())
+
+
+@pytest.fixture
+def reports(monkeypatch):
+    """The reports that relays have published."""
+    published, publish = [], relay.publish_report
+
+    async def spy(mesh, report):
+        published.append(report)
+        await publish(mesh, report)
+
+    monkeypatch.setattr(relay, "publish_report", spy)
+    monkeypatch.setattr(relay, "REPORT_S", 0.1)
+    return published
+
+
+@pytest.mark.parametrize("kind", POSTGRES + SQLITE)
+async def test_undeliverable_rows_keep_their_errors_and_block_nothing(sql, mesh, reports, caplog):
+    await mesh.enqueue("work", id="taken", n=1)
+    await (await mesh.start("flow", id="ended")).terminate()
+    await sql.send(
+        task("taken", n=2),
+        lambda outbox: outbox.signal("later", "paid"),
+        lambda outbox: outbox.signal("ended", "paid"),
+        lambda outbox: outbox.start("other", id="ended"),
+    )
+    for text in (
+        "oops",
+        '{"v":2}',
+        '{"v":1}',
+        '{"v":1,"id":"x","verb":"enqueue","name":"w","payload":{},"options":{"cost":"1"}}',
+    ):
+        sql.query(f"INSERT INTO streammesh_outbox (message, created_at) VALUES ('{text}', 0)")
+    await sql.send(task("last"))
+    async with relaying(sql.db, mesh):
+        await eventually(lambda: reports and (reports[-1].backlog, reports[-1].undeliverable) == (0, 8))
+        assert await task_ids(mesh) == ["last", "taken"]
+        errors = [error for (error,) in sql.query("SELECT error FROM streammesh_outbox ORDER BY seq")]
+        causes = [
+            "different payload",
+            "RunNotFound",
+            "has finished",
+            "PayloadConflict",
+            "JSON",
+            "upgrade",
+            "malformed",
+            "cost",
+        ]
+        for cause, error in zip(causes, errors, strict=True):
+            assert cause in error
+        assert reports[-1].last_error == f"row seq=8: {errors[-1]}"
+        assert [record.levelno for record in caplog.records].count(logging.ERROR) == 8
+
+        await mesh.start("flow", id="later")
+        sql.query("UPDATE streammesh_outbox SET error = NULL WHERE seq = 2")
+        await eventually(lambda: not sql.query("SELECT 1 FROM streammesh_outbox WHERE seq = 2"))
+
+
+async def test_a_transaction_that_commits_late_is_not_skipped(sql, mesh):
+    async with relaying(sql.db, mesh):
+        with psycopg.connect(sql.url) as slow:
+            task("slow")(sql.db.outbox(slow))
+            await sql.send(task("fast"))
+            await eventually(lambda: sql.waiting() == 0)
+            assert await task_ids(mesh) == ["fast"]
+        await eventually(lambda: sql.waiting() == 0)
+    assert await task_ids(mesh) == ["fast", "slow"]
+
+
+async def test_rows_that_are_sent_again_after_their_work_has_finished_do_nothing(sql, mesh):
+    agent, seen = sql.agent(), []
+    agent.capability("work")(lambda: seen.append("task"))
+
+    @agent.workflow("flow")
+    async def flow(run: Run, again: bool = False) -> None:
+        signal = await run.signal("paid")
+        await run.step(lambda: seen.append(signal))
+        if again:
+            await run.continue_as_new()
+
+    for id in ("ends", "continues"):
+        await sql.send(
+            lambda outbox, id=id: outbox.start(flow.with_options(id=id), id == "continues"),
+            lambda outbox, id=id: outbox.signal(id, "paid", id),
+        )
+    await sql.send(task(None))
+    sql.query("CREATE TABLE backup AS SELECT * FROM streammesh_outbox")
+    await run_until_idle(mesh, agent)
+    sql.query("INSERT INTO streammesh_outbox SELECT * FROM backup")
+    await run_until_idle(mesh, agent)
+    assert sorted(seen) == ["continues", "ends", "task"]
+    assert sql.query("SELECT error FROM streammesh_outbox") == []
+
+
+async def test_a_relay_that_cannot_delete_does_not_repeat_expired_work(sql, mesh, reports):
+    sql.query("CREATE TABLE pins (seq BIGINT REFERENCES streammesh_outbox)")
+    await sql.send(task("once"))
+    sql.query("INSERT INTO pins VALUES (1); UPDATE streammesh_outbox SET created_at = created_at - 600")
+    async with relaying(sql.db, mesh):
+        await eventually(lambda: reports and "pins" in reports[-1].relay_error)
+        assert (reports[-1].backlog, reports[-1].oldest_age_s >= 600) == (1, True)
+        assert await mesh.store.command("DEL", mesh.keys.task("once"))
+        sql.query("DELETE FROM pins")
+        await eventually(lambda: sql.waiting() == 0)
+    assert not await mesh.store.command("EXISTS", mesh.keys.task("once"))
+
+
+@pytest.mark.parametrize("kind", POSTGRES + POOLS)
+async def test_the_relay_reconnects(sql, mesh):
+    others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    async with relaying(sql.db, mesh):
+        assert sql.query(others)
+        with psycopg.connect(sql.url) as connection:
+            task("after")(sql.db.outbox(connection))
+        await eventually(lambda: sql.waiting() == 0)
+    assert await task_ids(mesh) == ["after"]
+
+
+@pytest.mark.parametrize("kind", POSTGRES + SQLITE)
+async def test_a_missing_table_is_reported_with_the_fix_and_not_as_empty(sql, mesh, reports):
+    sql.query("DROP TABLE streammesh_outbox")
+    with pytest.raises(Exception, match="create_tables"):
+        await sql.send(task("early"))
+    async with relaying(sql.db, mesh):
+        await eventually(lambda: reports)
+        assert (reports[-1].backlog, "create_tables" in reports[-1].relay_error) == (None, True)
+        await asyncio.gather(*(sql.call(sql.db.create_tables) for _ in range(3)))
+        await sql.send(task("late"))
+        await eventually(lambda: sql.waiting() == 0 and not reports[-1].relay_error)
+
+
+@pytest.mark.parametrize("frozen", [False, True], ids=["cut off from Redis", "frozen"])
+async def test_another_relay_takes_over(sql, mesh, server, monkeypatch, frozen):
+    monkeypatch.setattr(relay, "SEND_S", 600 if frozen else 1)
+    monkeypatch.setattr(relay, "FROZEN_S", 1 if frozen else 600)
+    monkeypatch.setattr(relay, "REPORT_S", 600)
+    async with (
+        Line(server.port) as line,
+        Mesh.connect(line.url.replace("/0", "/1"), namespace=mesh.namespace, patience=None) as cut_off,
+        relaying(sql.db, cut_off),
+    ):
+        line.hold()
+        await sql.send(task("one"))
+        await eventually(lambda: "one" in cut_off.replies.under_way)
+        async with relaying(sql.db, mesh):
+            await eventually(lambda: sql.waiting() == 0)
+        assert await task_ids(mesh) == ["one"]
+        line.release()
+
+
+@pytest.mark.parametrize("kind", SQLITE)
+async def test_a_redis_outage_does_not_lock_sqlite(sql, server, namespace, monkeypatch):
+    monkeypatch.setattr(relay, "SEND_S", 600)
+    async with Line(server.port) as line, Mesh.connect(line.url, namespace=namespace) as mesh, relaying(sql.db, mesh):
+        line.hold()
+        await sql.send(task("one"))
+        await eventually(lambda: "one" in mesh.replies.under_way)
+        await sql.send(task("two"))
+        line.release()
+        await eventually(lambda: sql.waiting() == 0)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("fault", "repair"),
+    [
+        ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
+        ("ACL SETUSER default -xadd -hset", "ACL SETUSER default +@all"),
+        ("CONFIG SET appendfsync no", "CONFIG SET appendfsync always"),
+    ],
+    ids=["full", "forbidden", "unconfirmed"],
+)
+async def test_rows_wait_while_redis_cannot_accept_them(sql, tmp_path, monkeypatch, fault, repair):
+    attempts, deliver = [], relay.deliver
+    monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
+    server = Server("valkey", tmp_path, {"appendfsync": "always"})
+    server.start()
+    try:
+        async with Mesh.connect(server.url, durability="disk", patience=0.2) as mesh, relaying(sql.db, mesh):
+            await mesh.store.command(*fault.split())
+            await sql.send(
+                task("one"), lambda outbox: outbox.start("flow", id="r"), lambda outbox: outbox.signal("r", "go")
+            )
+            await eventually(lambda: len(attempts) >= 3 or sql.waiting() < 3)
+            assert sql.waiting() == 3
+            await mesh.store.command(*repair.split())
+            await eventually(lambda: not sql.query("SELECT 1 FROM streammesh_outbox"))
+            assert await task_ids(mesh) == ["one"]
+    finally:
+        server.stop()
+
+
+@pytest.mark.parametrize("kind", POSTGRES + SQLITE)
+async def test_only_markers_older_than_the_retention_are_deleted(sql, mesh):
+    await sql.send(task("clock"))
+    ((now,),) = sql.query("SELECT created_at FROM streammesh_outbox")
+    rows = [f"('old {n}', '1', {now - 7300})" for n in range(2100)] + [f"('young', '1', {now - 3600})"]
+    sql.query(f"INSERT INTO streammesh_done VALUES {', '.join(rows)}")
+    async with relaying(Database(sql.source, retention=7200), mesh):
+        await eventually(lambda: sql.query("SELECT id FROM streammesh_done") == [("young",)])
+
+
+async def test_a_batch_does_not_scan_the_backlog_or_load_many_large_rows(sql):
+    statements = Statements("postgresql")
+    sql.query("INSERT INTO streammesh_outbox (message, created_at) SELECT '{}', 0 FROM generate_series(1, 20000)")
+    with psycopg.connect(sql.url) as connection:
+        connection.execute(statements.lock_postgres.replace(":timeout_ms", "'0'"))
+        rows = connection.execute(statements.read_batch).fetchall()
+        connection.execute(statements.delete_messages(seq for seq, _ in rows))
+        scanned = (
+            "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'streammesh_outbox'"
+        )
+        assert connection.execute(scanned).fetchone()[0] < 500
+    sql.query("UPDATE streammesh_outbox SET message = repeat('x', 3000000) WHERE seq IN (202, 203)")
+    assert [seq for seq, _ in sql.query(statements.read_batch)] == [201, 202]
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "sqlalchemy-async-sqlite"])
+async def test_run_until_idle_waits_for_follow_up_work_in_the_outbox(sql, namespace, monkeypatch):
+    monkeypatch.setattr(relay, "POLL_S", 600)
+    agent = sql.agent()
+
+    @agent.capability("work")
+    @sql.transaction
+    async def work(tx, n: int) -> None:
+        if n:
+            await resolved(sql.db.outbox(tx).enqueue(work.with_options(delay=3600), n - 1))
+
+    await sql.send(task(None, n=3))
+    async with Mesh.connect(f"memory://{namespace}") as mesh:
+        assert (await run_until_idle(mesh, agent)).succeeded == 4
+
+
+async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh):
+    (id,) = await sql.send(lambda outbox: outbox.enqueue("ping"))
+    await sql.agent().serve(mesh, burst=True)
+    assert (await mesh.task(id).record()).state == "succeeded"

@@ -1,0 +1,276 @@
+"""A transaction function commits once for each task or step, and every attempt gets the same result."""
+
+import asyncio
+import itertools
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
+
+from streammesh import Retry, Run
+from streammesh.errors import ConfigError, InvalidPayload, RunFailed, TaskError
+from streammesh.sql import Database, transactions
+from streammesh.testing import run_until_idle
+from tests.sql.libraries import POOLS, POSTGRES, SQLITE, Library, resolved
+from tests.support.cutting_proxy import Line
+
+
+@dataclass
+class Entry:
+    amount: Decimal
+    at: datetime
+
+
+class Model(DeclarativeBase):
+    pass
+
+
+class Order(Model):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+def credit_on(sql):
+    @sql.transaction
+    async def credit(tx, id: int) -> Entry:
+        await sql.execute(tx, f"INSERT INTO ledger VALUES ('credit', {id})")
+        if id < 0:
+            raise LookupError(id)
+        return Entry(Decimal(id), datetime.now(UTC))
+
+    return credit
+
+
+async def in_a_task(sql, mesh, handler, **options):
+    agent = sql.agent(relay=False)
+    agent.capability("work", retries=0)(handler)
+    task = await mesh.enqueue("work", **options)
+    await run_until_idle(mesh, agent)
+    return await task.result(timeout=1)
+
+
+@pytest.mark.parametrize("kind", POSTGRES + POOLS + SQLITE)
+async def test_later_attempts_and_operator_retries_get_the_stored_typed_result(sql, mesh):
+    credit, results = credit_on(sql), []
+
+    async def handler() -> None:
+        results.append(await sql.call(credit, 7))
+        if len(results) < 3:
+            raise Retry(after=0) if len(results) == 1 else OSError
+
+    with pytest.raises(TaskError):
+        await in_a_task(sql, mesh, handler, id="order-7")
+    await mesh.queue.retry(["order-7"])
+    await in_a_task(sql, mesh, handler, id="order-7")
+    assert results == [Entry(Decimal(7), results[0].at)] * 3
+    assert sql.ledger() == [("credit", 7)]
+
+
+@pytest.mark.parametrize("kind", POSTGRES)
+async def test_reused_ids_continue_as_new_and_repeated_steps_are_new_work(sql, mesh):
+    agent = sql.agent()
+    credit = agent.capability("credit")(credit_on(sql))
+
+    @agent.workflow("bill")
+    async def bill(run: Run, again: bool) -> None:
+        for _ in range(2):
+            assert (await run.step(credit, 2)).amount == 2
+            await run.call(credit, 3)
+        if again:
+            await run.continue_as_new(again=False)
+
+    for _ in range(2):
+        await sql.send(lambda outbox: outbox.enqueue(credit.with_options(id="reused"), 1))
+        await mesh.start(bill.with_options(id="reused-run", on_conflict="again"), True)
+        await run_until_idle(mesh, agent, replay_every_step=True)
+        assert await mesh.store.command("DEL", mesh.keys.task("reused"))
+    assert [id for _, id in sql.ledger()] == [1] * 2 + [2] * 8 + [3] * 8
+
+
+@pytest.mark.parametrize("kind", POSTGRES + SQLITE)
+async def test_a_failed_call_writes_nothing_and_a_second_successful_call_is_rejected(sql, mesh):
+    credit = credit_on(sql)
+
+    @sql.transaction
+    async def mistyped(tx) -> Entry:
+        await resolved(sql.db.outbox(tx).enqueue("ping"))
+        return "seven"
+
+    async def handler() -> None:
+        with pytest.raises(LookupError):
+            await sql.call(credit, -1)
+        with pytest.raises(InvalidPayload, match="rolled back"):
+            await sql.call(mistyped)
+        await sql.call(credit, 1)
+        for _ in range(2):
+            with pytest.raises(ConfigError, match="already called"):
+                await sql.call(credit, 2)
+
+    await in_a_task(sql, mesh, handler)
+    assert (sql.ledger(), sql.waiting()) == ([("credit", 1)], 0)
+
+
+@pytest.mark.parametrize("kind", POSTGRES + SQLITE)
+async def test_every_call_outside_a_task_commits(sql):
+    credit = credit_on(sql)
+    assert [(await sql.call(credit, 1)).amount for _ in range(2)] == [1, 1]
+    assert (sql.ledger(), sql.query("SELECT id FROM streammesh_done")) == ([("credit", 1)] * 2, [])
+
+
+@pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
+@pytest.mark.parametrize("kind", POSTGRES)
+async def test_concurrent_attempts_run_the_function_once(sql, kind, level, monkeypatch):
+    class SameTask:
+        def __init__(self):
+            self.key, self.transactions = "same", set()
+
+    monkeypatch.setattr(transactions, "current_attempt", SameTask)
+    sql.query(f"ALTER DATABASE {sql.url.rpartition('/')[2]} SET default_transaction_isolation = '{level}'")
+    calls = itertools.count()
+    async with Library(kind, sql.url) as strict:
+
+        @strict.transaction
+        async def credit(tx) -> int:
+            waiters = "SELECT count(*) FROM pg_locks WHERE transactionid = pg_current_xact_id()::xid AND NOT granted"
+            await strict.execute(tx, f"DO $$ BEGIN WHILE ({waiters}) < 3 LOOP PERFORM pg_sleep(0.01); END LOOP; END $$")
+            return next(calls)
+
+        assert await asyncio.gather(*(strict.call(credit) for _ in range(4))) == [0] * 4
+
+
+@pytest.mark.parametrize("kind", POSTGRES)
+async def test_serialization_failures_and_deadlocks_are_retried_ten_times(sql, monkeypatch):
+    monkeypatch.setattr(transactions.random, "uniform", min)
+
+    @sql.transaction
+    async def credit(tx, codes) -> None:
+        await sql.execute(tx, "INSERT INTO ledger VALUES ('credit', 1)")
+        if codes:
+            await sql.execute(tx, f"DO $$ BEGIN RAISE 'planted' USING ERRCODE = '{codes.pop()}'; END $$")
+
+    await sql.call(credit, ["40001", "40P01"] * 5)
+    for codes in (["40001"] * 11, ["23505"]):
+        with pytest.raises(Exception, match="planted"):
+            await sql.call(credit, codes)
+    assert sql.ledger() == [("credit", 1)]
+
+
+@pytest.mark.parametrize("kind", POSTGRES + POOLS)
+async def test_a_lost_commit_reply_neither_fails_the_task_nor_repeats_the_write(sql, kind, mesh, postgres):
+    async with Line(postgres.port) as line:
+        port = line.url.rpartition(":")[2].removesuffix("/0")
+        async with Library(kind, sql.url.replace(f":{postgres.port}/", f":{port}/")) as unreliable:
+
+            @unreliable.transaction
+            async def credit(tx, id: int) -> int:
+                await unreliable.execute(tx, f"INSERT INTO ledger VALUES ('credit', {id})")
+                line.lose_reply_to(b"COMMIT")
+                return id
+
+            agent = unreliable.agent(relay=False)
+            task = await mesh.enqueue(agent.capability("credit", retries=0)(credit), 1)
+            await run_until_idle(mesh, agent)
+            assert await task.result(timeout=1) == 1
+            # Outside a task there is no marker, so a retry could write twice.
+            with pytest.raises(Exception, match="may have committed"):
+                await unreliable.call(credit, 2)
+        assert line.cuts == 2
+    assert sql.ledger() == [("credit", 1), ("credit", 2)]
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "sqlalchemy-async", "sqlalchemy-sqlite", "sqlalchemy-async-sqlite"])
+async def test_session_commit_inside_the_function_does_not_commit_early(sql):
+    @sql.transaction
+    async def place(session, id: int, fail: bool) -> None:
+        session.add(Order(id=id))
+        await resolved(session.commit())
+        session.add(Order(id=id + 1))
+        if fail:
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        await sql.call(place, 1, True)
+    await sql.call(place, 3, False)
+    assert sql.query("SELECT id FROM orders ORDER BY id") == [(3,), (4,)]
+
+
+async def test_a_marker_without_a_result_is_not_taken_for_a_success(sql, mesh):
+    @sql.db.transaction
+    def credit(session) -> None:
+        session.connection().commit()
+        raise Retry(after=0)
+
+    with pytest.raises(TaskError, match="committed without a result"):
+        await in_a_task(sql, mesh, credit)
+
+
+@pytest.mark.parametrize("kind", ["django"])
+async def test_a_failing_on_commit_callback_does_not_repeat_the_transaction(sql):
+    from django.db import connections, transaction
+
+    def conflict():
+        connections[sql.source.alias].cursor().execute("DO $$ BEGIN RAISE serialization_failure; END $$")
+
+    @sql.transaction
+    async def credit(tx) -> None:
+        await sql.execute(tx, "INSERT INTO ledger VALUES ('credit', 1)")
+        transaction.on_commit(conflict, using=sql.source.alias)
+
+    with pytest.raises(Exception, match="after the transaction had committed"):
+        await sql.call(credit)
+    assert sql.ledger() == [("credit", 1)]
+
+
+async def test_a_renamed_function_finds_its_marker_by_name(sql, mesh):
+    versions = [sql.db.transaction(name="credit")(function) for function in (lambda tx: "new", lambda tx: "old")]
+
+    def handler() -> str:
+        result = versions.pop()()
+        if versions:
+            raise Retry(after=0)
+        return result
+
+    assert await in_a_task(sql, mesh, handler) == "old"
+
+
+async def test_a_sessionmaker_supplies_the_session_class(sql):
+    class Custom(Session):
+        pass
+
+    assert Database(sessionmaker(sql.source, class_=Custom)).transaction(lambda session: isinstance(session, Custom))()
+
+
+async def test_calls_that_could_not_commit_exactly_once_are_rejected(sql, mesh):
+    agent, credit = sql.agent(), credit_on(sql)
+    with pytest.raises(ConfigError, match="cannot be nested"):
+        sql.db.transaction(lambda session: credit(1))()
+    with pytest.raises(ConfigError, match="autocommit"):
+        Database(sql.source.execution_options(isolation_level="AUTOCOMMIT")).transaction(lambda session: None)()
+
+    @agent.workflow("direct")
+    async def direct(run: Run, outbox: bool) -> None:
+        with Session(sql.source) as session:
+            sql.db.outbox(session).enqueue("ping") if outbox else credit(1)
+
+    handles = [await mesh.start(direct, outbox) for outbox in (False, True)]
+    await run_until_idle(mesh, agent)
+    for handle in handles:
+        with pytest.raises(RunFailed, match=r"run\.step"):
+            await handle.result(timeout=1)
+    assert sql.ledger() == []
+
+
+async def test_a_row_that_is_sent_again_after_its_task_has_expired_writes_once(sql, mesh):
+    agent = sql.agent()
+    credit = agent.capability("credit")(credit_on(sql))
+    ids = await sql.send(
+        lambda outbox: outbox.enqueue(credit, 1), lambda outbox: outbox.enqueue(credit.with_options(id="a"), 2)
+    )
+    sql.query("CREATE TABLE backup AS SELECT * FROM streammesh_outbox")
+    for _ in range(2):
+        assert (await run_until_idle(mesh, agent)).attempts == 2
+        await mesh.store.command("DEL", *map(mesh.keys.task, ids))
+        sql.query("INSERT INTO streammesh_outbox SELECT * FROM backup")
+    assert sql.ledger() == [("credit", 1), ("credit", 2)]
