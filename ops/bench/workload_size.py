@@ -67,6 +67,8 @@ class Size:
     everyday_tasks: int = 10_000
     chat_turns: int = 500
     recorded_steps: int = 1_000
+    outbox_commits: int = 40
+    outbox_backlogs: tuple[int, int] = (10_000, 100_000)
 
 
 FULL = Size()
@@ -116,4 +118,6 @@ TINY = Size(
     everyday_tasks=100,
     chat_turns=5,
     recorded_steps=10,
+    outbox_commits=2,
+    outbox_backlogs=(30, 300),
 )
