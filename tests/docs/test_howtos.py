@@ -28,6 +28,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 import pytest
 import uvicorn
+from sqlalchemy import Engine
 
 from streammesh.cli import run
 from streammesh.cli.app_loader import find_agent
@@ -123,7 +124,9 @@ def _python(words: list[str]) -> int:
         return done.returncode
     before, sys.argv = sys.argv, words
     try:
-        runpy.run_path(words[0], run_name="__main__")
+        for value in runpy.run_path(words[0], run_name="__main__").values():
+            if isinstance(value, Engine):
+                value.dispose()
     finally:
         sys.argv = before
     return 0
@@ -156,6 +159,7 @@ PROGRAMS: dict[str, Callable[[list[str]], int]] = {"streammesh": run, "python": 
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace: str) -> Path:
     """The folder in which a page is followed, as a terminal in it finds things."""
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DATABASE_URL", raising=False)
     monkeypatch.syspath_prepend(tmp_path)
     for name, value in {
         "STREAMMESH_REDIS_URL": url,
@@ -204,4 +208,6 @@ def follow(page: Page, folder: Path, url: str, namespace: str) -> None:
                 for value in vars(sys.modules.pop(name)).values():
                     if isinstance(value, Mesh):
                         value.close()
+                    elif isinstance(value, Engine):
+                        value.dispose()
     assert not wrong, "\n\n".join(f"{page}:{number}: {text}" for number, text in sorted(wrong.items()))

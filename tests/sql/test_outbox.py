@@ -88,7 +88,9 @@ async def test_records_equal_those_of_direct_calls(sql, mesh):
 
     async def stable_fields(handle):
         fields = await fields_of(mesh, handle)
-        return {name: value for name, value in fields.items() if not name.endswith(("_at", "entry", "life", "identity"))}
+        return {
+            name: value for name, value in fields.items() if not name.endswith(("_at", "entry", "life", "identity"))
+        }
 
     for n, call in enumerate(calls):
         direct = await call(mesh, f"direct-{n}")

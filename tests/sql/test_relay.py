@@ -195,17 +195,16 @@ async def test_a_redis_outage_does_not_lock_sqlite(sql, server, namespace, monke
     [
         ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0"),
         ("ACL SETUSER default -xadd -hset", "ACL SETUSER default +@all"),
-        ("CONFIG SET appendfsync no", "CONFIG SET appendfsync always"),
     ],
-    ids=["full", "forbidden", "unconfirmed"],
+    ids=["full", "forbidden"],
 )
 async def test_rows_wait_while_redis_cannot_accept_them(sql, tmp_path, monkeypatch, fault, repair):
     attempts, deliver = [], relay.deliver
     monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
-    server = Server("valkey", tmp_path, {"appendfsync": "always"})
+    server = Server("valkey", tmp_path)
     server.start()
     try:
-        async with Mesh.connect(server.url, durability="disk", patience=0.2) as mesh, relaying(sql.db, mesh):
+        async with Mesh.connect(server.url, patience=0.2) as mesh, relaying(sql.db, mesh):
             await mesh.store.command(*fault.split())
             await sql.send(
                 task("one"), lambda outbox: outbox.start("flow", id="r"), lambda outbox: outbox.signal("r", "go")
@@ -264,3 +263,18 @@ async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh):
     (id,) = await sql.send(lambda outbox: outbox.enqueue("ping"))
     await sql.agent().serve(mesh, burst=True)
     assert (await mesh.task(id).record()).state == "succeeded"
+
+
+@pytest.mark.parametrize("verb", ["enqueue", "start", "signal"])
+async def test_a_row_stays_while_its_write_is_unconfirmed(sql, mesh, monkeypatch, verb):
+    attempts, deliver = [], relay.deliver
+    monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
+    monkeypatch.setattr("streammesh.store.confirmations.CONFIRM_TIMEOUT_S", 0.01)
+    await mesh.start("flow", id="run")
+    await sql.send(lambda outbox: outbox.signal("run", "go") if verb == "signal" else getattr(outbox, verb)("work"))
+    async with (
+        Mesh.connect(mesh.url, namespace=mesh.namespace, durability="replica") as strict,
+        relaying(sql.db, strict),
+    ):
+        await eventually(lambda: len(attempts) >= 3 or not sql.waiting())
+    assert sql.waiting() == 1

@@ -8,8 +8,12 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, assert_type
 
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
 from streammesh import Agent, Chunk, Mesh, Reject, Restarted, Run, RunHandle, Task, TaskContext
 from streammesh.errors import MeshError, PayloadConflict
+from streammesh.sql import Database, PendingMessage
 from streammesh.sync import Mesh as SyncMesh
 
 
@@ -150,3 +154,27 @@ def plainly(mesh: SyncMesh) -> None:
 async def as_before() -> None:
     assert_type(await summarize("…"), Digest)
     await summarize(5)  # wrong
+
+
+async def with_sql(db: Database, session: Session, async_session: AsyncSession, run: Run) -> None:
+    @db.transaction
+    def credit(session: Session, cents: int) -> int:
+        return cents
+
+    @db.transaction(name="debit")
+    async def debit(session: AsyncSession, cents: int) -> int:
+        return cents
+
+    @db.transaction
+    def in_django(cents: int) -> int:
+        return cents
+
+    assert_type(await run.step(credit, 5), int)
+    assert_type(await debit(5), int)
+    assert_type(in_django(5), int)
+    assert_type(db.outbox(session).enqueue(summarize, text="…"), str)
+    assert_type(await db.outbox(async_session).enqueue("summarize"), str)
+    assert_type(await db.outbox(async_session).pending("id"), PendingMessage | None)
+    credit(session, 5)  # wrong
+    db.outbox().enqueue(summarize, text=5)  # wrong
+    db.outbox(async_session).enqueue("summarize")  # wrong
