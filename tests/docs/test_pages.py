@@ -223,6 +223,7 @@ def _count(line: Line) -> None:
     helped([sys.executable, "-m", "ops.bench.counts"], names)
 
 
+@held("python -m tests.sql.kill")
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", line.words[2]], [word for word in line.words[3:] if word[0] == "-"])

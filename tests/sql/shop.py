@@ -11,7 +11,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from streammesh import Run
+from streammesh import Agent, Run
 from streammesh.sql.relay import OutboxRelay
 from tests.sql.libraries import Library, resolved
 
@@ -22,7 +22,8 @@ if "django" in SETTINGS["kind"]:
     settings.configure()
 
 sql = Library(SETTINGS["kind"], SETTINGS["url"], pgbouncer=SETTINGS.get("pgbouncer", False))
-agent = sql.agent(slots=4, lease=2)
+agent = Agent("shop", slots=4, lease=2)
+agent.lifespan(sql.db.relay)
 
 
 def crash_once(place, order=0):

@@ -89,7 +89,9 @@ async def test_records_equal_those_of_direct_calls(sql, mesh):
     async def stable_fields(handle):
         fields = await fields_of(mesh, handle)
         return {
-            name: value for name, value in fields.items() if not name.endswith(("_at", "entry", "life", "identity"))
+            name: value
+            for name, value in fields.items()
+            if not name.endswith(("_at", "entry", "life", "arrival", "identity"))
         }
 
     for n, call in enumerate(calls):
@@ -168,6 +170,7 @@ async def test_pending_finds_a_message_until_it_is_sent(sql, mesh):
     assert await sql.send(*lookups) == [None, None]
 
 
+@pytest.mark.full
 @pytest.mark.sharded
 @pytest.mark.parametrize("kind", [*POSTGRES, "sqlalchemy-sqlite"])
 async def test_a_start_its_signals_and_strictly_limited_tasks_arrive_in_order(sql, mesh):

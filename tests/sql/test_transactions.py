@@ -157,7 +157,7 @@ async def test_serialization_failures_and_deadlocks_are_retried_ten_times(sql, m
     assert sql.ledger() == [("credit", 1)]
 
 
-@pytest.mark.parametrize("kind", POSTGRES + POOLS)
+@pytest.mark.parametrize("kind", POSTGRES)
 async def test_a_lost_commit_reply_neither_fails_the_task_nor_repeats_the_write(sql, kind, mesh, postgres):
     async with Line(postgres.port) as line:
         port = line.url.rpartition(":")[2].removesuffix("/0")

@@ -29,6 +29,8 @@ def find_program(name: str) -> str | None:
 class _Service:
     """A process with a private folder. It runs during a ``with`` block."""
 
+    _CRASH_SIGNAL = signal.SIGKILL
+
     def __init__(self) -> None:
         self.port = free_port()
         self._folder = Path(tempfile.mkdtemp(prefix="postgres-"))
@@ -47,7 +49,7 @@ class _Service:
     def crash(self) -> None:
         """Exit without a checkpoint. PostgreSQL then recovers from its write-ahead log at the next start."""
         if self._process is not None:
-            self._process.send_signal(signal.SIGQUIT)
+            self._process.send_signal(self._CRASH_SIGNAL)
             self._process.wait(timeout=30)
             self._process = None
 
@@ -77,6 +79,9 @@ class _Service:
 
 class Postgres(_Service):
     """A new cluster. ``fsync`` matters only to benchmarks, because no test cuts the power."""
+
+    #: Unlike SIGKILL, this also ends the server's child processes.
+    _CRASH_SIGNAL = signal.SIGQUIT
 
     def __init__(self, *, fsync: bool = False) -> None:
         super().__init__()
