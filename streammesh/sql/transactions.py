@@ -1,6 +1,9 @@
 """Exactly-once transactions. A marker row commits together with the function's writes and holds its result.
 
 The marker is inserted first. A concurrent attempt therefore waits at its insert, and never runs the function.
+
+Arguments may differ between attempts, as a timestamp does. But if an attempt calls a function several times, the marker
+may belong to another of those calls. A second row, the flag, records that, and the arguments must then be equal.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from typing import Any
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import returned_by_call, written
-from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.errors import ConfigError, InvalidPayload, PayloadError
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.sql.database_errors import AFTER_COMMIT, describe, explain_missing_table, is_conflict, is_disconnect
@@ -96,6 +99,14 @@ def _check_function(function: Any, driver: Driver) -> None:
         )
 
 
+def _digest_of(marker: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
+    """Return None if the arguments are not JSON. The marker is a salt, so that equal arguments cannot be linked."""
+    try:
+        return codec.digest(codec.encode([marker, args, kwargs], sort=True, limit=codec.MAX_VALUE_BYTES))
+    except PayloadError:
+        return None
+
+
 class _TransactionCall:
     """One call of a transaction function, with its retries."""
 
@@ -105,6 +116,10 @@ class _TransactionCall:
         self._attempt = current_attempt()
         #: None outside a task or step.
         self._marker = None if self._attempt is None else f"{self._attempt.key} {self._name}"
+        self._flag = f"{self._marker} repeated"
+        self._digest = _digest_of(self._marker, args, kwargs) if self._marker else None
+        #: Whether this attempt has called the function before, and whether that call has not failed.
+        self._repeated = self._rejected = False
         self._retries = 0
         self._connected = self._committing = self._in_doubt = False
         try:
@@ -124,28 +139,35 @@ class _TransactionCall:
                 "the shared code to a function without @db.transaction"
             )
         called = set() if self._attempt is None else self._attempt.transactions
-        if self._name in called:
-            raise ConfigError(
-                f"transaction {self._name} was already called in this task or step, and commits only once for each; "
-                "loop inside the function, or make each call a separate step or task. If two functions share this "
-                "name, use @db.transaction(name=…)"
-            )
-        called.add(self._name)
+        seen = f"{self._name} seen"
+        self._rejected, self._repeated = self._name in called, seen in called
+        called |= {self._name, seen}
         try:
             with explain_missing_table():
                 yield
         except BaseException as error:
             if self._in_doubt:
                 error.add_note(f"transaction {self._name} may have committed, because its commit was not answered")
-            called.discard(self._name)
+            if not self._rejected:
+                called.discard(self._name)
             raise
+        if self._rejected:
+            raise ConfigError(
+                f"transaction {self._name} was already called in this task or step, and commits only once for each; "
+                "loop inside the function, or make each call a separate step or task. If two functions share this "
+                "name, use @db.transaction(name=…)"
+            )
 
     def run(self) -> Any:
         """Run one transaction on a blocking connection."""
         with self._driver.begin() as connection:
             self._connected, query = True, functools.partial(self._driver.execute, connection)
+            if self._repeated:
+                query(self._sql.insert_marker, id=self._flag)
+            if self._rejected:
+                return None
             if self._marker and not query(self._sql.insert_marker, id=self._marker).changed:
-                return self._stored(query(self._sql.read_result, id=self._marker))
+                return self._stored(query(self._sql.read_result, id=self._marker, flag=self._flag))
             with self._driver.session(connection) as session, self._running():
                 value = self._declared.function(*self._arguments(session), **self._kwargs)
             text, result = self._serialized(value)
@@ -158,8 +180,12 @@ class _TransactionCall:
         """Run one transaction on an async connection."""
         async with self._driver.begin_async() as connection:
             self._connected, query = True, functools.partial(self._driver.execute, connection)
+            if self._repeated:
+                await query(self._sql.insert_marker, id=self._flag)
+            if self._rejected:
+                return None
             if self._marker and not (await query(self._sql.insert_marker, id=self._marker)).changed:
-                return self._stored(await query(self._sql.read_result, id=self._marker))
+                return self._stored(await query(self._sql.read_result, id=self._marker, flag=self._flag))
             async with self._driver.session_async(connection) as session:
                 with self._running():
                     value = await self._declared.function(*self._arguments(session), **self._kwargs)
@@ -202,10 +228,11 @@ class _TransactionCall:
             _running.reset(token)
 
     def _serialized(self, value: Any) -> tuple[str, Any]:
-        """Return a result's JSON and the value that is rebuilt from it. An invalid result prevents the commit."""
+        """Return the JSON for the marker, and the rebuilt result. An invalid result prevents the commit."""
         what = f"result of transaction {self._name}"
-        text = written(self._declared.function, value, what, strict=True, shape=self._shape).decode()
-        return text, self._built(text, "was rolled back, because its result")
+        plain = codec.decode_own(written(self._declared.function, value, what, strict=True, shape=self._shape))
+        text = codec.encode_checked({"value": plain, "arguments": self._digest}).decode()
+        return text, self._built(plain, "was rolled back, because its result")
 
     def _stored(self, found: SqlResult) -> Any:
         if not found.rows or found.rows[0][0] is None:
@@ -214,10 +241,23 @@ class _TransactionCall:
                 "incomplete. The function must not commit the underlying connection. Check the data, then delete the "
                 f"row {self._marker!r} from streammesh_done to run the function again"
             )
-        return self._built(found.rows[0][0], "has committed in an earlier attempt, but its stored result")
+        text, flagged = found.rows[0]
+        stored = codec.decode_own(text)
+        differs = stored["arguments"] != self._digest
+        if flagged and (differs or self._digest is None):
+            raise ConfigError(
+                f"this task or step has called transaction {self._name} several times, and one call has committed. "
+                "This call wrote nothing, because its arguments differ from that call's or cannot be compared. Check "
+                "the data, and make each call a separate step or task"
+            )
+        if differs:
+            _log.warning(
+                "transaction %s returns the result of an earlier attempt, which committed with other arguments",
+                self._name,
+            )
+        return self._built(stored["value"], "has committed in an earlier attempt, but its stored result")
 
-    def _built(self, text: str, situation: str) -> Any:
-        value = codec.decode_own(text)
+    def _built(self, value: Any, situation: str) -> Any:
         try:
             return value if self._shape is None else self._shape.build(value)
         except ValueMismatch as error:

@@ -62,7 +62,7 @@ async def credit(order: int) -> int:
 
 if SETTINGS.get("isolated"):
 
-    @agent.capability("isolated", isolation="process")
+    @agent.capability("isolated", isolation="process", retries=1)
     def isolated(order: int) -> int:
         return asyncio.run(book_then_crash("process", order))
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -9,7 +10,7 @@ from decimal import Decimal
 import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from streammesh import Retry, Run
+from streammesh import Retry, Run, TaskContext
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
@@ -274,3 +275,35 @@ async def test_a_row_that_is_sent_again_after_its_task_has_expired_writes_once(s
         await mesh.store.command("DEL", *map(mesh.keys.task, ids))
         sql.query("INSERT INTO streammesh_outbox SELECT * FROM backup")
     assert sql.ledger() == [("credit", 1), ("credit", 2)]
+
+
+@pytest.mark.parametrize("kind", ["django", "sqlalchemy-async", "sqlalchemy-sqlite"])
+async def test_after_several_calls_no_call_gets_the_result_of_another(sql, mesh):
+    agent, credit, returned = sql.agent(relay=False, slots=2), credit_on(sql), []
+
+    @agent.capability("work")
+    async def work(ctx: TaskContext, attempts: list[list[int]]) -> None:
+        for id in attempts[ctx.attempt - 1]:
+            with suppress(ConfigError, LookupError):
+                returned.append((id, (await sql.call(credit, id)).amount))
+        if ctx.attempt == 1:
+            raise Retry(after=0)
+
+    cases = list(itertools.product(itertools.permutations([1, 2, -1], 2), [(1, 2), (2,), (-1, 1)]))
+    await mesh.enqueue_many(work, [{"attempts": attempts} for attempts in cases])
+    assert (await run_until_idle(mesh, agent)).succeeded == len(sql.ledger()) == len(cases)
+    assert set(returned) == {(1, 1), (2, 2)}
+    assert len(returned) > len(cases)
+
+
+async def test_a_single_call_may_have_other_arguments_in_the_next_attempt(sql, mesh, caplog):
+    credit = credit_on(sql)
+
+    def handler(ctx: TaskContext) -> int:
+        entry = credit(ctx.attempt)
+        if ctx.attempt == 1:
+            raise Retry(after=0)
+        return int(entry.amount)
+
+    assert await in_a_task(sql, mesh, handler) == 1
+    assert "committed with other arguments" in caplog.text
