@@ -12,6 +12,9 @@ from hashlib import sha256
 
 from streammesh.errors import ConfigError
 
+#: The identity of a task that may or may not repeat a failed task of its retried run.
+IN_DOUBT = "?"
+
 # Why code has no key, and what to do about it.
 IN_WORKFLOW = "workflow code runs again in every replay; move the call into a step, as in `await run.step(function)`"
 IN_BATCH = (
@@ -23,6 +26,10 @@ OLD_AGENT = "an agent of an earlier streammesh release sent this task to the wor
 ENDED = (
     "the attempt that started this code has ended; await the call in the handler or step, or start background work "
     "that serves many tasks in a lifespan"
+)
+_SHIFTED = (
+    "the retry of its run cannot tell whether this task repeats a failed task, whose arguments may differ only by "
+    "run.now(), run.uuid() or run.random(). Check whether that task took effect, then fork the run"
 )
 _FORKED = 'a forked process may serve other tasks too; pass the key as an argument, or use isolation="process"'
 _OUTSIDE = (
@@ -67,6 +74,8 @@ def current_attempt() -> WorkAttempt | None:
         raise _no_key(work)
     if work is not None and work.problem:
         raise _no_key(work.problem)
+    if work is not None and work.identity[-1] == IN_DOUBT:
+        raise _no_key(_SHIFTED)
     return work
 
 

@@ -30,7 +30,7 @@ from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization.value_errors import caller_text, with_caller_text
-from streammesh.wire.work_key import current_attempt
+from streammesh.wire.work_key import WorkAttempt, current_work
 
 
 class HandlerCall:
@@ -190,7 +190,7 @@ class _SubprocessRunner(Runner):
         call.stop_timeout()
         handler = call.handler
         scope: dict[str, Any] = {"trace": export_trace()} if self.tracing else {}
-        if attempt := current_attempt():
+        if isinstance(attempt := current_work.get(), WorkAttempt):
             scope["identity"] = attempt.identity
         if self.hooks and not handler.asynchronous:
             handler = replace(handler, thread_hooks=self.hooks)

@@ -116,6 +116,19 @@ class CallMatcher:
                     consumed, f"a result of {call.name[1]!r} that may belong to another call with the same arguments"
                 )
 
+    def unfinished_namesake(self, name: Name, drew_at: int) -> str:
+        """Return the path of a failed call that an unmatched command may repeat with another time or random value."""
+        calls = self._by_name.get(name, ())
+        shifted = [
+            call
+            for call in calls
+            if drew_at > call.kept
+            and not (call.repeated or call.succeeded or call.is_fixed_in_place or call.in_handler)
+        ]
+        # The later tries of a retry loop stay unmatched once its first try has succeeded.
+        repeated = {_arguments(call) for call in calls if call.repeated} if shifted else set()
+        return next((call.path for call in shifted if _arguments(call) not in repeated), "")
+
     def _at_same_place(self, path: str, name: Name, fields: Record, consumed: int) -> RecordedCall | None:
         call = self._in_place.get(path)
         if call is None or call.repeated or call.name != name or call.record["after"] != consumed:

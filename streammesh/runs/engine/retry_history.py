@@ -16,6 +16,7 @@ from streammesh.runs.engine.call_matching import CallMatcher, Name
 from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
+from streammesh.wire.work_key import IN_DOUBT
 
 #: The fields of a step's record that hold its outcome.
 _STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rejected", "shown", "changes", "at"))
@@ -23,6 +24,10 @@ _STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rej
 
 def _is_detached(effect: Effect | None) -> bool:
     return effect is not None and effect.verb == "child" and effect.args[5] == "detached"
+
+
+def _marked_keyless(effect: Effect, record: Record) -> Effect:
+    return replace(effect, args=(*effect.args, "identity", IN_DOUBT)) if "keyless" in record else effect
 
 
 class RetryHistory:
@@ -73,12 +78,15 @@ class RetryHistory:
         #: By path: the effects to send once the replay has shown that the workflow does not cancel their command.
         self._open: dict[str, list[Effect]] = {}
         self._held_back: list[dict[str, Any]] = []
+        #: After how many notifications the workflow last read the clock or a random value.
+        self._drew_at = -1
 
     # -- values that a retry cannot repeat
 
     def drew(self, source: str, consumed: int) -> None:
         """Note that the workflow has read the clock or a random value."""
         self._matcher.note_change(consumed, source)
+        self._drew_at = consumed
 
     def read_signal(self, name: str, consumed: int) -> None:
         """Note that the workflow has read a signal. One from before the retry may have gone to another reader."""
@@ -111,7 +119,7 @@ class RetryHistory:
         if known.get("wait") == "sleep":
             # A sleep ends when it would have ended. A timeout starts again.
             effect = replace(effect, args=(known["due"], ""))
-        self._open[known["path"]] = [effect]
+        self._open[known["path"]] = [_marked_keyless(effect, known)]
 
     def may_send(self, path: str) -> bool:
         """Return whether the recorded command at ``path`` may have to be sent again."""
@@ -132,6 +140,10 @@ class RetryHistory:
             self._repeated[path], fields["repeats"] = call, call.index
             if name[0] == "auction" and compare(call.record, fields) is not Match.DIFFERENT:
                 fields["first"] = call.record.get("first") or [call.path, call.attempt]
+        if name[0] in ("call", "step"):
+            # A failed call may have taken effect, and a new idempotency key would repeat that effect.
+            doubt = call.record.get("keyless") if call else self._matcher.unfinished_namesake(name, self._drew_at)
+            fields |= {"keyless": doubt} if doubt else {}
         if name[0] not in ("call", "child") or "run" in fields:
             return
         if path in self._used_paths:
@@ -182,7 +194,7 @@ class RetryHistory:
         path, call = record["path"], self._repeated.get(record["path"])
         if effect is None or (_is_detached(effect) and call and not call.retried and not self._is_reopened(call)):
             return []
-        effects = [effect]
+        effects = [_marked_keyless(effect, record)]
         if (outcome := self.outcome(record)) is not None:
             effects = [Effect("reuse", path, (codec.encode_record(outcome),))]
         elif call and self._is_reopened(call) and _has_new_input(call.record, record):

@@ -36,8 +36,8 @@ def keyless_reason(run: str, fields: Record) -> str:
     """Explain why a step with the field ``keyless`` has no key."""
     return (
         f"the retry cannot tell whether this step repeats the unfinished step {fields['keyless']}: an argument "
-        "cannot be compared, or only a default value, a generated field or a module name differs. Check whether that "
-        f"step took effect, then start a fork: streammesh run fork {run} --from STEP"
+        "cannot be compared, or may differ only by a time, a random value, a default or a module name. Check whether "
+        f"that step took effect, then start a fork: streammesh run fork {run} --from STEP"
     )
 
 
@@ -108,6 +108,7 @@ class StepNumbers:
 
     def inherit(self, name: str, fields: dict[str, Any], earlier: Record) -> None:
         """Give a step the number of the equal step ``earlier``."""
+        fields.pop("keyless", None)
         fields |= {field: earlier[field] for field in _FIELDS if field in earlier}
         self.hold(name, fields)
 
