@@ -287,7 +287,7 @@ class Auctions:
         found = []
         for bid, text in zip(bids, histories, strict=True):
             successes, total, updated_ms = (float(part) for part in (text or "0 0 0").split())
-            # Past results have a half-life of bid hour, matching the Lua scripts.
+            # Past results have a half-life of one hour, matching the Lua scripts.
             weight = 0.5 ** (max(0.0, int(clock[0]) - updated_ms / 1000) / 3600)
             found.append(replace(bid, history=(successes * weight + 1) / (total * weight + 1)))
         return found

@@ -43,6 +43,11 @@ _agents: set[_ServingAgent] = set()
 _detached: set[threading.Thread] = set()
 
 
+def hosts_an_agent() -> bool:
+    """Return whether an agent is serving in this process."""
+    return bool(_agents)
+
+
 @contextmanager
 def serving(name: str, grace: float, stop: Callable[[], None]) -> Iterator[None]:
     """Register an agent that serves on the running loop. ``stop`` must drain it within ``grace`` seconds.

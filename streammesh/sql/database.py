@@ -119,8 +119,8 @@ class Database:
         return annotation. A later attempt returns that result without calling the function. Failures are not stored.
         Outside a task or step, every call commits.
 
-        ``name`` identifies the function within a task or step. The default is its ``__qualname__``. If you rename the
-        function while work is open, pass its old name.
+        ``name`` identifies the function within a task or step. The default is its ``__qualname__``. It does not
+        change the name of a step.
 
         A call raises `ConfigError` in workflow code, in a batch handler, inside another transaction function, and if
         the same attempt has already called the function successfully.

@@ -91,4 +91,7 @@ async def _signal(mesh: Mesh, message: OutboxMessage) -> None:
         return
     # If a relay has sent this row before, the signal itself may have finished the run.
     if not await mesh.store.command("HEXISTS", mesh.keys.run(run), f"signal {message.id}"):
-        raise RunConflict(f"run {run} has finished and cannot receive the signal {message.name!r}")
+        raise RunConflict(
+            f"run {run} has finished and cannot receive the signal {message.name!r}; if you retry the run, "
+            "clear this row's error afterwards"
+        )

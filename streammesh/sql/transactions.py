@@ -12,6 +12,7 @@ import asyncio
 import functools
 import inspect
 import random
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ from typing import Any
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import returned_by_call, written
 from streammesh.errors import ConfigError, InvalidPayload, PayloadError
+from streammesh.runtime.host_exit import hosts_an_agent
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.sql.database_errors import AFTER_COMMIT, describe, explain_missing_table, is_conflict, is_disconnect
@@ -99,6 +101,15 @@ def _check_function(function: Any, driver: Driver) -> None:
         )
 
 
+@functools.cache
+def _warn_without_marker(name: str) -> None:
+    _log.warning(
+        "transaction %s runs in a thread that belongs to no task or step, so every call commits. If a handler started "
+        "the thread, a retry repeats the write; use asyncio.to_thread instead of run_in_executor or a thread pool",
+        name,
+    )
+
+
 def _digest_of(marker: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
     """Return None if the arguments are not JSON. The marker is a salt, so that equal arguments cannot be linked."""
     try:
@@ -114,6 +125,8 @@ class _TransactionCall:
         self._declared, self._args, self._kwargs = declared, args, kwargs
         self._name, self._driver, self._sql = declared.name, declared.driver, declared.sql
         self._attempt = current_attempt()
+        if self._attempt is None and hosts_an_agent() and threading.current_thread() is not threading.main_thread():
+            _warn_without_marker(self._name)
         #: None outside a task or step.
         self._marker = None if self._attempt is None else f"{self._attempt.key} {self._name}"
         self._flag = f"{self._marker} repeated"

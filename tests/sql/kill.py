@@ -2,8 +2,8 @@
 
     python -m tests.sql.kill --seed 3 --orders 2000 --faults 40 --pgbouncer
 
-Each committed order must have exactly one ledger row from a task, one from that task's follow-up and one from a workflow
-step. No other order may have any. Each new process uses the next database library. The seed chooses the faults.
+Each committed order must have exactly one ledger row from a task, one from that task's follow-up and one from a
+workflow step. No other order may have any. Each new process uses the next database library. The seed orders the faults.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """The application of the crash tests: an agent, and a producer that runs with ``python -m tests.sql.shop``.
 
-``$SHOP`` holds the settings as JSON. Each crash leaves a file in ``folder``, so that it happens once and can be counted.
+``$SHOP`` holds the settings as JSON. Each crash leaves a file in ``folder``, so that it happens only once.
 """
 
 import asyncio

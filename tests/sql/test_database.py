@@ -68,7 +68,8 @@ async def test_the_relay_rejects_in_memory_sqlite(mesh):
 
 def test_only_the_library_in_use_is_imported():
     code = (
-        "import sys, streammesh.sql; libraries = {'sqlalchemy', 'psycopg', 'django'}; print(libraries & {*sys.modules});"
+        "import sys, streammesh.sql; libraries = {'sqlalchemy', 'psycopg', 'django'};"
+        "print(libraries & {*sys.modules});"
         "streammesh.sql.Database('postgresql:///shop'); print(libraries & {*sys.modules})"
     )
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n{'psycopg'}\n"

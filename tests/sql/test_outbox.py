@@ -1,4 +1,4 @@
-"""Work in the outbox reaches the mesh if and only if its transaction commits, and as a direct call would have sent it."""
+"""Work in the outbox reaches the mesh if and only if its transaction commits, and equals a direct call."""
 
 import random
 from contextlib import asynccontextmanager, suppress
@@ -234,7 +234,7 @@ async def test_each_row_carries_the_trace_context_of_its_writer(sql, url, namesp
 
 async def test_rows_in_format_1_are_delivered(sql, mesh):
     for message in (
-        '{"v":1,"id":"t","verb":"enqueue","name":"work","payload":{"n":1},"options":{"at":"2100-01-01T00:00:00+00:00"}}',
+        '{"v":1,"id":"t","verb":"enqueue","name":"work","payload":{},"options":{"at":"2100-01-01T00:00:00+00:00"}}',
         '{"v":1,"id":"r","verb":"start","name":"work","payload":{},"options":{"version":2,"retention":60.0}}',
         '{"v":1,"id":"s","verb":"signal","name":"paid","payload":5,"options":{"run":"r"}}',
     ):

@@ -136,9 +136,9 @@ async def test_a_relay_that_cannot_delete_does_not_repeat_expired_work(sql, mesh
 
 @pytest.mark.parametrize("kind", POSTGRES + POOLS)
 async def test_the_relay_reconnects(sql, mesh):
-    others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+    others = "pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
     async with relaying(sql.db, mesh):
-        assert sql.query(others)
+        assert sql.query(f"SELECT pg_terminate_backend(pid) FROM {others}")
         with psycopg.connect(sql.url) as connection:
             task("after")(sql.db.outbox(connection))
         await eventually(lambda: sql.waiting() == 0)

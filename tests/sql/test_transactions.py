@@ -2,7 +2,7 @@
 
 import asyncio
 import itertools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from streammesh import Retry, Run, TaskContext
-from streammesh.errors import ConfigError, InvalidPayload, RunFailed, TaskError
+from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, Library, resolved
@@ -307,3 +307,47 @@ async def test_a_single_call_may_have_other_arguments_in_the_next_attempt(sql, m
 
     assert await in_a_task(sql, mesh, handler) == 1
     assert "committed with other arguments" in caplog.text
+
+
+@pytest.mark.parametrize("verb", ["step", "call"])
+@pytest.mark.parametrize("shifting", [False, True], ids=["stable arguments", "run.now() as an argument"])
+async def test_retrying_a_run_never_repeats_the_commit_of_a_failed_step(sql, mesh, verb, shifting):
+    agent, credit, mail_is_down = sql.agent(relay=False), credit_on(sql), True
+
+    @agent.capability("credit-and-mail")
+    def credit_and_mail(id: int, at: str) -> None:
+        credit(id)
+        if mail_is_down:
+            raise OSError
+
+    @agent.workflow("bill")
+    async def bill(run: Run) -> None:
+        errors = []
+        for id in range(3):
+            now = str(run.now())
+            try:
+                await getattr(run, verb)(credit_and_mail, id, now if shifting else "")
+            except StepFailed as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("failed items", errors)
+
+    handle = await mesh.start(bill)
+    await run_until_idle(mesh, agent)
+    mail_is_down = False
+    for _ in range(2 if shifting else 1):
+        await handle.retry()
+        await run_until_idle(mesh, agent, replay_every_step=True)
+        assert sql.ledger() == [("credit", id) for id in range(3)]
+        with pytest.raises(RunFailed, match="cannot tell whether") if shifting else nullcontext():
+            await handle.result(timeout=1)
+
+
+async def test_a_call_from_a_thread_without_the_task_context_logs_a_warning(sql, mesh, caplog):
+    in_executor = sql.db.transaction(name="in-executor")(lambda session: None)
+
+    async def handler() -> None:
+        await asyncio.get_running_loop().run_in_executor(None, in_executor)
+
+    await in_a_task(sql, mesh, handler)
+    assert "use asyncio.to_thread" in caplog.text
