@@ -71,7 +71,7 @@ class Maintenance:
         self._sweeper = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
         self._auditor = LostWaits(mesh.store, mesh.keys)
         storage = mesh.store.external
-        self.archiver = storage and Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease)
+        self.archiver = Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease) if storage else None
         self.opt_outs = OptOuts(ArchiveQueue(mesh.store, mesh.keys), mesh.keys.shards)
         self._storage_watch = (
             StorageWatch(mesh.store, mesh.keys, storage, me) if isinstance(storage, GuardedStorage) else None
