@@ -8,7 +8,8 @@ import functools
 import inspect
 import secrets
 import sqlite3
-from contextlib import closing
+import threading
+from contextlib import closing, nullcontext
 
 import psycopg
 import sqlalchemy
@@ -64,6 +65,8 @@ class Library:
         else:
             self.source = url
         self.db = Database(self.source)
+        # Without a pool, Django opens a connection in every thread.
+        self._threads = threading.Semaphore(10) if self.package == "django" else nullcontext()
 
     def _engine(self, pgbouncer):
         create = create_async_engine if self.is_async else sqlalchemy.create_engine
@@ -153,10 +156,11 @@ class Library:
             return await resolved(function(*args))
 
         def in_thread():
-            try:
-                return function(*args)
-            finally:
-                self._close_thread_connection()
+            with self._threads:
+                try:
+                    return function(*args)
+                finally:
+                    self._close_thread_connection()
 
         return await asyncio.to_thread(in_thread)
 

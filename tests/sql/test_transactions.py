@@ -351,3 +351,19 @@ async def test_a_call_from_a_thread_without_the_task_context_logs_a_warning(sql,
 
     await in_a_task(sql, mesh, handler)
     assert "use asyncio.to_thread" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "psycopg-async"])
+async def test_a_url_limits_its_concurrent_connections(sql, kind, monkeypatch):
+    monkeypatch.setattr("streammesh.sql.drivers.psycopg.MAX_CONNECTIONS", 2)
+    limited, running = Library(kind, sql.url), set()
+
+    @limited.transaction
+    async def count_running(tx) -> int:
+        running.add(tx)
+        await limited.execute(tx, "SELECT pg_sleep(0.05)")
+        count = len(running)
+        running.remove(tx)
+        return count
+
+    assert max(await asyncio.gather(*(limited.call(count_running) for _ in range(6)))) <= 2

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import threading
 from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
+from weakref import WeakValueDictionary
 
 from psycopg import AsyncConnection, Connection, ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
@@ -13,6 +16,9 @@ from psycopg.rows import tuple_row
 
 from streammesh.errors import ConfigError
 from streammesh.sql.drivers.driver import Driver, SqlResult, pyformat
+
+#: The concurrent transactions on a URL. Without a limit, a backlog of runs would use up the server's connections.
+MAX_CONNECTIONS = 10
 
 
 def driver_for(source: Any) -> Driver | None:
@@ -68,7 +74,7 @@ class PoolDriver(Driver):
 
 
 class UrlDriver(Driver):
-    """Opens a connection for each transaction, so it works in any thread, event loop or forked process."""
+    """Opens a connection for each transaction, so it works in any thread or event loop."""
 
     dialect = "postgresql"
     supports_blocking = supports_async = True
@@ -78,15 +84,18 @@ class UrlDriver(Driver):
         self._options = {"connect_timeout": 10, **_parse(url), "autocommit": True, "prepare_threshold": None}
         self.database = self._options.get("dbname", "")
         self.execute = execute
+        self._slots = threading.Semaphore(MAX_CONNECTIONS)
+        self._slots_by_loop = WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore]()
 
     @contextmanager
     def begin(self) -> Iterator[Any]:
-        with Connection.connect(**self._options) as connection, connection.transaction():
+        with self._slots, Connection.connect(**self._options) as connection, connection.transaction():
             yield connection
 
     @asynccontextmanager
     async def begin_async(self) -> AsyncIterator[Any]:
-        async with await AsyncConnection.connect(**self._options) as connection, connection.transaction():
+        slots = self._slots_by_loop.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(MAX_CONNECTIONS))
+        async with slots, await AsyncConnection.connect(**self._options) as connection, connection.transaction():
             yield connection
 
     def for_relay(self) -> Driver:
