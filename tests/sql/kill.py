@@ -111,8 +111,17 @@ def run(folder, *, seed, orders, faults, pgbouncer):
         while producers:
             producers.pop().kill()
         with Mesh.connect(redis.url) as mesh:
-            wait_for(lambda: count("ledger WHERE kind <> 'plain'") >= 3 * count("orders"))
-            wait_for(lambda: not (count("streammesh_outbox") or mesh.tasks("open") or mesh.runs("open")))
+
+            def finished():
+                # A task that happened to be running in five crashes counts as poison. An operator would replay it.
+                for letter in list(mesh.dead.letters()):
+                    assert letter.reason == "poison", letter
+                    mesh.dead.replay(letter)
+                    plan.append("poison-replay")
+                booked = count("ledger WHERE kind <> 'plain'") >= 3 * count("orders")
+                return booked and not (count("streammesh_outbox") or mesh.tasks(["open", "dead"]) or mesh.runs("open"))
+
+            wait_for(finished)
             assert not mesh.tasks(["failed", "dead"])
             assert not mesh.runs("failed")
         crashes = Counter(path.name.rpartition("-")[0] for path in folder.glob("crash-*"))
