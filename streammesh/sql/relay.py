@@ -122,9 +122,12 @@ class OutboxRelay:
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[Query]:
+        if not self._sql.postgres:
+            # An open SQLite transaction blocks the application's writes, and only the lock needs a transaction.
+            yield self._connection.query_and_commit
+            return
         async with self._connection.begin() as query:
-            if self._sql.postgres:
-                await query(self._sql.read_committed)
+            await query(self._sql.read_committed)
             yield query
 
     # -- moving rows
@@ -156,16 +159,12 @@ class OutboxRelay:
     async def _lock(self, query: Query) -> bool:
         if self._sql.postgres:
             return bool((await query(self._sql.lock_postgres, timeout_ms=f"{FROZEN_S * 1000:.0f}")).rows[0][0])
-        if self._outcomes:
-            await query(self._sql.lock_sqlite)
         return True
 
     async def _start_sending(self, rows: Sequence[OutboxRow]) -> None:
         if rows:
             self._sending = background_task(deliver(self._mesh, rows, self._outcomes, time.monotonic() + SEND_S))
-            # An open SQLite transaction would block the application, so the next transaction records these rows.
-            if self._sql.postgres:
-                await asyncio.wait([self._sending], timeout=SEND_S)
+            await asyncio.wait([self._sending], timeout=SEND_S)
 
     async def _finish_sending(self) -> None:
         """Wait for the rows that are on their way. An agent's client retries for as long as Redis is unavailable."""

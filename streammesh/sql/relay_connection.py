@@ -27,6 +27,19 @@ class RelayConnection:
         """Open a transaction, which commits unless the block raises."""
         return self._begin_in_thread() if self._driver.supports_blocking else self._begin_on_loop()
 
+    async def query_and_commit(self, statement: str, **values: Any) -> SqlResult:
+        """Run one statement as a transaction. A blocking driver finishes it even if the event loop is blocked."""
+        if not self._driver.supports_blocking:
+            async with self._begin_on_loop() as query:
+                return await query(statement, **values)
+
+        def run() -> Any:
+            with self._driver.begin() as connection:
+                return self._driver.execute(connection, statement, **values)
+
+        result: SqlResult = await self._in_thread(run)
+        return result
+
     async def close(self, timeout: float) -> None:
         """Close the connection. If a statement hangs, the thread closes it later."""
         if self._driver.supports_blocking:

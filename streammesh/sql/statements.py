@@ -39,8 +39,6 @@ class Statements:
         "set_config('idle_in_transaction_session_timeout', :timeout_ms, true), "
         "set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true)"
     )
-    #: SQLite waits for its write lock only if the transaction has not read anything yet.
-    lock_sqlite = "DELETE FROM streammesh_outbox WHERE 0"
 
     def __init__(self, dialect: str) -> None:
         if dialect not in ("postgresql", "sqlite"):

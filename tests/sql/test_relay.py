@@ -81,7 +81,7 @@ async def test_undeliverable_rows_keep_their_errors_and_block_nothing(sql, mesh,
         assert [record.levelno for record in caplog.records].count(logging.ERROR) == 8
 
         await mesh.start("flow", id="later")
-        sql.query("UPDATE streammesh_outbox SET error = NULL WHERE seq = 2")
+        await asyncio.to_thread(sql.query, "UPDATE streammesh_outbox SET error = NULL WHERE seq = 2")
         await eventually(lambda: not sql.query("SELECT 1 FROM streammesh_outbox WHERE seq = 2"))
 
 
@@ -278,3 +278,13 @@ async def test_a_row_stays_while_its_write_is_unconfirmed(sql, mesh, monkeypatch
     ):
         await eventually(lambda: len(attempts) >= 3 or not sql.waiting())
     assert sql.waiting() == 1
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy-sqlite"])
+async def test_a_blocking_sqlite_write_on_the_event_loop_does_not_deadlock_with_the_relay(sql, mesh):
+    async with relaying(sql.db, mesh):
+        for n in range(40):
+            with sql.source.begin() as connection:
+                task(f"task-{n}")(sql.db.outbox(connection))
+            await asyncio.sleep(0)
+        await eventually(lambda: sql.waiting() == 0)
