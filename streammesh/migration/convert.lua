@@ -66,11 +66,6 @@ end
 
 local function requeue(key, from, entry, flat, to, id)
   if redis.call('EXISTS', to) == 0 then redis.call('XGROUP', 'CREATE', to, 'agents', '0', 'MKSTREAM') end
-  -- A claim takes an entry with attempt 1 for a task that has never started.
-  local started = tonumber(redis.call('HGET', key, 'attempt') or '')
-  for i = 1, started and #flat or 0, 2 do
-    if flat[i] == 'attempt' then flat[i + 1] = string.format('%d', started + 1) end
-  end
   redis.call('HSET', key, 'state', 'queued', 'entry', move_entry(from, entry, flat, to, id))
 end
 

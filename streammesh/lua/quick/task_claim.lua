@@ -29,10 +29,9 @@ local function start(index, entry, flat)
   end
   local id = flat[2]
   local key = TAG .. 'task:' .. id
-  local task = try('HMGET', key, 'state', 'entry', 'enqueued_at', 'waiters')
+  local task = try('HMGET', key, 'state', 'entry', 'attempt', 'waiters', 'enqueued_at')
   -- A script wrote this entry together with the record that names it, so the ID and the time contain no space.
-  -- A task that has been started gets a new entry, with a higher attempt, whenever it is queued again.
-  if task[1] ~= 'queued' or task[2] ~= entry or task[3] ~= flat[8] then return false end
+  if task[1] ~= 'queued' or task[2] ~= entry or task[3] or task[5] ~= flat[8] then return false end
   at = at or iso(clock())
   redis.call('HSET', key, 'state', 'running', 'agent', agent, 'attempt', '1', 'started_at', at)
   if task[4] then tell_watchers(id, task[4], 'running') end
