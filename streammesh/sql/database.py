@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from datetime import timedelta
 from functools import partial
 from pathlib import PurePath
@@ -110,8 +110,8 @@ class Database:
     @overload
     def transaction(self, function: Callable[P, R], /) -> Callable[P, R]: ...
     @overload
-    def transaction(self, /, *, name: str) -> _TransactionDecorator: ...
-    def transaction(self, function: Any = None, /, *, name: str | None = None) -> Any:
+    def transaction(self, /, *, name: str | None = None, ignore: Collection[str] = ()) -> _TransactionDecorator: ...
+    def transaction(self, function: Any = None, /, *, name: str | None = None, ignore: Collection[str] = ()) -> Any:
         """Decorate a function so that it runs in a transaction that commits once for each task or step.
 
         The function receives a SQLAlchemy session or a psycopg connection as its first argument, which callers omit.
@@ -119,14 +119,17 @@ class Database:
         return annotation. A later attempt returns that result without calling the function. Failures are not stored.
         Outside a task or step, every call commits.
 
-        ``name`` identifies the function within a task or step. The default is its ``__qualname__``. It does not
-        change the name of a step.
+        - ``name``: Identifies the function within a task or step. The default is its ``__qualname__``. It does not
+          change the name of a step.
+        - ``ignore``: The parameters that may differ between attempts, such as a timestamp, or that are not JSON. If
+          the function is the handler or step itself, all are ignored.
 
-        A call raises `ConfigError` in workflow code, in a batch handler, inside another transaction function, and if
-        the same attempt has already called the function successfully.
+        A call raises `ConfigError` in workflow code, in a batch handler and inside another transaction function. So
+        does a call after a successful call in the same attempt, or after a commit with other arguments in an earlier
+        attempt.
         """
         name = None if name is None else check_id(name, "transaction name")
-        decorate = partial(exactly_once, name=name, driver=self._driver, statements=self._statements)
+        decorate = partial(exactly_once, name=name, ignore=ignore, driver=self._driver, statements=self._statements)
         return decorate if function is None else decorate(function)
 
     def __repr__(self) -> str:

@@ -25,9 +25,7 @@ class Statements:
     )
     set_error = "UPDATE streammesh_outbox SET error = :error WHERE seq = :seq"
     last_error = "SELECT seq, error FROM streammesh_outbox WHERE error IS NOT NULL ORDER BY seq DESC LIMIT 1"
-    read_result = (
-        "SELECT result, EXISTS (SELECT 1 FROM streammesh_done WHERE id = :flag) FROM streammesh_done WHERE id = :id"
-    )
+    read_result = "SELECT result FROM streammesh_done WHERE id = :id"
     save_result = "UPDATE streammesh_done SET result = :result WHERE id = :id"
 
     #: At a stricter level, the relay could cause serialization failures in the application.

@@ -1,9 +1,6 @@
 """Exactly-once transactions. A marker row commits together with the function's writes and holds its result.
 
 The marker is inserted first. A concurrent attempt therefore waits at its insert, and never runs the function.
-
-Arguments may differ between attempts, as a timestamp does. But if an attempt calls a function several times, the marker
-may belong to another of those calls. A second row, the flag, records that, and the arguments must then be equal.
 """
 
 from __future__ import annotations
@@ -14,7 +11,7 @@ import inspect
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -22,10 +19,11 @@ from typing import Any
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import returned_by_call, written
-from streammesh.errors import ConfigError, InvalidPayload, PayloadError
+from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.runtime.host_exit import hosts_an_agent
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.sql.arguments import check_equal, digests_of
 from streammesh.sql.database_errors import AFTER_COMMIT, describe, explain_missing_table, is_conflict, is_disconnect
 from streammesh.sql.drivers.driver import Driver, SqlResult
 from streammesh.sql.statements import Statements
@@ -45,14 +43,28 @@ _running: ContextVar[_Declared | None] = ContextVar("streammesh_transaction", de
 class _Declared:
     name: str
     function: Callable[..., Any]
+    #: The parameters that callers pass, and those that may differ between attempts.
+    signature: inspect.Signature
+    ignored: frozenset[str]
     driver: Driver
     sql: Statements
 
 
-def exactly_once(function: Any, name: str | None, driver: Driver, statements: Statements) -> Callable[..., Any]:
+def exactly_once(
+    function: Any, name: str | None, ignore: Collection[str], driver: Driver, statements: Statements
+) -> Callable[..., Any]:
     """Wrap a transaction function. Raises ConfigError if the driver cannot run it."""
     _check_function(function, driver)
-    declared = _Declared(name or function.__qualname__, function, driver, statements)
+    signature = signature_of(function)
+    if driver.passes_connection:
+        signature = signature.replace(parameters=[*signature.parameters.values()][1:])
+    ignored = frozenset([ignore] if isinstance(ignore, str) else ignore)
+    if unknown := ignored - signature.parameters.keys():
+        raise ConfigError(
+            f"@db.transaction on {function.__name__}: ignore= has the unknown parameter {min(unknown)!r}; choose "
+            f"from {[*signature.parameters]}"
+        )
+    declared = _Declared(name or function.__qualname__, function, signature, ignored, driver, statements)
 
     def blocking(*args: Any, **kwargs: Any) -> Any:
         call = _TransactionCall(declared, args, kwargs)
@@ -73,9 +85,7 @@ def exactly_once(function: Any, name: str | None, driver: Driver, statements: St
                     await asyncio.sleep(call.delay_or_raise(error))
 
     wrapper: Any = functools.wraps(function)(asynchronous if inspect.iscoroutinefunction(function) else blocking)
-    signature = signature_of(function)
-    parameters = [*signature.parameters.values()]
-    wrapper.__signature__ = signature.replace(parameters=parameters[1:] if driver.passes_connection else parameters)
+    wrapper.__signature__ = signature
     return wrapper  # type: ignore[no-any-return]
 
 
@@ -110,14 +120,6 @@ def _warn_without_marker(name: str) -> None:
     )
 
 
-def _digest_of(marker: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str | None:
-    """Return None if the arguments are not JSON. The marker is a salt, so that equal arguments cannot be linked."""
-    try:
-        return codec.digest(codec.encode([marker, args, kwargs], sort=True, limit=codec.MAX_VALUE_BYTES))
-    except PayloadError:
-        return None
-
-
 class _TransactionCall:
     """One call of a transaction function, with its retries."""
 
@@ -129,10 +131,11 @@ class _TransactionCall:
             _warn_without_marker(self._name)
         #: None outside a task or step.
         self._marker = None if self._attempt is None else f"{self._attempt.key} {self._name}"
-        self._flag = f"{self._marker} repeated"
-        self._digest = _digest_of(self._marker, args, kwargs) if self._marker else None
-        #: Whether this attempt has called the function before, and whether that call has not failed.
-        self._repeated = self._rejected = False
+        #: None if the function is the handler or step itself, whose key already stands for its arguments.
+        self._digests: dict[str, str] | None = None
+        if self._attempt is not None and getattr(self._attempt.function, "__wrapped__", None) is not declared.function:
+            arguments = declared.signature.bind(*args, **kwargs).arguments
+            self._digests = digests_of(self._name, arguments, declared.ignored, salt=self._attempt.key)
         self._retries = 0
         self._connected = self._committing = self._in_doubt = False
         try:
@@ -152,35 +155,28 @@ class _TransactionCall:
                 "the shared code to a function without @db.transaction"
             )
         called = set() if self._attempt is None else self._attempt.transactions
-        seen = f"{self._name} seen"
-        self._rejected, self._repeated = self._name in called, seen in called
-        called |= {self._name, seen}
+        if self._name in called:
+            raise ConfigError(
+                f"transaction {self._name} was already called in this task or step, and commits only once for each; "
+                "loop inside the function, or make each call a separate step or task. If two functions share this "
+                "name, use @db.transaction(name=…)"
+            )
+        called.add(self._name)
         try:
             with explain_missing_table():
                 yield
         except BaseException as error:
             if self._in_doubt:
                 error.add_note(f"transaction {self._name} may have committed, because its commit was not answered")
-            if not self._rejected:
-                called.discard(self._name)
+            called.discard(self._name)
             raise
-        if self._rejected:
-            raise ConfigError(
-                f"transaction {self._name} was already called in this task or step, and commits only once for each; "
-                "loop inside the function, or make each call a separate step or task. If two functions share this "
-                "name, use @db.transaction(name=…)"
-            )
 
     def run(self) -> Any:
         """Run one transaction on a blocking connection."""
         with self._driver.begin() as connection:
             self._connected, query = True, functools.partial(self._driver.execute, connection)
-            if self._repeated:
-                query(self._sql.insert_marker, id=self._flag)
-            if self._rejected:
-                return None
             if self._marker and not query(self._sql.insert_marker, id=self._marker).changed:
-                return self._stored(query(self._sql.read_result, id=self._marker, flag=self._flag))
+                return self._stored(query(self._sql.read_result, id=self._marker))
             with self._driver.session(connection) as session, self._running():
                 value = self._declared.function(*self._arguments(session), **self._kwargs)
             text, result = self._serialized(value)
@@ -193,12 +189,8 @@ class _TransactionCall:
         """Run one transaction on an async connection."""
         async with self._driver.begin_async() as connection:
             self._connected, query = True, functools.partial(self._driver.execute, connection)
-            if self._repeated:
-                await query(self._sql.insert_marker, id=self._flag)
-            if self._rejected:
-                return None
             if self._marker and not (await query(self._sql.insert_marker, id=self._marker)).changed:
-                return self._stored(await query(self._sql.read_result, id=self._marker, flag=self._flag))
+                return self._stored(await query(self._sql.read_result, id=self._marker))
             async with self._driver.session_async(connection) as session:
                 with self._running():
                     value = await self._declared.function(*self._arguments(session), **self._kwargs)
@@ -244,7 +236,7 @@ class _TransactionCall:
         """Return the JSON for the marker, and the rebuilt result. An invalid result prevents the commit."""
         what = f"result of transaction {self._name}"
         plain = codec.decode_own(written(self._declared.function, value, what, strict=True, shape=self._shape))
-        text = codec.encode_checked({"value": plain, "arguments": self._digest}).decode()
+        text = codec.encode_checked({"value": plain, "arguments": self._digests or {}}).decode()
         return text, self._built(plain, "was rolled back, because its result")
 
     def _stored(self, found: SqlResult) -> Any:
@@ -254,20 +246,9 @@ class _TransactionCall:
                 "incomplete. The function must not commit the underlying connection. Check the data, then delete the "
                 f"row {self._marker!r} from streammesh_done to run the function again"
             )
-        text, flagged = found.rows[0]
-        stored = codec.decode_own(text)
-        differs = stored["arguments"] != self._digest
-        if flagged and (differs or self._digest is None):
-            raise ConfigError(
-                f"this task or step has called transaction {self._name} several times, and one call has committed. "
-                "This call wrote nothing, because its arguments differ from that call's or cannot be compared. Check "
-                "the data, and make each call a separate step or task"
-            )
-        if differs:
-            _log.warning(
-                "transaction %s returns the result of an earlier attempt, which committed with other arguments",
-                self._name,
-            )
+        stored = codec.decode_own(found.rows[0][0])
+        if self._digests is not None:
+            check_equal(self._name, stored["arguments"], self._digests, self._declared.ignored)
         return self._built(stored["value"], "has committed in an earlier attempt, but its stored result")
 
     def _built(self, value: Any, situation: str) -> Any:

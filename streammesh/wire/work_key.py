@@ -46,6 +46,8 @@ class WorkAttempt:
 
     #: The strings and integers that identify the work. The creator sets them.
     identity: tuple[object, ...]
+    #: The handler or step function. The creator sets it too.
+    function: object
     #: Why the key must not be used, or ''.
     problem = ""
 

@@ -136,10 +136,10 @@ class Library:
         else:
             await resolved(tx.execute(sqlalchemy.text(statement) if self.package == "sqlalchemy" else statement))
 
-    def transaction(self, body):
+    def transaction(self, body, **options):
         """Apply ``@db.transaction`` to the form of ``body`` that this library needs."""
         if self.is_async:
-            return self.db.transaction(body)
+            return self.db.transaction(body, **options)
         implicit = (None,) if self.package == "django" else ()
 
         @functools.wraps(body)
@@ -148,7 +148,7 @@ class Library:
 
         signature = inspect.signature(body)
         blocking.__signature__ = signature.replace(parameters=[*signature.parameters.values()][len(implicit) :])
-        return self.db.transaction(blocking)
+        return self.db.transaction(blocking, **options)
 
     async def call(self, function, *args):
         """Call a function of this library from the event loop."""

@@ -2,15 +2,17 @@
 
 import asyncio
 import itertools
-from contextlib import nullcontext, suppress
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
+from uuid import UUID, uuid4
 
 import pytest
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from streammesh import Retry, Run, TaskContext
+from streammesh import Retry, Run, TaskContext, injected
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
@@ -22,6 +24,12 @@ from tests.support.cutting_proxy import Line
 class Entry:
     amount: Decimal
     at: datetime
+
+
+@dataclass
+class Payment:
+    cents: int
+    id: UUID = field(default_factory=uuid4)
 
 
 class Model(DeclarativeBase):
@@ -125,7 +133,7 @@ async def test_every_call_outside_a_task_commits(sql):
 async def test_concurrent_attempts_run_the_function_once(sql, kind, level, monkeypatch):
     class SameTask:
         def __init__(self):
-            self.key, self.transactions = "same", set()
+            self.key, self.transactions, self.function = "same", set(), None
 
     monkeypatch.setattr(transactions, "current_attempt", SameTask)
     sql.query(f"ALTER DATABASE {sql.url.rpartition('/')[2]} SET default_transaction_isolation = '{level}'")
@@ -278,7 +286,7 @@ async def test_a_row_that_is_sent_again_after_its_task_has_expired_writes_once(s
 
 
 @pytest.mark.parametrize("kind", ["django", "sqlalchemy-async", "sqlalchemy-sqlite"])
-async def test_after_several_calls_no_call_gets_the_result_of_another(sql, mesh):
+async def test_no_call_gets_the_result_of_a_call_with_other_arguments(sql, mesh):
     agent, credit, returned = sql.agent(relay=False, slots=2), credit_on(sql), []
 
     @agent.capability("work")
@@ -289,24 +297,87 @@ async def test_after_several_calls_no_call_gets_the_result_of_another(sql, mesh)
         if ctx.attempt == 1:
             raise Retry(after=0)
 
-    cases = list(itertools.product(itertools.permutations([1, 2, -1], 2), [(1, 2), (2,), (-1, 1)]))
+    cases = list(itertools.product([(1,), *itertools.permutations([1, 2, -1], 2)], [(1, 2), (2,), (-1, 1)]))
     await mesh.enqueue_many(work, [{"attempts": attempts} for attempts in cases])
     assert (await run_until_idle(mesh, agent)).succeeded == len(sql.ledger()) == len(cases)
     assert set(returned) == {(1, 1), (2, 2)}
     assert len(returned) > len(cases)
 
 
-async def test_a_single_call_may_have_other_arguments_in_the_next_attempt(sql, mesh, caplog):
-    credit = credit_on(sql)
+@pytest.mark.parametrize("kind", ["django", "sqlalchemy-async"])
+async def test_a_changed_argument_raises_until_the_function_ignores_it(sql, mesh):
+    async def save(tx, order: int, scan: bytes, text: str) -> str:
+        await sql.execute(tx, f"INSERT INTO ledger VALUES ('{text}', {order})")
+        return text
 
-    def handler(ctx: TaskContext) -> int:
-        entry = credit(ctx.attempt)
+    deployed = sql.transaction(save)
+
+    async def handler(ctx: TaskContext) -> str:
+        text = await sql.call(deployed, 7, b"%PDF", f"draft {ctx.attempt}")
         if ctx.attempt == 1:
             raise Retry(after=0)
-        return int(entry.amount)
+        return text
 
-    assert await in_a_task(sql, mesh, handler) == 1
-    assert "committed with other arguments" in caplog.text
+    with pytest.raises(TaskError, match=r"wrote nothing.*another 'text'\..*ignore=\['text'\]"):
+        await in_a_task(sql, mesh, handler, id="order-7")
+    deployed = sql.transaction(save, ignore=["text"])
+    await mesh.queue.retry(["order-7"])
+    assert await in_a_task(sql, mesh, handler, id="order-7") == "draft 1"
+    assert sql.ledger() == [("draft 1", 7)]
+
+
+async def test_an_argument_that_cannot_be_compared_is_rejected_before_the_first_write(sql, mesh):
+    def place(session, order, id: int) -> None:
+        session.add(Order(id=id))
+
+    def handler(ctx: TaskContext) -> None:
+        with pytest.raises(ConfigError, match="argument 'order' of type Order"):
+            sql.db.transaction(place)(Order(), 1)
+        ignoring = sql.db.transaction(ignore=["order"])(place)
+        if ctx.attempt == 1:
+            ignoring(Order(), 2)
+            raise Retry(after=0)
+        with pytest.raises(ConfigError, match="another 'id'"):
+            ignoring(Order(), 3)
+        ignoring(id=2, order=None)
+
+    await in_a_task(sql, mesh, handler)
+    assert sql.query("SELECT id FROM orders") == [(2,)]
+    with pytest.raises(ConfigError, match=r"unknown parameter 'session'.*\['order', 'id'\]"):
+        sql.db.transaction(ignore=["session"])(place)
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "sqlalchemy-async"])
+async def test_a_function_that_is_the_handler_or_step_may_get_resources_and_generated_fields(sql, mesh, monkeypatch):
+    agent, answered, run_once = sql.agent(relay=False), set(), transactions._TransactionCall.reserved
+
+    @contextmanager
+    def fail_after_the_first_commit(call):
+        with run_once(call):
+            yield
+        if call._marker not in answered:
+            answered.add(call._marker)
+            raise OSError
+
+    monkeypatch.setattr(transactions._TransactionCall, "reserved", fail_after_the_first_commit)
+
+    @agent.lifespan
+    async def library() -> AsyncIterator[Library]:
+        yield sql
+
+    @agent.capability("pay", retries=1)
+    @sql.transaction
+    async def pay(tx, payment: Payment, library: Library = injected) -> None:
+        await sql.execute(tx, f"INSERT INTO ledger VALUES ('pay', {payment.cents})")
+
+    @agent.workflow("bill")
+    async def bill(run: Run) -> None:
+        await run.step(pay, Payment(2), retries=1)
+
+    handles = [await mesh.enqueue("pay", payment={"cents": 1}), await mesh.start(bill)]
+    await run_until_idle(mesh, agent)
+    assert await mesh.results(handles) == [None, None]
+    assert (len(answered), sql.ledger()) == (2, [("pay", 1), ("pay", 2)])
 
 
 @pytest.mark.parametrize("verb", ["step", "call"])

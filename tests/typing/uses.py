@@ -161,7 +161,7 @@ async def with_sql(db: Database, session: Session, async_session: AsyncSession, 
     def credit(session: Session, cents: int) -> int:
         return cents
 
-    @db.transaction(name="debit")
+    @db.transaction(name="debit", ignore=["cents"])
     async def debit(session: AsyncSession, cents: int) -> int:
         return cents
 

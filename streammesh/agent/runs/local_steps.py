@@ -442,6 +442,7 @@ class LocalSteps:
         run, step = self._cursor.start, identity_of(start.name, start.fields)
         attempt = WorkAttempt()
         attempt.identity = self._namespace, "step", self._id, run.life, run.generation, *step
+        attempt.function = start.function
         if "keyless" in start.fields:
             attempt.problem = keyless_reason(self._id, start.fields)
         return attempt
