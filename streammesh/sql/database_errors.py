@@ -36,6 +36,11 @@ def is_disconnect(error: BaseException) -> bool:
     )
 
 
+def is_pool_timeout(error: BaseException) -> bool:
+    """Return whether a pool of SQLAlchemy or psycopg had no free connection in time."""
+    return any(type(layer).__name__ in ("TimeoutError", "PoolTimeout") for layer in _layers(error))
+
+
 def describe(error: BaseException) -> str:
     """Describe an error in one line. Wrappers and further lines are omitted, because they can quote a payload."""
     innermost = [error, *_layers(error)][-1]

@@ -24,7 +24,14 @@ from streammesh.runtime.host_exit import hosts_an_agent
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.sql.arguments import check_equal, digests_of
-from streammesh.sql.database_errors import AFTER_COMMIT, describe, explain_missing_table, is_conflict, is_disconnect
+from streammesh.sql.database_errors import (
+    AFTER_COMMIT,
+    describe,
+    explain_missing_table,
+    is_conflict,
+    is_disconnect,
+    is_pool_timeout,
+)
 from streammesh.sql.drivers.driver import Driver, SqlResult
 from streammesh.sql.statements import Statements
 from streammesh.text.printable import logger
@@ -205,7 +212,8 @@ class _TransactionCall:
         if AFTER_COMMIT in getattr(error, "__notes__", ()):
             raise error
         # asyncpg raises a plain OSError if it cannot connect.
-        disconnected = is_disconnect(error) or (isinstance(error, OSError) and not self._connected)
+        cannot_connect = not self._connected and (isinstance(error, OSError) or is_pool_timeout(error))
+        disconnected = cannot_connect or is_disconnect(error)
         self._in_doubt |= disconnected and self._committing
         self._connected = self._committing = False
         self._retries += 1
@@ -215,7 +223,7 @@ class _TransactionCall:
             # Only the marker can tell whether an unanswered commit took effect.
             if disconnected and self._marker:
                 if self._retries == 1:
-                    _log.warning("transaction %s is reconnecting to the database: %s", self._name, describe(error))
+                    _log.warning("transaction %s waits for a database connection: %s", self._name, describe(error))
                 return min(MAX_RECONNECT_DELAY_S, 0.1 * 2.0**self._retries)
         raise error
 

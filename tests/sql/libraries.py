@@ -65,7 +65,7 @@ class Library:
         else:
             self.source = url
         self.db = Database(self.source)
-        # Without a pool, Django opens a connection in every thread.
+        # Without a pool, a test's own Django queries open a connection in every thread.
         self._threads = threading.Semaphore(10) if self.package == "django" else nullcontext()
 
     def _engine(self, pgbouncer):

@@ -10,14 +10,17 @@ from decimal import Decimal
 from uuid import UUID, uuid4
 
 import pytest
+from psycopg_pool import ConnectionPool
+from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from streammesh import Retry, Run, TaskContext, injected
+from streammesh import Agent, Retry, Run, TaskContext, injected
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, Library, resolved
 from tests.support.cutting_proxy import Line
+from tests.support.eventually import eventually
 
 
 @dataclass
@@ -438,3 +441,50 @@ async def test_a_url_limits_its_concurrent_connections(sql, kind, monkeypatch):
         return count
 
     assert max(await asyncio.gather(*(limited.call(count_running) for _ in range(6)))) <= 2
+
+
+@pytest.mark.parametrize("kind", ["django"])
+async def test_a_backlog_of_django_steps_uses_few_connections_and_leaves_none_open(sql, mesh, monkeypatch):
+    monkeypatch.setattr("streammesh.sql.drivers.django.MAX_CONNECTIONS", 2)
+    agent, connection, running, used = Agent("shop"), sql.source, set(), []
+
+    @Database(connection).transaction
+    def count_running() -> int:
+        from django.db import connections
+
+        running.add(own := connections[connection.alias])
+        own.cursor().execute("SELECT pg_sleep(0.05)")
+        used.append(own.connection)
+        count = len(running)
+        running.remove(own)
+        return count
+
+    @agent.workflow("backlog")
+    async def backlog(run: Run) -> int:
+        return max(await asyncio.gather(*(run.step(count_running) for _ in range(6))))
+
+    handle = await mesh.start(backlog)
+    await run_until_idle(mesh, agent)
+    assert await handle.result(timeout=1) <= 2
+    assert [each.closed for each in used] == [True] * 6
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy", "pool"])
+async def test_a_task_waits_for_a_connection_beyond_the_timeout_of_the_pool(sql, kind, mesh, caplog):
+    if kind == "pool":
+        source = ConnectionPool(sql.url, min_size=1, timeout=0.05, open=True)
+        source.wait()
+        taken, close = source.connection(), source.close
+    else:
+        source = create_engine(sql.source.url, pool_size=1, max_overflow=0, pool_timeout=0.05)
+        taken, close = source.connect(), source.dispose
+
+    @Database(source).transaction
+    def answer(tx) -> int:
+        return 42
+
+    with taken:
+        result = asyncio.create_task(in_a_task(sql, mesh, answer))
+        await eventually(lambda: "waits for a database connection" in caplog.text or result.done())
+    assert await result == 42
+    close()

@@ -10,6 +10,9 @@ from typing import Any, NamedTuple
 #: ``execute(connection, statement, **values)`` returns `SqlResult`, or an awaitable if the connection is async.
 Execute = Callable[..., Any]
 
+#: The concurrent transactions without a pool. Without a limit, a backlog of runs would use up the server's connections.
+MAX_CONNECTIONS = 10
+
 
 class SqlResult(NamedTuple):
     """The rows that a statement returned, and the number of rows that it changed."""

@@ -15,10 +15,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
 from streammesh.errors import ConfigError
-from streammesh.sql.drivers.driver import Driver, SqlResult, pyformat
-
-#: The concurrent transactions on a URL. Without a limit, a backlog of runs would use up the server's connections.
-MAX_CONNECTIONS = 10
+from streammesh.sql.drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, pyformat
 
 
 def driver_for(source: Any) -> Driver | None:
