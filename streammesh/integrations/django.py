@@ -21,6 +21,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib import import_module
 from typing import Any
+from urllib.parse import parse_qs
 
 import django
 from django.apps import apps
@@ -278,10 +279,21 @@ def _relay_of(backend: Backend) -> Callable[[Mesh], AsyncIterator[None]]:
                 f"the agent would move the outbox of TASKS[{backend.alias!r}] to the wrong mesh, {mesh.namespace!r}; "
                 f"pass --namespace {namespace}"
             )
+        if (url := backend.options.get("URL")) and _database_address(url) != _database_address(mesh.url):
+            raise ConfigError(
+                f"the agent would move the outbox of TASKS[{backend.alias!r}] to the wrong Redis; pass --url with the "
+                "host, port and database of the backend's URL option, or set STREAMMESH_REDIS_URL instead of that option"
+            )
         async with asynccontextmanager(database.relay)(mesh):
             yield
 
     return relay
+
+
+def _database_address(url: str) -> tuple[str, list[str]]:
+    """Return the parts of a Redis URL that select the data. An agent may have other credentials and options."""
+    location, _, query = url.partition("://")[2].rpartition("@")[2].partition("?")
+    return location.removesuffix("/").removesuffix("/0"), parse_qs(query).get("db", ["0"])
 
 
 def _close_connections(work: Work) -> Iterator[None]:

@@ -80,3 +80,14 @@ async def test_settings_that_would_send_rows_to_the_wrong_mesh_are_rejected(sql,
     monkeypatch.setitem(adapter.task_backends.settings, "second", second)
     with pytest.raises(adapter.ImproperlyConfigured, match="same NAMESPACE"):
         adapter.create_agent()
+
+
+async def test_an_agent_relays_only_to_the_redis_in_the_url_of_the_backend(sql, adapter, mesh):
+    await sql.call(import_module("tests.integrations.django_shop.tasks").add.enqueue, 1)
+    async with Mesh.connect("memory://elsewhere", namespace=mesh.namespace) as elsewhere:
+        with pytest.raises(ConfigError, match="wrong Redis; pass --url"):
+            await adapter.create_agent().serve(elsewhere, burst=True)
+    assert sql.waiting() == 1
+    options = adapter.task_backends["default"].options
+    options["URL"] = options["URL"].replace("://", "://web:secret@").removesuffix("/0") + "?socket_timeout=5"
+    assert (await run_until_idle(mesh, adapter.create_agent())).succeeded == 1
