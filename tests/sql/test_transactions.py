@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from decimal import Decimal
 from uuid import UUID, uuid4
 
+import psycopg
 import pytest
 from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine
@@ -206,6 +207,18 @@ async def test_session_commit_inside_the_function_does_not_commit_early(sql):
         await sql.call(place, 1, True)
     await sql.call(place, 3, False)
     assert sql.query("SELECT id FROM orders ORDER BY id") == [(3,), (4,)]
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "psycopg-async", "pool", "pool-async"])
+async def test_psycopg_rollback_is_not_taken_for_a_commit(sql):
+    @sql.transaction
+    async def credit(tx) -> int:
+        await sql.execute(tx, "INSERT INTO ledger VALUES ('credit', 1)")
+        raise psycopg.Rollback
+
+    with pytest.raises(ConfigError, match="wrote nothing"):
+        await sql.call(credit)
+    assert sql.ledger() == []
 
 
 async def test_a_marker_without_a_result_is_not_taken_for_a_success(sql, mesh):

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 from weakref import WeakValueDictionary
 
-from psycopg import AsyncConnection, Connection, ProgrammingError
+from psycopg import AsyncConnection, Connection, ProgrammingError, Rollback
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
@@ -45,10 +45,28 @@ async def _execute_async(connection: Any, statement: str, values: dict[str, Any]
         return SqlResult(await cursor.fetchall() if cursor.description else [], cursor.rowcount)
 
 
-class PoolDriver(Driver):
-    """Takes connections from the application's ``ConnectionPool`` or ``AsyncConnectionPool``."""
-
+class _PsycopgDriver(Driver):
     dialect = "postgresql"
+
+    @contextmanager
+    def session(self, connection: Any) -> Iterator[Any]:
+        try:
+            yield connection
+        except Rollback:
+            # The transaction block would swallow it, and the call would look like a commit without a result.
+            raise ConfigError(
+                "a transaction function raised psycopg.Rollback, so it wrote nothing and has no result; to roll back, "
+                "raise another exception, such as Reject"
+            ) from None
+
+    @asynccontextmanager
+    async def session_async(self, connection: Any) -> AsyncIterator[Any]:
+        with self.session(connection):
+            yield connection
+
+
+class PoolDriver(_PsycopgDriver):
+    """Takes connections from the application's ``ConnectionPool`` or ``AsyncConnectionPool``."""
 
     def __init__(self, pool: Any) -> None:
         # Both attributes may be functions, which return changing credentials.
@@ -70,10 +88,9 @@ class PoolDriver(Driver):
             yield connection
 
 
-class UrlDriver(Driver):
+class UrlDriver(_PsycopgDriver):
     """Opens a connection for each transaction, so it works in any thread or event loop."""
 
-    dialect = "postgresql"
     supports_blocking = supports_async = True
 
     def __init__(self, url: str) -> None:
