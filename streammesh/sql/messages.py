@@ -61,7 +61,7 @@ class OutboxMessage:
         return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), {"run": known_id(run, "run id")})
 
     def encode(self) -> str:
-        """Return the JSON for the ``message`` column. It starts with `prefix_of` the ID."""
+        """Return the JSON for the ``message`` column. `prefixes_of` relies on the order of the fields."""
         fields = {"v": FORMAT, **vars(self)}
         if not self.trace:
             del fields["trace"]
@@ -88,9 +88,10 @@ class OutboxMessage:
             raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None
 
 
-def prefix_of(id: str) -> str:
-    """Return the text with which the stored message with this ID starts."""
-    return f'{{"v":{FORMAT},"id":"{known_id(id)}",'
+def prefixes_of(id: str) -> tuple[str, str]:
+    """Return the strings, of equal length, with which the stored task and the stored run start with this ID begin."""
+    start = f'{{"v":{FORMAT},"id":"{known_id(id)}","verb":"'
+    return f"{start}enque", f"{start}start"
 
 
 def _as_json(value: Any, what: str) -> Any:

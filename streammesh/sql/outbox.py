@@ -14,7 +14,7 @@ from streammesh.serialization import codec
 from streammesh.sql.database_errors import explain_missing_table
 from streammesh.sql.drivers.driver import SqlResult
 from streammesh.sql.drivers.selection import execute_for
-from streammesh.sql.messages import OPTIONS, OutboxMessage, prefix_of
+from streammesh.sql.messages import OPTIONS, OutboxMessage, prefixes_of
 from streammesh.sql.statements import Statements
 
 P = ParamSpec("P")
@@ -39,9 +39,9 @@ _UNSUPPORTED = {
 
 @dataclass(frozen=True, slots=True)
 class PendingMessage:
-    """A task, run start or signal that is still in the outbox.
+    """A task or run start that is still in the outbox.
 
-    - ``name``: The name of the capability, workflow or signal.
+    - ``name``: The name of the capability or workflow.
     - ``payload``: The payload or input, as plain JSON.
     - ``error``: Why the relay cannot deliver the message, or None if the message is only waiting.
     """
@@ -99,13 +99,14 @@ class TransactionalOutbox(Generic[Id_co]):
     @overload
     def pending(self: TransactionalOutbox[Awaitable[str]], id: str) -> Coroutine[Any, Any, PendingMessage | None]: ...
     def pending(self, id: str) -> Any:
-        """Return the message with this ID if it is still in the outbox, or else None. Scans the outbox table.
+        """Return the task or run with this ID if it is still in the outbox, or else None. Scans the outbox table.
 
         The mesh does not know a task or run until the relay has sent it. To report a status, call this method first,
         and ask the mesh if it returns None.
         """
-        prefix = prefix_of(id)
-        return self._query(self._statements.find_message, _pending_message, prefix=prefix, length=len(prefix))
+        # A signal's ID is unique only within its run, so it could match the signal of another run.
+        task, run = prefixes_of(id)
+        return self._query(self._statements.find_message, _pending_message, task=task, run=run, length=len(task))
 
     def _insert(self, message: OutboxMessage) -> Id_co:
         return cast(Id_co, self._query(self._statements.insert_message, lambda _: message.id, message=message.encode()))

@@ -21,7 +21,8 @@ class Statements:
     """The statements for one dialect. Raises ConfigError if the dialect is not supported."""
 
     find_message = (
-        "SELECT message, error FROM streammesh_outbox WHERE substr(message, 1, :length) = :prefix ORDER BY seq LIMIT 1"
+        "SELECT message, error FROM streammesh_outbox WHERE substr(message, 1, :length) IN (:task, :run) "
+        "ORDER BY seq LIMIT 1"
     )
     set_error = "UPDATE streammesh_outbox SET error = :error WHERE seq = :seq"
     last_error = "SELECT seq, error FROM streammesh_outbox WHERE error IS NOT NULL ORDER BY seq DESC LIMIT 1"

@@ -162,12 +162,17 @@ async def test_relative_times_count_from_the_write(sql, mesh):
 
 
 @pytest.mark.parametrize("kind", POSTGRES + SQLITE)
-async def test_pending_finds_a_message_until_it_is_sent(sql, mesh):
-    await sql.send(lambda outbox: outbox.enqueue("receipt", {"id": "order"}, id="order-17"))
-    lookups = [lambda outbox: outbox.pending("order-17"), lambda outbox: outbox.pending("order")]
-    assert await sql.send(*lookups) == [PendingMessage("receipt", {"id": "order"}, None), None]
+async def test_pending_finds_a_task_or_run_until_it_is_sent(sql, mesh):
+    await sql.send(
+        lambda outbox: outbox.enqueue("receipt", {"id": "order"}, id="order-17"),
+        lambda outbox: outbox.start("fulfill", id="order-18"),
+        lambda outbox: outbox.signal("order-18", "paid", id="order"),
+    )
+    lookups = [lambda outbox, id=id: outbox.pending(id) for id in ("order-17", "order-18", "order")]
+    pending = [PendingMessage("receipt", {"id": "order"}, None), PendingMessage("fulfill", {}, None), None]
+    assert await sql.send(*lookups) == pending
     await drain(sql, mesh)
-    assert await sql.send(*lookups) == [None, None]
+    assert await sql.send(*lookups) == [None] * 3
 
 
 @pytest.mark.full
