@@ -282,7 +282,7 @@ def _relay_of(backend: Backend) -> Callable[[Mesh], AsyncIterator[None]]:
         if (url := backend.options.get("URL")) and _database_address(url) != _database_address(mesh.url):
             raise ConfigError(
                 f"the agent would move the outbox of TASKS[{backend.alias!r}] to the wrong Redis; pass --url with the "
-                "host, port and database of the backend's URL option, or set STREAMMESH_REDIS_URL instead of that option"
+                "host, port and database of the backend's URL option, or set STREAMMESH_REDIS_URL instead"
             )
         async with asynccontextmanager(database.relay)(mesh):
             yield
