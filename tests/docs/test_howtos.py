@@ -39,6 +39,7 @@ from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
 
 SMALLER = {"20000": "200", "19999": "199"}
+DJANGO_GUIDE = ROOT / "docs" / "howto" / "django.md"
 #: The example in testing-llm-agents.md runs both ways by itself.
 ADAPTER_GUIDES = [
     "integrations/pydantic-ai",
@@ -171,9 +172,19 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace:
     return tmp_path
 
 
-@pytest.mark.parametrize("page", HOWTOS, ids=str)
+@pytest.mark.parametrize("page", [page for page in HOWTOS if page.path != DJANGO_GUIDE], ids=str)
 def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path, url: str, namespace: str) -> None:
     follow(page, folder, url, namespace)
+
+
+def test_django_guide_produces_the_documented_output(folder, url, namespace):
+    """A process can configure Django only once, and other tests need their own settings."""
+    code = (
+        f"import sys; sys.path.append({str(ROOT)!r}); from tests.docs.test_howtos import *; "
+        "follow(Page(DJANGO_GUIDE), Path.cwd(), *sys.argv[1:])"
+    )
+    done = subprocess.run([sys.executable, "-c", code, url, namespace], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.full
