@@ -18,6 +18,7 @@ from streammesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.store.connections import redacted
 from streammesh.store.embedded import Embedded
+from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -98,6 +99,8 @@ def test_no_other_user_can_read_the_data_or_reach_the_socket(tmp_path: Path) -> 
         with redis.Redis(unix_socket_path=str(one.socket)) as client:
             client.set("secret", "x")
             client.bgrewriteaof()
+            # The rewrite renames its temporary files, which would vanish during the check.
+            eventually_sync(lambda: not client.info("persistence")["aof_rewrite_in_progress"])
         assert {path.name for path in one.folder.iterdir()} >= {
             "lock",
             "users",
