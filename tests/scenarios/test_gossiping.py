@@ -47,9 +47,14 @@ async def working(mesh: Mesh, *agents: Agent) -> AsyncIterator[list[GossipLoop]]
         async with Mesh.connect(mesh.url, namespace=mesh.namespace, patience=None) as own:
             await agent.serve(own)
 
+    async def all_ready() -> bool:
+        # An agent has its gossip state while it is still starting, when requests cannot reach it yet.
+        ready = {peer.id for peer in await mesh.roster.peers(fresh=True) if peer.willing}
+        return all(agent.gossip and agent.serving.id in ready for agent in agents)
+
     began = [asyncio.create_task(work(agent)) for agent in agents]
     try:
-        await eventually(lambda: all(agent.gossip for agent in agents))
+        await eventually(all_ready)
         yield [agent.gossip for agent in agents if agent.gossip]
     finally:
         for agent in agents:
