@@ -123,7 +123,9 @@ async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: floa
     """Warn if no live agent offers the capability, or if it is paused."""
     if later or out.quiet:
         return
+    # Read before warning. A Ctrl-C after a warning then interrupts the wait, which reports that the task continues.
     agents = await mesh.agents()
+    paused = (await mesh.registry.capabilities([capability]))[capability].get("paused")
     offered = {name for agent in agents for name in agent.capabilities}
     workflows = {name.partition("@")[0] for agent in agents for name in agent.fields.get("workflows", "").split()}
     if capability in workflows - offered:
@@ -134,7 +136,6 @@ async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: floa
             f"; did you mean {close[0]}? If not," if close else f" (offered: {', '.join(sorted(offered)) or 'none'});"
         )
         out.warn(f"no live agent offers {capability}{hint} the task waits until one does")
-    paused = (await mesh.registry.capabilities([capability]))[capability].get("paused")
     if paused:
         out.warn(f"{capability} is paused by {paused}; the task waits for `streammesh caps resume {capability}`")
 
