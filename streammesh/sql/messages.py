@@ -89,7 +89,7 @@ class OutboxMessage:
 
 
 def prefixes_of(id: str) -> tuple[str, str]:
-    """Return the strings, of equal length, with which the stored task and the stored run start with this ID begin."""
+    """Return the prefixes of a stored task and a stored run with this ID. The query needs equal lengths."""
     start = f'{{"v":{FORMAT},"id":"{known_id(id)}","verb":"'
     return f"{start}enque", f"{start}start"
 
