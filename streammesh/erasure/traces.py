@@ -110,9 +110,12 @@ class TraceCleanup:
             erased, texts = [], []
             for entry, fields in page:
                 at, subjects = _time_of(entry), _subjects_in(name, fields)
-                if subject := next((record for record in subjects if self._is_erased(record, at)), None):
+                has_text = bool(subjects) and _has_text(name, fields)
+                # If a run ID was reused in this millisecond, the text may belong to the previous run.
+                times = (at, at - 1) if has_text else (at,)
+                if subject := next((one for one in subjects for ms in times if self._is_erased(one, ms)), None):
                     erased.append((entry, subject))
-                elif subjects and _has_text(name, fields):
+                elif has_text:
                     texts.append((entry, subjects[0]))
             # Another task may have this ID now.
             reused = await self._existing(subject for _, subject in erased if subject.kind == "task")

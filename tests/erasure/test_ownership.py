@@ -14,7 +14,7 @@ from streammesh.erasure.selection import Selection
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, RunNotFound, TaskCancelled
 from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.records import CallRecords
-from tests.erasure.shop import ADA, BOB, PADDING, Customer, traces_of
+from tests.erasure.shop import ADA, BOB, PADDING, Customer, running, shop_agent, traces_of
 from tests.support.data_scan import places_with, stored_data
 from tests.support.eventually import eventually
 
@@ -113,6 +113,28 @@ async def test_erase_keeps_the_run_of_another_customer_that_reused_the_run_id(
     assert await run.result() == BOB
     assert [chunk.value async for chunk in run.stream()] == [BOB]  # type: ignore[union-attr]
     assert [(one.id, one.state) for one in await mesh.runs()] == [("order-7", "succeeded")]
+
+
+@pytest.mark.parametrize("erased", [ADA, BOB])
+async def test_erase_deletes_texts_from_the_millisecond_in_which_a_run_id_changed_its_owner(
+    mesh: Mesh, ada: Customer, bob: Customer, gate: asyncio.Event, erased: str
+) -> None:
+    async with running(shop_agent(gate), mesh):
+        for customer in (ada, bob):
+            input = {"text": "", "does": ["call echo"]}
+            run = await mesh.start("order", input, id="order-7", headers=customer.headers, on_conflict="replace")
+            await run.result()
+    reused_at = int((await run.history())[0]["life"], 36)
+    shard = mesh.keys.shard_of(run.id)
+    replies, events = mesh.keys.replies("c", shard), mesh.keys.events(shard)
+    await mesh.store.command("DEL", events)
+    for at, text in enumerate(("earlier", "ambiguous", "later"), reused_at - 1):
+        await mesh.store.command("XADD", replies, at, "id", "run order-7", "state", "failed", "value", f"{text} text")
+        await mesh.store.command("XADD", events, at, "type", "run.stuck", "run", run.id, "msg", f"{text} text")
+
+    await mesh.erase(header={"customer": erased})
+    counts = [len(await places_with(f"{text} text", mesh)) for text in ("earlier", "ambiguous", "later")]
+    assert counts == ([0, 0, 2] if erased == ADA else [2, 0, 0])
 
 
 async def test_erase_keeps_a_matched_task_whose_customer_header_changes_before_the_deletion(
