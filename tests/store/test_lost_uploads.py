@@ -156,6 +156,27 @@ WRITERS: dict[str, Callable[[Mesh, str], Awaitable[Any]]] = {
 }
 
 
+#: This has to be atomic. Otherwise a concurrent writer could become a value's holder between the check and the damage.
+DAMAGE = """
+local index, kind = KEYS[1], ARGV[1]
+for _, id in ipairs(redis.call('ZRANGE', index, 0, -1)) do
+  local value, pieces = index .. id, index .. id .. ':pieces'
+  if redis.call('HEXISTS', value, 'used') == 0 then
+    if kind == 'swept' then
+      redis.call('HSET', value, 'at', 0)
+      redis.call('ZADD', index, 0, id)
+    elseif kind == 'latest' and redis.call('HLEN', pieces) > 1 then
+      redis.call('HDEL', pieces, redis.call('HLEN', pieces) - 1)
+      redis.call('HDEL', value, 'whole')
+    else
+      redis.call('DEL', value, pieces)
+      redis.call('ZREM', index, id)
+    end
+  end
+end
+"""
+
+
 class Losses:
     """Damages the values that have no holder yet, before the call number ``point``.
 
@@ -185,20 +206,7 @@ class Losses:
         monkeypatch.setattr(Store, "run", losing)
 
     async def damage(self, prefix: str) -> list[str]:
-        command, index = self.mesh.store.command, f"{prefix}large:~"
-        for id in await command("ZRANGE", index, 0, -1):
-            if await command("HEXISTS", index + id, "used"):
-                continue
-            pieces = await command("HLEN", f"{index}{id}:pieces")
-            if self.kind == "swept":
-                await command("HSET", index + id, "at", 0)
-                await command("ZADD", index, 0, id)
-            elif self.kind == "latest" and pieces > 1:
-                await command("HDEL", f"{index}{id}:pieces", pieces - 1)
-                await command("HDEL", index + id, "whole")
-            else:
-                await command("DEL", index + id, f"{index}{id}:pieces")
-                await command("ZREM", index, id)
+        await self.mesh.store.command("EVAL", DAMAGE, 1, f"{prefix}large:~", self.kind)
         doomed: list[str] = []
         while self.kind == "swept":
             more, *ids = await self.mesh.store.run("value_sweep", [prefix], [3_600_000, 1])
