@@ -315,8 +315,7 @@ class LargeValues:
     async def _delete(self, id: str, shard: int) -> None:
         assert self._store.external is not None
         await self._store.external.delete(_object_key(id))
-        await self._store.command("DEL", self._keys.value(id))
-        await self._store.command("ZREM", self._keys.values(shard), id)
+        await self._store.run("value_forget", [self._keys.prefix(shard)], [id])
 
 
 def _object_key(id: str) -> str:

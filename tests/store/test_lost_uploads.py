@@ -272,6 +272,28 @@ async def test_every_operation_reuploads_a_large_value_that_is_lost_before_the_r
     await survives(url, namespace, monkeypatch, *((writer, kind, True) for writer in WRITERS))
 
 
+@pytest.mark.parametrize("place", ["storage"], indirect=True)
+async def test_nothing_is_left_if_a_writer_releases_a_value_while_the_sweep_deletes_it(
+    place: None, mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = await mesh.queue.values.stored(f'"{TEXT}"'.encode(), 0)
+    await mesh.queue.values.release(body)
+    command = Store.command
+
+    async def releasing_after(store: Store, *args: Any, **options: Any) -> Any:
+        reply = await command(store, *args, **options)
+        if args[0] != "ZREM":
+            await mesh.queue.values.release(body)
+        return reply
+
+    await mesh.store.command("ZADD", mesh.keys.values(0), "XX", 0, body.upload.large.id)
+    with monkeypatch.context() as patch:
+        patch.setattr(Store, "command", releasing_after)
+        await mesh.queue.values.sweep(0)
+    await mesh.queue.values.release(body)
+    assert await remaining(mesh) == []
+
+
 @pytest.mark.parametrize("place", ["redis"], indirect=True)
 async def test_enqueue_raises_store_unavailable_if_redis_keeps_losing_the_uploaded_payload(
     place: None, mesh: Mesh, monkeypatch: pytest.MonkeyPatch
