@@ -14,9 +14,11 @@ async def remaining(mesh: Mesh) -> list[str]:
     left = []
     for shard in range(mesh.keys.shards):
         index = mesh.keys.values(shard)
-        for id in await mesh.store.command("ZRANGE", index, 0, -1):
-            await mesh.store.command("ZADD", index, "XX", 0, id)
-        await mesh.queue.values.sweep(shard)
+        # An agent's sweep may take a value first, and still be deleting it. The second pass finishes that.
+        for _ in range(2):
+            for id in await mesh.store.command("ZRANGE", index, 0, -1):
+                await mesh.store.command("ZADD", index, "XX", 0, id)
+            await mesh.queue.values.sweep(shard)
         left += await keys_of(mesh, shard, "large:~*")
     if mesh.store.external is not None:
         left += [found.key async for found in mesh.store.external.list("values")]
