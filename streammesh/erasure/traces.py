@@ -113,7 +113,7 @@ class TraceCleanup:
                 has_text = bool(subjects) and _has_text(name, fields)
                 # If a run ID was reused in this millisecond, the text may belong to the previous run.
                 times = (at, at - 1) if has_text else (at,)
-                if subject := next((one for one in subjects for ms in times if self._is_erased(one, ms)), None):
+                if subject := next((item for item in subjects for ms in times if self._is_erased(item, ms)), None):
                     erased.append((entry, subject))
                 elif has_text:
                     texts.append((entry, subjects[0]))
