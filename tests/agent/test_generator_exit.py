@@ -28,7 +28,6 @@ WAYS: dict[str, Callable[[], Awaitable[Any]]] = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("place", ["task", "batch", "message", "step"])
 @pytest.mark.parametrize("way", WAYS)
 async def test_generator_exit_from_an_awaited_future_is_reported_as_a_normal_handler_error(

@@ -32,7 +32,6 @@ def enqueued_payloads(cli: Cli, ids: list[str]) -> list[Any]:
     return [cli.ok("task", "show", id, "--json").json["payload"] for id in ids]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_all_file_readers_decode_common_encodings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encoding: str

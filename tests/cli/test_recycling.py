@@ -62,7 +62,6 @@ def test_agent_process_is_replaced_each_time_it_reaches_max_tasks(cli: Cli, spaw
 
 
 @pytest.mark.full
-@pytest.mark.every_case
 @pytest.mark.parametrize("capability", ["in-agent", "in-worker"])
 def test_max_memory_replaces_the_process_that_leaked(cli: Cli, spawn: Spawner, app: Path, capability: str) -> None:
     agent = spawn("agent", "--app", "leaky", "--max-memory", "150MB", cwd=app)
@@ -86,7 +85,6 @@ def test_tasks_in_worker_processes_do_not_count_toward_agent_recycling(cli: Cli,
 
 
 @pytest.mark.full
-@pytest.mark.every_case
 @pytest.mark.parametrize("terminated", [False, True])
 def test_agent_recycling_waits_for_a_running_retry_attempt_unless_sigterm_arrives(
     cli: Cli, spawn: Spawner, app: Path, terminated: bool

@@ -148,7 +148,6 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-@pytest.mark.every_case
 def test_source_tree_passes_every_convention_check(rule: Rule) -> None:
     assert rule(ROOT) == []
 

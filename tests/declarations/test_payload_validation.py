@@ -130,7 +130,6 @@ REFUSED: dict[str, Callable[[Agent], object]] = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("said", REFUSED)
 def test_invalid_declaration_raises_config_error_immediately(said: str) -> None:
     with pytest.raises(ConfigError, match=said):

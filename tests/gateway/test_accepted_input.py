@@ -101,7 +101,6 @@ def test_gateway_accepts_whatever_the_agent_accepts_in_any_container(case, data)
         parameter.check(altered(data, valid, st.sampled_from(SPELLINGS)), exact=False)
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("kind", "value", "problem"),
     [

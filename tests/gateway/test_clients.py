@@ -22,7 +22,7 @@ from tests.support.eventually import eventually
 from tests.support.node import SCRIPTS, run_script
 from tests.support.old_clients import OLD_CLIENTS, run_old_client
 
-pytestmark = [pytest.mark.full, pytest.mark.every_case]
+pytestmark = pytest.mark.full
 SEEN = [{"created": "2030-01-02T03:04:05"}, {"result": None}, "Refund 400?", {"result": "no"}]
 ENDED = ["cancelled", "succeeded", "succeeded", "succeeded"]
 

@@ -61,7 +61,6 @@ async def check_score(url, revision, folder):
 
 
 @pytest.mark.full
-@pytest.mark.every_case
 @pytest.mark.parametrize("revision", SCORES)
 async def test_conformance_suite_gets_the_expected_score(gateways, tmp_path, revision):
     url = await gateways.serve(protocols=["mcp"], expose=EXPOSED, identify=anyone, secret=None)

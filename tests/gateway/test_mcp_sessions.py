@@ -145,7 +145,6 @@ async def left_open(gateways, host):
     return id, form
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("late", ["valid", "invalid", "elsewhere"])
 async def test_form_outlasts_pending_results_without_being_repeated(gateways, connect, late):
     host = await impatient(gateways, connect)

@@ -279,7 +279,6 @@ async def test_agent_warns_about_a_schema_that_is_too_large_to_publish(gateways,
     assert "the input schema of add is over 100 bytes" in caplog.text
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("name", ["store", "store-many"])
 async def test_wrong_field_of_a_typed_dict_starts_no_call(gateways, name):
     agent = Agent("shop")

@@ -101,7 +101,6 @@ def test_ci_runs_its_jobs_if_every_required_program_is_installed(tmp_path: Path)
     assert (done.returncode, "lanes ran" in done.stdout) == (0, True), done.stderr
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("hidden", [*ON_PATH, *IN_CACHE, "npm", "pip"])
 def test_ci_fails_if_a_program_cannot_be_installed(hidden: str, tmp_path: Path) -> None:
     done = run_ci(tmp_path, hidden)

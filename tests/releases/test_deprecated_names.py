@@ -31,7 +31,6 @@ from streammesh.testing import MeshClock, run_until_idle
         ("streammesh.movable.MeshClock", "streammesh.testing.MeshClock", MeshClock),
     ],
 )
-@pytest.mark.every_case
 def test_deprecated_name_resolves_to_the_current_class(old: str, new: str, expected: type) -> None:
     module, _, name = old.rpartition(".")
     with pytest.warns(DeprecationWarning, match=re.escape(f"{old} is deprecated; use {new}")) as caught:

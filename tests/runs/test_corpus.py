@@ -33,7 +33,6 @@ def test_every_sample_workflow_has_a_recorded_journal() -> None:
 
 
 @pytest.mark.parametrize("journal", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
-@pytest.mark.every_case
 def test_a_recorded_journal_still_replays(journal: Path) -> None:
     assert_replays(SHAPES[shape_of(journal)].function, journal, id="r1")
 

@@ -114,7 +114,6 @@ def read(kind: Any, given: Any, journal: list[dict[str, Any]]) -> Any:
     return found[0]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("kind", "given"),
     [

@@ -52,7 +52,6 @@ async def in_a_group(work: Work) -> None:
 
 
 @pytest.mark.leaves_work
-@pytest.mark.every_case
 @pytest.mark.parametrize("as_new", [False, True])
 @pytest.mark.parametrize("where", [itself, in_a_task, in_a_task_of_a_task, in_a_gather, in_a_group])
 @pytest.mark.parametrize("work", [writes, undoes])

@@ -143,7 +143,6 @@ async def goes_on_beside_a_reader(run: Run, again: bool = False) -> Any:
 COLLECTS = cycle([True, False, False])
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize(
     ("function", "state", "closed"),
     [

@@ -355,7 +355,6 @@ async def listening(run: Run, slip: Slip) -> None:
     listener.cancel()
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("steps", [0, 1])
 @pytest.mark.parametrize("shape", [at_first, compensating, by_a_step, by_a_write, catching, listening])
 async def test_run_gets_stuck_if_new_code_raises_before_the_signal_wait_that_the_run_had_reached(

@@ -13,7 +13,6 @@ from streammesh import Defer, Refuse, Reject, Retry, Throttled, errors
 KINDS = [*(getattr(errors, name) for name in errors.__all__), Defer, Refuse, Reject, Retry, Throttled]
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("kind", KINDS)
 def test_pickled_error_keeps_its_message_and_attributes(kind: Any) -> None:
     own = inspect.isfunction(kind.__init__)

@@ -26,7 +26,6 @@ ENGINE_MARKS = {
 }
 
 
-@pytest.mark.every_case
 @pytest.mark.parametrize("path", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_recorded_journal_replays_when_truncated_after_any_record(path: Path) -> None:
     journal = read(path)
