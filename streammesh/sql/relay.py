@@ -36,6 +36,8 @@ SEND_S = 5.0
 FROZEN_S = 15.0
 #: How long an agent waits for the backlog at startup, and for the current batch at shutdown.
 STARTUP_S, SHUTDOWN_S = 5.0, 1.0
+#: How long `run_until_idle` waits for a poll. After a slower poll, the outbox counts as busy.
+IDLE_CHECK_S = 1.0
 
 
 class OutboxRelay:
@@ -83,7 +85,7 @@ class OutboxRelay:
         """Poll now, and describe the waiting work for `run_until_idle`. Return '' if there is none."""
         batch = self._next_batch
         self._wake.set()
-        await _wait(batch, RETRY_S)
+        await _wait(batch, IDLE_CHECK_S)
         busy, self._saw_rows = self._saw_rows or not batch.is_set(), False
         return f"the outbox {self._name} ({self._error or 'has rows'})" if busy or self._error else ""
 

@@ -19,6 +19,7 @@ def postgres():
 def _fast_relay(monkeypatch):
     monkeypatch.setattr(relay, "POLL_S", 0.02)
     monkeypatch.setattr(relay, "RETRY_S", 0.05)
+    monkeypatch.setattr(relay, "IDLE_CHECK_S", 30)
 
 
 @pytest.fixture

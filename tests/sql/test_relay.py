@@ -2,7 +2,8 @@
 
 import asyncio
 import logging
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -158,23 +159,48 @@ async def test_a_missing_table_is_reported_with_the_fix_and_not_as_empty(sql, me
         await eventually(lambda: sql.waiting() == 0 and not reports[-1].relay_error)
 
 
-@pytest.mark.parametrize("frozen", [False, True], ids=["cut off from Redis", "frozen"])
-async def test_another_relay_takes_over(sql, mesh, server, monkeypatch, frozen):
-    monkeypatch.setattr(relay, "SEND_S", 600 if frozen else 1)
-    monkeypatch.setattr(relay, "FROZEN_S", 1 if frozen else 600)
-    monkeypatch.setattr(relay, "REPORT_S", 600)
-    async with (
-        Line(server.port) as line,
-        Mesh.connect(line.url.replace("/0", "/1"), namespace=mesh.namespace, patience=None) as cut_off,
-        relaying(sql.db, cut_off),
-    ):
-        line.hold()
-        await sql.send(task("one"))
-        await eventually(lambda: "one" in cut_off.replies.under_way)
-        async with relaying(sql.db, mesh):
-            await eventually(lambda: sql.waiting() == 0)
+@pytest.fixture
+def blocked_relay(sql, mesh, server, monkeypatch):
+    """A context manager for a relay that has taken the lock and the row "one", and gets no reply from Redis."""
+    # A report on the held line would block the relay before it reads the row.
+    monkeypatch.setattr(relay, "publish_report", AsyncMock())
+    monkeypatch.setattr(relay, "STARTUP_S", 30)
+
+    @asynccontextmanager
+    async def blocked(send_s=600, frozen_s=600):
+        async with (
+            Line(server.port) as line,
+            Mesh.connect(line.url.replace("/0", "/1"), namespace=mesh.namespace, patience=None) as cut_off,
+            AsyncExitStack() as stack,
+        ):
+            # These limits must not apply to the second relay.
+            with monkeypatch.context() as patch:
+                patch.setattr(relay, "SEND_S", send_s)
+                patch.setattr(relay, "FROZEN_S", frozen_s)
+                await stack.enter_async_context(relaying(sql.db, cut_off))
+                line.hold()
+                await sql.send(task("one"))
+                await eventually(lambda: "one" in cut_off.replies.under_way)
+            yield line
+            line.release()
+
+    return blocked
+
+
+@pytest.mark.parametrize("limit", ["send_s", "frozen_s"], ids=["cut off from Redis", "frozen"])
+async def test_another_relay_takes_over(sql, mesh, blocked_relay, limit):
+    async with blocked_relay(**{limit: 1}), relaying(sql.db, mesh):
+        await eventually(lambda: sql.waiting() == 0)
         assert await task_ids(mesh) == ["one"]
+
+
+async def test_a_second_relay_sends_nothing_while_the_first_holds_the_lock(sql, mesh, blocked_relay):
+    # `relaying` returns after the relay's first poll.
+    async with blocked_relay() as line, relaying(sql.db, mesh):
+        assert (await task_ids(mesh), sql.waiting()) == ([], 1)
         line.release()
+        await eventually(lambda: sql.waiting() == 0)
+    assert await task_ids(mesh) == ["one"]
 
 
 @pytest.mark.parametrize("kind", SQLITE)
@@ -259,7 +285,8 @@ async def test_run_until_idle_waits_for_follow_up_work_in_the_outbox(sql, namesp
         assert (await run_until_idle(mesh, agent)).succeeded == 4
 
 
-async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh):
+async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh, monkeypatch):
+    monkeypatch.setattr(relay, "STARTUP_S", 30)
     (id,) = await sql.send(lambda outbox: outbox.enqueue("ping"))
     await sql.agent().serve(mesh, burst=True)
     assert (await mesh.task(id).record()).state == "succeeded"
