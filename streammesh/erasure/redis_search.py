@@ -110,7 +110,11 @@ class RedisSearch:
         prefix, header, related = self._reads.prefix, self._selection.header, self._erased.is_related
         records = [name for name in names if name.partition(":")[0] in _RECORD_KINDS]
         replies = await self._reads.replies(("HMGET", prefix + name, *header) for name in records if header)
-        matches = {name for name, reply in zip(records, replies, strict=False) if reply == [*header.values()]}
+        matches = {
+            name
+            for name, reply in zip(records, replies, strict=False)
+            if reply and self._selection.verdict(dict(zip(header, reply, strict=True)))
+        }
         records = [name for name in records if name in matches or related(name.partition(":")[2])]
         runs, read = [name[4:] for name in records if name.startswith("run:")], (*header, *_DETAILS, "state")
         replies = await self._reads.replies(("HMGET", prefix + name, *read) for name in records)

@@ -11,11 +11,12 @@ import pytest
 from streammesh import Debounce, Mesh, sync
 from streammesh.erasure.erasure import Erased, Erasure
 from streammesh.erasure.selection import Selection
-from streammesh.errors import ConfigError, InvalidName, InvalidPayload, RunNotFound, TaskCancelled
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, RunNotFound, TaskCancelled, TaskDead
 from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.records import CallRecords
 from tests.erasure.shop import ADA, BOB, PADDING, Customer, running, shop_agent, traces_of
 from tests.support.data_scan import places_with, stored_data
+from tests.support.driven_archive import Archive, archived
 from tests.support.eventually import eventually
 
 
@@ -44,6 +45,24 @@ def test_sync_client_erases_only_tasks_and_runs_that_match_every_given_header(na
         mesh.start("order", id="other", headers={"customer": "ada", "shop": "2"})
         assert mesh.erase(header={"customer": "ada", "shop": "1"}) == Erased(0, 1, 0, 0, ())
         assert ([task.id for task in mesh.tasks()], [run.id for run in mesh.runs()]) == (["one"], ["other"])
+
+
+@pytest.mark.usefixtures("served")
+async def test_erase_by_two_headers_keeps_dead_letters_and_archived_runs_that_have_only_one(mesh: Mesh) -> None:
+    both = {"customer": "ada", "shop": "1"}
+    for name, headers in (("both", both), ("customer", {"customer": "ada"}), ("shop", {"shop": "1"})):
+        with pytest.raises(TaskDead):
+            await mesh.call("fail", text="", id=f"task-{name}", headers=headers, timeout=30)
+        await mesh.store.command("DEL", mesh.keys.task(f"task-{name}"))
+        run = await mesh.start("order", {"text": "", "does": []}, id=f"run-{name}", headers=headers, retention=0)
+        await run.result(30)
+    storage = mesh.store.external
+    assert storage is not None
+    assert len(await Archive(mesh, storage, lease=60).write()) == 3
+
+    await mesh.erase(header=both)
+    assert {letter.id async for letter in mesh.dead.letters()} == {"task-customer", "task-shop"}
+    assert {run.head.id for run in await archived(storage)} == {"run-customer", "run-shop"}
 
 
 async def test_a_dry_run_changes_nothing_and_predicts_the_counts(mesh: Mesh, ada: Customer) -> None:
