@@ -212,6 +212,41 @@ async def test_run_that_failed_on_another_agent_and_was_retried_gets_the_new_ste
     assert await fleet.result() == 10
 
 
+async def test_cached_run_is_discarded_if_a_retry_superseded_a_result_that_it_has_seen(fleet):
+    answers = iter(["invalid", "valid"])
+
+    async def ask():
+        return next(answers)
+
+    async def body(run):
+        await lengthen(run)
+        answer, path = await run.step(ask), run.last_path
+        await run.signal("say")
+        if answer == "invalid":
+            run.blame(error := ValueError(answer), path)
+            raise error
+        await run.signal("say")
+        return answer
+
+    await fleet.add("a", body)
+    await fleet.add("b", body)
+    await fleet.start("a")
+    run, cached = fleet.mesh.run("r"), fleet.cache("a").peek("r")
+    assert await fleet.mesh.journal.has_only_grown("r", cached.token, 0)
+
+    async def fail_and_retry():
+        await run.signal("say")
+        with pytest.raises(RunFailed):
+            await run.result(60)
+        await run.retry()
+
+    await fleet.wake("b", fail_and_retry())
+    # The result alone proves too little, because a failed catch-up also leads to a replay.
+    assert not await fleet.mesh.journal.has_only_grown("r", cached.token, 0)
+    await fleet.wake("a", run.signal("other"))
+    assert await fleet.result() == "valid"
+
+
 async def test_old_agent_leaves_a_cached_run_to_a_newer_agent_once_the_journal_has_an_unknown_patch(fleet):
     async def patched(run):
         await lengthen(run)

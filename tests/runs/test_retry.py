@@ -29,7 +29,7 @@ class Shop:
     """An agent whose `work` fails for the values in ``broken``. ``done`` counts the successful calls."""
 
     def __init__(self, *broken: Any) -> None:
-        self.agent = Agent("shop", slots=32, lease=1.0)
+        self.agent = Agent("shop", slots=32)
         self.broken, self.done, self.ids = set(broken), Counter[Any](), dict[Any, set[str]]()
 
         @self.agent.capability("work", retries=0)
@@ -249,6 +249,20 @@ async def test_waiting_for_the_result_of_a_retried_run_ignores_its_earlier_failu
     await chunks.aclose()
     await run.signal("go", 7)
     assert await run.result(WAIT) == 7
+
+
+async def test_retry_is_rejected_if_it_would_repeat_a_successful_at_most_once_step(mesh: Mesh, serve: Serve) -> None:
+    shop = Shop()
+
+    async def flow(run: Run) -> None:
+        await run.step(shop.local, "charge", at_most_once=True)
+        run.blame(error := ValueError("the receipt is invalid"), run.last_path)
+        raise error
+
+    run = await shop.failed(mesh, serve, flow)
+    with pytest.raises(RunConflict, match=r"its at-most-once step \S+ has already succeeded"):
+        await run.retry()
+    assert ((await run.head()).state, shop.done) == ("failed", {"charge": 1})
 
 
 async def test_run_that_failed_in_workflow_code_succeeds_if_retried_after_a_fix(mesh: Mesh, serve: Serve) -> None:
