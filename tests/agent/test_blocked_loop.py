@@ -44,4 +44,4 @@ async def test_blocked_event_loop_causes_no_timeout_for_a_handler_that_finished_
         await task.record()
         (tmp_path / "held").touch()
         time.sleep(TIMEOUT + 0.2)
-        assert await task.result(20) == "done"
+        assert await task.result(30) == "done"

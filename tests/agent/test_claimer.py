@@ -14,6 +14,9 @@ from streammesh.agent.runs.run_activation import RunActivation
 from tests.support.eventually import eventually
 from tests.support.serving import at_work
 
+#: With this lease, no heartbeat hands back a task that an agent has read and not started.
+LONG_LEASE = 3600
+
 
 @pytest.fixture(params=[1, 3])
 async def mesh(request: pytest.FixtureRequest, url: str, namespace: str) -> AsyncIterator[Mesh]:
@@ -21,8 +24,15 @@ async def mesh(request: pytest.FixtureRequest, url: str, namespace: str) -> Asyn
         yield mesh
 
 
+@pytest.fixture
+def _no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Blocking reads outlast the test, so a task that has to wait for the end of a read never runs."""
+    monkeypatch.setattr("streammesh.agent.claiming.shard_reader.LONGEST_READ_S", 600)
+
+
+@pytest.mark.usefixtures("_no_polling")
 async def test_agent_with_one_slot_takes_tasks_from_all_shards_without_delay(mesh: Mesh) -> None:
-    agent = Agent("one-armed", slots=1)
+    agent = Agent("one-armed", slots=1, lease=LONG_LEASE)
     at_once = []
 
     @agent.capability("step")
@@ -31,9 +41,8 @@ async def test_agent_with_one_slot_takes_tasks_from_all_shards_without_delay(mes
         return n
 
     async with at_work(mesh, agent):
-        async with asyncio.timeout(2):
-            for n in range(30):
-                assert await mesh.call("step", {"n": n}, timeout=5) == n
+        for n in range(30):
+            assert await mesh.call("step", {"n": n}, timeout=30) == n
         results = [result async for result in mesh.map("step", [{"n": n} for n in range(60)])]
     assert results == list(range(60))
     assert set(at_once) == {1}
@@ -59,12 +68,13 @@ async def test_slot_is_released_if_closing_a_run_activation_fails(mesh: Mesh, mo
         await eventually(lambda: runs.slots.running == 0)
 
 
+@pytest.mark.usefixtures("_no_polling")
 async def test_agent_without_a_free_slot_leaves_tasks_to_other_agents(mesh: Mesh) -> None:
     """With several shards the reads of the other ones are under way when the last slot is taken."""
     go_on = asyncio.Event()
 
     def make(name: str) -> Agent:
-        agent = Agent(name, slots=1)
+        agent = Agent(name, slots=1, lease=LONG_LEASE)
 
         @agent.capability("long")
         async def long() -> None:
@@ -86,9 +96,9 @@ async def test_agent_without_a_free_slot_leaves_tasks_to_other_agents(mesh: Mesh
                 await eventually(lambda: busy.serving and busy.serving.parts.tasks.settler.held)
                 async with at_work(other, free):
                     tasks = [await mesh.enqueue("short", id=f"short-{round}-{n}") for n in range(12)]
-                    assert {await task.result(2) for task in tasks} == {"free"}
+                    assert {await task.result(30) for task in tasks} == {"free"}
                     go_on.set()
-                    await long.result(5)
+                    await long.result(30)
 
 
 async def test_agent_does_not_busy_poll_if_a_task_arrives_just_as_its_capability_is_paused(

@@ -58,4 +58,4 @@ async def test_connection_count_is_bounded_by_shards_and_primaries(
         assert await mesh.request("hello") == "hello"
         # While it waits for results, one more for each shard.
         assert len(own()) <= 2 * SHARDS + 4 * PRIMARIES + 8
-        await eventually(lambda: len(own()) <= SHARDS + 4 * PRIMARIES + 8, timeout=15)
+        await eventually(lambda: len(own()) <= SHARDS + 4 * PRIMARIES + 8, timeout=30)

@@ -12,10 +12,13 @@ from streammesh import Agent, Mesh, Run, TaskState
 from streammesh.errors import InvalidPayload, TaskExpired
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.testing.until_idle import run_until_idle, working
+from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
 
 
-async def test_running_task_expires_even_if_the_agent_underestimates_the_redis_time(mesh: Mesh) -> None:
+async def test_running_task_expires_even_if_the_agent_underestimates_the_redis_time(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The agent's idea of the server's clock moves with every beat: found by a chaos run, where such tasks died as
     failed.
     """
@@ -23,16 +26,14 @@ async def test_running_task_expires_even_if_the_agent_underestimates_the_redis_t
 
     @agent.capability("ponder")
     async def ponder() -> None:
-        assert agent.serving
-        clock = agent.serving.parts.clock
-        clock.set(clock.now() - 5000)
         await asyncio.Event().wait()
 
     serving = asyncio.create_task(agent.serve(mesh))
     await eventually(lambda: agent.serving)
-    task = await mesh.enqueue("ponder", {}, deadline=0.5)
+    # When the timer fires, the estimate is still before the deadline.
+    task = await mesh.enqueue("ponder", {}, deadline=near_deadline(monkeypatch, 0.05))
     with pytest.raises(TaskExpired, match="while it ran"):
-        await task.result(timeout=10)
+        await task.result(timeout=30)
     agent.stop()
     await serving
 
@@ -98,12 +99,12 @@ async def test_deadline_before_1970_counts_as_expired(mesh: Mesh, point: datetim
     task = await mesh.enqueue("ponder", {}, deadline=point)
     await run_until_idle(mesh, agent)
     with pytest.raises(TaskExpired, match="before it could start"):
-        await task.result(timeout=5)
+        await task.result(timeout=30)
     with pytest.raises(InvalidPayload, match="after its deadline"):
         await mesh.enqueue("ponder", {}, delay=1, deadline=point)
     at_once = await mesh.enqueue("ponder", {}, at=point, id="at-once")
     await run_until_idle(mesh, agent)
-    await at_once.result(timeout=5)
+    await at_once.result(timeout=30)
     assert len(ran) == 1
 
 

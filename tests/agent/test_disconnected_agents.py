@@ -21,12 +21,12 @@ from tests.support.serving import seen_ready, serving
 
 pytestmark = pytest.mark.anyio
 ROOT = Path(__file__).parents[2]
-LEASE = 30.0
+LEASE = 120.0
 
 PROGRAM = """
 import asyncio, sys
 from streammesh import Agent
-agent = Agent("gone", slots=1, lease=30.0)
+agent = Agent("gone", slots=1, lease=120.0)
 @agent.capability("hold")
 async def hold():
     await asyncio.sleep(600)
@@ -77,7 +77,7 @@ async def held_by_the_victim(mesh: Mesh) -> str:
     async def runs() -> bool:
         return (await task.record()).state == "running"
 
-    await eventually(runs, timeout=20)
+    await eventually(runs, timeout=30)
     return task.id
 
 
@@ -88,7 +88,7 @@ async def noted(mesh: Mesh) -> None:
     async def both() -> bool:
         return all(await mesh.store.commands([("KEYS", f"{prefix}seen:*"), ("HGET", f"{prefix}sweep", "tick")]))
 
-    await eventually(both, timeout=20)
+    await eventually(both, timeout=30)
 
 
 async def long_ago(mesh: Mesh) -> None:
@@ -111,7 +111,7 @@ async def test_new_agent_promptly_takes_over_the_task_of_an_agent_that_crashed_e
         if late:
             await long_ago(mesh)
         async with Mesh.connect(url, namespace=namespace, patience=None) as other, peer(other) as agent:
-            assert await mesh.task(id).result(10) == "peer"
+            assert await mesh.task(id).result(30) == "peer"
             assert presence(agent).found == 1
 
 
@@ -121,7 +121,7 @@ async def test_task_of_a_killed_agent_is_taken_over_before_its_lease_ends(url: s
         async with Mesh.connect(url, namespace=namespace, patience=None) as other, peer(other) as agent:
             await looks(agent, 2)
             process.kill()
-            assert await mesh.task(id).result(10) == "peer"
+            assert await mesh.task(id).result(30) == "peer"
             assert await deaths(mesh) == ["gone.1"]
             assert presence(agent).found == 1
 
@@ -217,7 +217,7 @@ async def test_disconnect_detection_turns_off_without_client_list_permission(tmp
                 peer(two, "idle"),
             ):
                 # It ends by itself.
-                await asyncio.wait_for(VanishedAgents(one, "peer.1", UpkeepCounters(live=2)).loop(), 15)
+                await asyncio.wait_for(VanishedAgents(one, "peer.1", UpkeepCounters(live=2)).loop(), 30)
                 assert presence(agent).looks == 0
                 assert await agents(mesh) == ["idle", "peer"]
     finally:

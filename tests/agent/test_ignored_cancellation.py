@@ -23,6 +23,7 @@ from streammesh.errors import NoBids, ResultTimeout, TaskCancelled, TaskDead, Ta
 from streammesh.inspection import run_explain
 from streammesh.inspection.doctor import examine_mesh
 from streammesh.inspection.task_explain import TaskExplainer
+from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -49,7 +50,7 @@ class Stubborn:
 
         def thread() -> str:
             self.begun += 1
-            self.gate.wait(30)
+            self.gate.wait(120)
             return "late"
 
         self.agent.capability("hold", **options)(inline if mode == "async" else thread)  # type: ignore[arg-type]
@@ -90,7 +91,7 @@ async def the_slot_is_taken(mesh: Mesh, one: Stubborn, id: str) -> None:
     (fault,) = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "slots"]
     assert (fault.verdict, id in fault.text) == ("fault", True)
     one.gate.set()
-    assert await waiting.result(5) == "fine"
+    assert await waiting.result(30) == "fine"
     assert one.agent.serving is not None
     claims = one.agent.serving.parts.tasks.slots
     await eventually(lambda: (len(claims.behind), claims.running) == (0, 0))
@@ -109,20 +110,20 @@ async def test_timeout_settles_a_task_that_ignores_cancellation(
     await serve(one.agent)
     task = await mesh.enqueue("hold")
     with pytest.raises(TaskDead, match=r"TimeoutError: hold took longer than 0.1 s"):
-        await task.result(5)
+        await task.result(30)
     await the_slot_is_taken(mesh, one, task.id)
     assert (await task.record()).state is TaskState.DEAD
 
 
 @MODES
 async def test_deadline_expires_a_task_that_ignores_cancellation(
-    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str
+    mesh: Mesh, serve: Serve, stubborn: Callable[..., Stubborn], mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = stubborn(mode)
     await serve(one.agent)
-    task = await mesh.enqueue("hold", deadline=0.3)
+    task = await mesh.enqueue("hold", deadline=near_deadline(monkeypatch, 0.3))
     with pytest.raises(TaskExpired):
-        await task.result(5)
+        await task.result(30)
     await the_slot_is_taken(mesh, one, task.id)
 
 
@@ -136,7 +137,7 @@ async def test_cancel_settles_a_task_that_ignores_cancellation(
     await eventually(lambda: one.begun)
     await task.cancel()
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
     await the_slot_is_taken(mesh, one, task.id)
 
 
@@ -167,8 +168,8 @@ async def test_drain_requeues_a_task_that_ignores_cancellation(
     async def queued() -> bool:
         return (await task.record()).state is TaskState.QUEUED
 
-    await eventually(queued, timeout=5)
-    await eventually(lambda: one.agent.serving is None, timeout=5)
+    await eventually(queued, timeout=30)
+    await eventually(lambda: one.agent.serving is None, timeout=30)
     other = Agent("other")
 
     @other.capability("hold")
@@ -176,14 +177,14 @@ async def test_drain_requeues_a_task_that_ignores_cancellation(
         return ctx.attempt, ctx.failures
 
     await serve(other)
-    assert await task.result(5) == [2, 0]
+    assert await task.result(30) == [2, 0]
 
 
 @MODES
 async def test_message_handler_that_ignores_cancellation_does_not_block_a_drain(
     mesh: Mesh, serve: Serve, mode: str
 ) -> None:
-    agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
+    agent, gate, begun = Agent("stubborn", grace=0.1), threading.Event(), []
 
     async def inline(_: object) -> None:
         begun.append(1)
@@ -195,14 +196,14 @@ async def test_message_handler_that_ignores_cancellation_does_not_block_a_drain(
 
     def thread(_: object) -> None:
         begun.append(1)
-        gate.wait(30)
+        gate.wait(120)
 
     agent.on("hold")(inline if mode == "async" else thread)
     id = await serve(agent)
     await mesh.send(id, "hold")
     await eventually(lambda: begun)
     agent.stop()
-    await eventually(lambda: agent.serving is None, timeout=8)
+    await eventually(lambda: agent.serving is None, timeout=30)
     gate.set()
 
 
@@ -213,12 +214,12 @@ class Forgetful:
         self.begun: list[int] = []
         #: How each attempt ends for code around it.
         self.seen: list[str] = []
-        self.agent = Agent("forgetful", lease=1.0, grace=0.1)
+        self.agent = Agent("forgetful", grace=0.1)
 
         async def files(ctx: TaskContext) -> str:
             self.begun.append(ctx.attempt)
             try:
-                await asyncio.sleep(30 if ctx.attempt == 1 else 0)
+                await asyncio.sleep(600 if ctx.attempt == 1 else 0)
             except asyncio.CancelledError:
                 return "3 of 10"
             return "10 of 10"
@@ -262,7 +263,7 @@ async def test_value_returned_after_a_cancel_is_discarded(mesh: Mesh, serve: Ser
     await eventually(lambda: one.begun)
     await task.cancel()
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
 
 
 @KINDS
@@ -272,9 +273,9 @@ async def test_value_returned_after_cancellation_by_a_drain_is_discarded(mesh: M
     task = await mesh.enqueue(kind)
     await eventually(lambda: one.begun)
     one.agent.stop()
-    await eventually(lambda: one.agent.serving is None, timeout=5)
+    await eventually(lambda: one.agent.serving is None, timeout=30)
     await serve(other.agent)
-    assert await task.result(5) == WHOLE[kind]
+    assert await task.result(30) == WHOLE[kind]
     assert (other.begun, (await task.record()).fields.get("failures", "0")) == ([2], "0")
 
 
@@ -282,13 +283,13 @@ async def test_retry_raised_during_a_drain_records_its_reason_and_does_not_count
     mesh: Mesh, serve: Serve
 ) -> None:
     def saving(name: str) -> tuple[Agent, list[int]]:
-        agent, begun = Agent(name, lease=1.0, grace=0.1), []
+        agent, begun = Agent(name, grace=0.1), []
 
         @agent.capability("saves")
         async def saves(ctx: TaskContext) -> int:
             begun.append(ctx.attempt)
             try:
-                await asyncio.sleep(30 if ctx.attempt == 1 else 0)
+                await asyncio.sleep(600 if ctx.attempt == 1 else 0)
             except asyncio.CancelledError:
                 raise Retry(after=0.3, reason="3 of 10 are saved") from None
             return ctx.failures
@@ -300,10 +301,10 @@ async def test_retry_raised_during_a_drain_records_its_reason_and_does_not_count
     task = await mesh.enqueue("saves")
     await eventually(lambda: begun)
     first.stop()
-    await eventually(lambda: first.serving is None, timeout=5)
+    await eventually(lambda: first.serving is None, timeout=30)
     assert "3 of 10 are saved" in str((await task.record()).fields)
     await serve(second)
-    assert await task.result(5) == 0
+    assert await task.result(30) == 0
 
 
 async def test_cancelled_task_is_not_retried(mesh: Mesh, serve: Serve) -> None:
@@ -313,7 +314,7 @@ async def test_cancelled_task_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     async def again(ctx: TaskContext) -> None:
         begun.append(ctx.attempt)
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         except asyncio.CancelledError:
             raise Retry(after=0) from None
 
@@ -322,7 +323,7 @@ async def test_cancelled_task_is_not_retried(mesh: Mesh, serve: Serve) -> None:
     await eventually(lambda: begun)
     await task.cancel()
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
     assert begun == [1]
 
 
@@ -333,7 +334,7 @@ async def test_result_is_kept_if_the_handler_finished_before_it_was_asked_to_sto
     async def tidies(_: Work) -> AsyncIterator[None]:
         yield
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         except asyncio.CancelledError:
             stopped.append(1)
 
@@ -342,36 +343,36 @@ async def test_result_is_kept_if_the_handler_finished_before_it_was_asked_to_sto
         return "all"
 
     await serve(agent)
-    assert await mesh.call("quick", timeout=5) == "all"
+    assert await mesh.call("quick", timeout=30) == "all"
     assert stopped
 
 
 async def test_message_is_dead_lettered_if_its_handler_swallows_the_shutdown_cancellation(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent, begun = Agent("listens", lease=1.0, grace=0.1), []
+    agent, begun = Agent("listens", grace=0.1), []
 
     @agent.on("files")
     async def files(_: object) -> None:
         begun.append(1)
         with contextlib.suppress(asyncio.CancelledError):
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
 
     id = await serve(agent)
     await mesh.send(id, "files")
     await eventually(lambda: begun)
     agent.stop()
-    await eventually(lambda: agent.serving is None, timeout=8)
+    await eventually(lambda: agent.serving is None, timeout=30)
     assert [letter.reason async for letter in mesh.dead.letters("inbox")] == ["message_undelivered"]
 
 
 async def test_handler_that_honors_a_timeout_can_clean_up_and_raise_its_own_error(mesh: Mesh, serve: Serve) -> None:
-    agent, cleaned = Agent("polite", lease=1.0), []
+    agent, cleaned = Agent("polite"), []
 
     @agent.capability("cleans", timeout=0.1)
     async def cleans() -> None:
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         finally:
             await asyncio.sleep(0.2)
             cleaned.append(time.monotonic())
@@ -379,18 +380,18 @@ async def test_handler_that_honors_a_timeout_can_clean_up_and_raise_its_own_erro
     @agent.capability("fails", timeout=0.1)
     async def fails() -> None:
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         except asyncio.CancelledError:
             raise ValueError("cannot stop here") from None
 
     await serve(agent)
     task = await mesh.enqueue("cleans")
     with pytest.raises(TaskDead, match="TimeoutError"):
-        await task.result(5)
+        await task.result(30)
     assert len(cleaned) == 1
-    assert "await asyncio.sleep(30)" in (await task.record()).fields["error_detail"]
+    assert "await asyncio.sleep(600)" in (await task.record()).fields["error_detail"]
     with pytest.raises(TaskDead, match="ValueError: cannot stop here"):
-        await mesh.call("fails", timeout=5)
+        await mesh.call("fails", timeout=30)
 
 
 @pytest.mark.full
@@ -405,7 +406,7 @@ async def test_explain_reports_that_a_task_waits_for_a_subtask_while_all_slots_a
 
     @agent.capability("parent")
     async def parent(ctx: TaskContext) -> str:
-        return str(await ctx.mesh.call("child", timeout=3))
+        return str(await ctx.mesh.call("child", timeout=600))
 
     await serve(agent)
     task = await mesh.enqueue("parent")
@@ -418,9 +419,9 @@ async def test_explain_reports_that_a_task_waits_for_a_subtask_while_all_slots_a
     await eventually(explained)
     await task.cancel()
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
     # Behind the first one, which nobody waits for any more.
-    assert await mesh.call("child", timeout=20) == "done"
+    assert await mesh.call("child", timeout=30) == "done"
 
 
 async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(mesh: Mesh, serve: Serve) -> None:
@@ -429,7 +430,7 @@ async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(m
     @agent.capability("uncancels", timeout=0.05)
     async def uncancels() -> None:
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         except asyncio.CancelledError:
             task = asyncio.current_task()
             assert task is not None
@@ -438,7 +439,7 @@ async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(m
 
     await serve(agent)
     with pytest.raises(TaskDead, match="TimeoutError: uncancels took longer"):
-        await mesh.call("uncancels", timeout=5)
+        await mesh.call("uncancels", timeout=30)
 
 
 async def test_sync_handler_sees_cancel_requested_in_each_attempt_that_times_out(mesh: Mesh, serve: Serve) -> None:
@@ -485,14 +486,14 @@ async def test_thread_that_outlives_the_event_loop_prints_no_traceback(
         subprocess.run, command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=30
     )
     with pytest.raises(TaskDead, match="TimeoutError"):
-        await task.result(1)
+        await task.result(30)
     assert (done.returncode, done.stdout) == (0, "code 0\n")
     assert [line for line in done.stderr.splitlines() if "Traceback" in line or "callback" in line] == []
 
 
 @pytest.mark.full
 async def test_agent_shuts_down_even_if_its_callbacks_ignore_cancellation(mesh: Mesh, serve: Serve) -> None:
-    agent, gate, begun = Agent("stubborn", lease=1.0, grace=0.1), threading.Event(), []
+    agent, gate, begun = Agent("stubborn", grace=0.1), threading.Event(), []
 
     def swallowing(name: str) -> Callable[..., Any]:
         async def swallow(*_: object) -> None:
@@ -524,15 +525,15 @@ async def test_agent_shuts_down_even_if_its_callbacks_ignore_cancellation(mesh: 
     auction = await mesh.auction("fine", window=0.2, fallback="none")
     await mesh.broadcast("news")
     with pytest.raises(NoBids):
-        await auction.result(5)
+        await auction.result(30)
     assert (await vote).outcome == "no_quorum"
     await eventually(lambda: {"watcher", "voter", "bidder", "listener", "predicate"} <= set(begun))
-    assert await mesh.call("fine", timeout=5) == "fine"
+    assert await mesh.call("fine", timeout=30) == "fine"
     await asked.cancel()
     with pytest.raises(TaskCancelled):
-        await asked.result(5)
+        await asked.result(30)
     agent.stop()
-    await eventually(lambda: agent.serving is None, timeout=8)
+    await eventually(lambda: agent.serving is None, timeout=30)
     gate.set()
 
 

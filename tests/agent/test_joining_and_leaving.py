@@ -41,7 +41,7 @@ async def test_two_agents_with_the_same_name_get_different_ids(mesh: Mesh, serve
     assert first != second
     assert [first.rpartition(".")[0], second.rpartition(".")[0]] == ["clerk", "clerk"]
     assert {one.id for one in await mesh.agents()} == {first, second}
-    assert await asyncio.gather(*(mesh.call("file", {"n": n}, timeout=5) for n in range(20))) == list(range(20))
+    assert await asyncio.gather(*(mesh.call("file", {"n": n}, timeout=30) for n in range(20))) == list(range(20))
 
 
 async def test_restarted_agent_gets_a_new_id(mesh: Mesh) -> None:
@@ -72,11 +72,11 @@ async def test_pause_holds_queued_tasks_and_lets_running_tasks_finish(mesh: Mesh
     await eventually(lambda: _paused(mesh))
     waiting = await mesh.enqueue("file", n=2)
     go_on.set()
-    assert await running.result(5) == 1
+    assert await running.result(30) == 1
     assert begun == [1]
     assert (await waiting.record()).state == TaskState.QUEUED
     assert await mesh.resume("file")
-    assert await waiting.result(5) == 2
+    assert await waiting.result(30) == 2
 
 
 async def test_pause_applies_to_agents_that_start_later(mesh: Mesh) -> None:

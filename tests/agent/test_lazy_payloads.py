@@ -28,7 +28,7 @@ async def test_generator_passed_to_enqueue_many_by_a_sync_handler_runs_off_the_e
     def read(ctx: TaskContext, bad: bool) -> int:
         def rows() -> Iterator[dict[str, int]]:
             assert asyncio._get_running_loop() is None
-            assert release.wait(10)
+            assert release.wait(30)
             yield {"n": 1}
             if bad:
                 raise ValueError("line 2")
@@ -38,8 +38,8 @@ async def test_generator_passed_to_enqueue_many_by_a_sync_handler_runs_off_the_e
     async with Mesh.connect(url, namespace=namespace) as mesh, serving(mesh, agent):
         good, bad = [await mesh.enqueue("import", bad=bad) for bad in (False, True)]
         # While both of them read, the agent does other tasks.
-        assert await mesh.call("row", n=2, timeout=10) == 2
+        assert await mesh.call("row", n=2, timeout=30) == 2
         release.set()
-        assert await good.result(10) == 1
+        assert await good.result(30) == 1
         with pytest.raises(TaskDead, match="line 2"):
-            await bad.result(10)
+            await bad.result(30)

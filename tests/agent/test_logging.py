@@ -138,10 +138,10 @@ async def test_dead_task_is_logged_as_error_and_a_retry_as_info(
 
     await serve(agent)
     with pytest.raises(streammesh.MeshError, match="boom"):
-        await mesh.call("flaky", timeout=10)
-    await mesh.call("later", timeout=5)
+        await mesh.call("flaky", timeout=30)
+    await mesh.call("later", timeout=30)
     with pytest.raises(streammesh.MeshError, match="unknown"):
-        await mesh.call("later", odd=1, timeout=5)
+        await mesh.call("later", odd=1, timeout=30)
     said = [(one.levelname, bool(one.exc_info)) for one in caplog.records if "task=" in one.getMessage()]
     assert said == [("INFO", False), ("ERROR", True), ("ERROR", False)]
 
@@ -171,7 +171,7 @@ async def test_dead_letter_not_caused_by_a_handler_is_logged_as_error(
         line = re.compile(rf"ERROR .* task={id} .*dead \({reason}\)")
         assert len(await eventually(lambda: line.findall(caplog.text))) == 1
         with pytest.raises(TaskDead):
-            await mesh.task(id).result(20)
+            await mesh.task(id).result(30)
 
     await is_told(poison.id, "poison")
     await is_told(orphan, "agent_died")

@@ -18,17 +18,17 @@ async def test_cancelled_calls_that_still_hang_do_not_exhaust_the_default_execut
 
     def hang() -> None:
         loop.call_soon_threadsafe(begun.release)
-        go.wait(30)
+        go.wait(120)
 
     with to_thread_executor.LoopThreads() as pool:
         await asyncio.gather(*(loop.run_in_executor(pool, int) for _ in range(100)))
         try:
             for _ in range(4):
                 call = loop.run_in_executor(pool, hang)
-                await asyncio.wait_for(begun.acquire(), 10)
+                await asyncio.wait_for(begun.acquire(), 30)
                 call.cancel()
                 await asyncio.sleep(0)
-            assert await asyncio.wait_for(loop.run_in_executor(pool, int), 10) == 0
+            assert await asyncio.wait_for(loop.run_in_executor(pool, int), 30) == 0
         finally:
             go.set()
     assert "4 cancelled asyncio.to_thread calls" in caplog.text

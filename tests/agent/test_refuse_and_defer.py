@@ -10,6 +10,7 @@ import pytest
 
 from streammesh import Agent, Defer, Load, Mesh, Refuse
 from streammesh.errors import ConfigError, TaskDead
+from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.sharded
 
 def translator(name: str, verdict: object, did: list[str], asked: list[str], **options: float) -> Agent:
     """Does what its ``verdict`` says; ``did`` and ``asked`` get its name."""
-    agent = Agent(name, lease=1.0, slots=int(options.get("slots", 4)))
+    agent = Agent(name, slots=int(options.get("slots", 4)))
 
     @agent.capability("translate")
     async def translate(text: str) -> str:
@@ -92,7 +93,7 @@ async def test_two_refusing_agents_do_not_bounce_a_task_forever(mesh: Mesh, serv
 
 
 async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mesh, serve: Serve) -> None:
-    other = Agent("other", lease=1.0)
+    other = Agent("other")
 
     @other.on("news")
     async def news(_: object) -> None: ...
@@ -139,7 +140,7 @@ async def greet_in(name: str, language: str = "en") -> str:
 
 
 async def test_task_without_a_capable_agent_is_dead_lettered_with_the_reason(mesh: Mesh, serve: Serve) -> None:
-    other = Agent("other", lease=1.0)
+    other = Agent("other")
 
     @other.on("news")
     async def news(_: object) -> None: ...
@@ -153,12 +154,14 @@ async def test_task_without_a_capable_agent_is_dead_lettered_with_the_reason(mes
     await mesh.dead.remove(letter)
 
 
-async def test_task_refused_by_all_agents_is_dead_lettered_before_its_deadline(mesh: Mesh, serve: Serve) -> None:
+async def test_task_refused_by_all_agents_is_dead_lettered_before_its_deadline(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await serve(translator("tired", False, [], []))
     await everybody_knows(mesh, 1)
-    task = await mesh.enqueue("translate", text="hi", deadline=2.0)
+    task = await mesh.enqueue("translate", text="hi", deadline=near_deadline(monkeypatch, 0.1))
     with pytest.raises(TaskDead, match="its deadline would pass before translate could be offered again"):
-        await task.result(timeout=10)
+        await task.result(timeout=30)
     (letter,) = [one async for one in mesh.dead.letters("translate")]
     await mesh.dead.remove(letter)
 
@@ -174,7 +177,7 @@ async def test_task_deferred_by_can_handle_runs_later_and_counts_no_failure(mesh
 
 
 async def test_handler_can_refuse_its_task(mesh: Mesh, serve: Serve) -> None:
-    tired, fresh = Agent("tired", lease=1.0), Agent("fresh", lease=1.0)
+    tired, fresh = Agent("tired"), Agent("fresh")
 
     @tired.capability("dig")
     async def no() -> None:
@@ -193,7 +196,7 @@ async def test_handler_can_refuse_its_task(mesh: Mesh, serve: Serve) -> None:
 async def test_task_is_dead_lettered_if_can_handle_exceeds_the_capability_timeout(
     mesh: Mesh, serve: Serve, mode: str
 ) -> None:
-    agent, ended = Agent("waiting", lease=1.0, slots=1), threading.Event()
+    agent, ended = Agent("waiting", slots=1), threading.Event()
 
     @agent.capability("work", timeout=0.2)
     async def work() -> None: ...

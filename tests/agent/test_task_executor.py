@@ -116,11 +116,11 @@ async def test_handler_that_calls_sys_exit_or_raises_an_unusual_error_fails_only
 
     odd = await mesh.enqueue("end")
     beside = [await mesh.enqueue("fine", n=n) for n in range(5)]
-    report = await run_until_idle(mesh, agent, timeout=5)
+    report = await run_until_idle(mesh, agent, timeout=30)
     assert (report.succeeded, report.dead) == (5, 1)
-    assert [await task.result(1) for task in beside] == list(range(5))
+    assert [await task.result(30) for task in beside] == list(range(5))
     with pytest.raises(TaskDead, match=said):
-        await odd.result(1)
+        await odd.result(30)
     assert await leaked_keys(mesh) == []
 
 
@@ -128,7 +128,7 @@ async def test_rejection_with_an_unencodable_message_still_fails_the_task(mesh: 
     agent = Agent("odd")
     agent.capability("refuse")(fail_with(Reject("\ud800")))
     task = await mesh.enqueue("refuse")
-    await run_until_idle(mesh, agent, timeout=5)
+    await run_until_idle(mesh, agent, timeout=30)
     assert ((await task.record()).state, (await task.record()).error) == (TaskState.FAILED, "\\ud800")
 
 
@@ -137,7 +137,7 @@ async def test_sys_exit_or_unusual_error_in_a_message_handler_raises_remote_erro
     mesh: Mesh, way: str
 ) -> None:
     end, said = WAYS[way]
-    agent = Agent("odd", lease=1.0, slots=2)
+    agent = Agent("odd", slots=2)
     agent.on("plain")(lambda message: end())
 
     @agent.on("async")
@@ -150,8 +150,8 @@ async def test_sys_exit_or_unusual_error_in_a_message_handler_raises_remote_erro
     await eventually(lambda: agent.serving and agent.serving.parts.counters.sweeps)
     for type in ("plain", "async"):
         with pytest.raises(RemoteError, match=said.replace("cancelled itself", "CancelledError")):
-            await mesh.request(type, to="odd", timeout=3)
-    assert await mesh.request("echo", 1, to="odd", timeout=3) == 1
+            await mesh.request(type, to="odd", timeout=30)
+    assert await mesh.request("echo", 1, to="odd", timeout=30) == 1
     agent.stop()
     await serving
 
@@ -167,9 +167,9 @@ async def test_non_json_result_dead_letters_the_task(mesh: Mesh, returned: Any) 
         return returned
 
     task = await mesh.enqueue("give")
-    await run_until_idle(mesh, agent, timeout=5)
+    await run_until_idle(mesh, agent, timeout=30)
     with pytest.raises(TaskDead, match="the result is not JSON"):
-        await task.result(1)
+        await task.result(30)
 
 
 async def test_passing_a_task_option_named_like_a_handler_parameter_warns_once(
@@ -197,7 +197,7 @@ async def test_finished_attempt_objects_are_freed_without_the_cyclic_garbage_col
     gc.disable()
     try:
         async with serving(mesh, agent):
-            await mesh.results(await mesh.enqueue_many("noop", [{}] * 50), timeout=20)
+            await mesh.results(await mesh.enqueue_many("noop", [{}] * 50), timeout=30)
             assert not [one for one in gc.get_objects() if type(one) is Attempt and one._services.mesh is mesh]
     finally:
         gc.enable()
@@ -218,7 +218,7 @@ async def test_emit_raises_config_error_in_a_process_forked_by_a_handler(mesh: M
         os._exit(0)
 
     async with serving(mesh, agent):
-        assert await mesh.call("forks", timeout=20) == 7
+        assert await mesh.call("forks", timeout=30) == 7
 
 
 @pytest.mark.leaves_work

@@ -61,7 +61,7 @@ async def test_producer_and_consumer_spans_are_linked(url: str, namespace: str, 
     async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh:
         agent = storyteller()
         serving = asyncio.create_task(agent.serve(mesh))
-        assert await mesh.call("tell", timeout=20) == "once"
+        assert await mesh.call("tell", timeout=30) == "once"
         run = await mesh.start("evening", id="r-1")
 
         async def parked() -> bool:
@@ -69,7 +69,7 @@ async def test_producer_and_consumer_spans_are_linked(url: str, namespace: str, 
 
         await eventually(parked)
         await run.signal("go on")
-        await run.result(20)
+        await run.result(30)
         await eventually(lambda: "process listen" in {one.name for one in spans.get_finished_spans()})
         agent.stop()
         await serving
@@ -217,9 +217,9 @@ async def test_tracestate_and_baggage_survive_retries_and_workflows(
 
     async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, working(mesh, agent):
         with incoming_request():
-            assert await mesh.call("tenant", timeout=20) == "acme"
-            assert await mesh.call("tenant", headers={"baggage": "tenant=other"}, timeout=20) == "other"
-            assert await (await mesh.start("parent")).result(20) == ["acme", "acme", "other"]
+            assert await mesh.call("tenant", timeout=30) == "acme"
+            assert await mesh.call("tenant", headers={"baggage": "tenant=other"}, timeout=30) == "other"
+            assert await (await mesh.start("parent")).result(30) == ["acme", "acme", "other"]
     consumers = [span for span in spans.get_finished_spans() if span.kind != SpanKind.PRODUCER]
     assert {span.name for span in consumers} == {"process tenant", "run parent", "run child"}
     assert {span.links[0].context.trace_state.to_header() for span in consumers} == {"vendor=7"}

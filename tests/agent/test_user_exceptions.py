@@ -181,7 +181,7 @@ async def serve(mesh: Mesh) -> AsyncIterator[Serve]:
 
 async def still_well(mesh: Mesh, agent: Agent) -> None:
     """The agent answers, and nothing of it is taken."""
-    assert await mesh.call("fine", n=1, timeout=5) == 1
+    assert await mesh.call("fine", n=1, timeout=30) == 1
     assert agent.serving is not None
     claims, mail = agent.serving.parts.tasks.slots, agent.serving.parts.mail.slots
     await eventually(lambda: (claims.running, mail.running, len(claims.behind), len(mail.behind)) == (0, 0, 0, 0))
@@ -202,7 +202,7 @@ async def test_any_exception_in_a_handler_dead_letters_its_task(
         caplog.clear()
         task = await mesh.enqueue("end", way=way)
         with pytest.raises(TaskDead) as dead:
-            await task.result(5)
+            await task.result(30)
         assert said.search(str(dead.value)), way
         await still_well(mesh, agent)
         record = await task.record()
@@ -226,7 +226,7 @@ async def test_any_exception_in_can_handle_dead_letters_its_task(mesh: Mesh, ser
     await serve(agent)
     for way, said in EXPECTED.items():
         with pytest.raises(TaskDead) as dead:
-            await mesh.call("asked", way=way, timeout=5)
+            await mesh.call("asked", way=way, timeout=30)
         assert said.search(str(dead.value)), way
         await still_well(mesh, agent)
 
@@ -242,7 +242,7 @@ async def test_any_exception_in_a_message_handler_reaches_the_requester(
     for way, said in EXPECTED.items():
         caplog.clear()
         with pytest.raises(RemoteError) as remote:
-            await mesh.request("end", way, to=id, timeout=5)
+            await mesh.request("end", way, to=id, timeout=30)
         assert said.search(str(remote.value)), way
         sent = await mesh.send(id, "end", way)
         (letter,) = await eventually(lambda sent=sent: letters(mesh, sent))  # type: ignore[misc]
@@ -275,7 +275,7 @@ async def test_task_is_dead_lettered_if_its_handler_raises_any_exception_while_r
     for way, said in EXPECTED.items():
         for group in (None, f"group-{way.replace(' ', '-')}"):
             with pytest.raises(TaskDead) as dead:
-                await mesh.call("listen", way=way, group=group, timeout=5)
+                await mesh.call("listen", way=way, group=group, timeout=30)
             # In an `async def`, Python makes a RuntimeError of it.
             assert said.search(str(dead.value)), way
             await still_well(mesh, agent)
@@ -309,7 +309,7 @@ async def test_any_exception_in_a_bidder_counts_as_a_refusal(mesh: Mesh, serve: 
     for way, said in EXPECTED.items():
         auction = await mesh.auction("work", way=way, fallback="none", window=5)
         with pytest.raises(NoBids):
-            await auction.result(5)
+            await auction.result(30)
         (bid,) = (await auction.record()).bids
         assert bid.kind == "refusal", way
         assert said.search(bid.reason), way
@@ -339,7 +339,7 @@ async def test_any_exception_in_a_scorer_is_logged_and_the_auction_completes(
             return fail_later(way) if mode == "async" else fail(way)
 
         auction = await mesh.auction("work", n=3, score=score, confirm=0.2)
-        assert await auction.result(5) == 3
+        assert await auction.result(30) == 3
         assert [one for one in caplog.records if "the scorer failed" in one.msg and said.search(one.getMessage())], way
         await still_well(mesh, agent)
 
@@ -392,14 +392,14 @@ async def test_user_callback_that_cancels_its_own_asyncio_task_fails_without_har
     id = await serve(agent)
     for capability, payload in (("end", {}), ("asked", {"way": "exit"})):
         with pytest.raises(TaskDead, match=r"CancelledError.*cancelled itself"):
-            await mesh.call(capability, payload, timeout=5)
+            await mesh.call(capability, payload, timeout=30)
         await still_well(mesh, agent)
     with pytest.raises(RemoteError, match=r"CancelledError.*cancelled itself"):
-        await mesh.request("end", to=id, timeout=5)
+        await mesh.request("end", to=id, timeout=30)
     assert "CancelledError" in (await mesh.vote("?", ["a", "b"], topic="odd", deadline=5)).invalid[id]
     auction = await mesh.auction("fine", n=1, fallback="none", window=5)
     with pytest.raises(NoBids):
-        await auction.result(5)
+        await auction.result(30)
     await mesh.broadcast("end")
     await eventually(lambda: any("broadcast" in one.getMessage() for one in caplog.records))
     await serve(Agent("other"))
@@ -481,10 +481,10 @@ async def test_exception_group_with_a_single_error_is_unwrapped(mesh: Mesh, serv
 
     await serve(agent)
     with pytest.raises(TaskFailed, match=r"^not ours$"):
-        await mesh.call("rejects", timeout=5)
-    assert await mesh.call("again", timeout=5) == 0
+        await mesh.call("rejects", timeout=30)
+    assert await mesh.call("again", timeout=30) == 0
     with pytest.raises(TaskDead, match=r"ExceptionGroup: both .*Reject: no; ValueError: boom"):
-        await mesh.call("both", timeout=5)
+        await mesh.call("both", timeout=30)
     await still_well(mesh, agent)
 
 

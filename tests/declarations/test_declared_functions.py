@@ -99,7 +99,7 @@ async def test_list_find_and_pause_calls_accept_a_declared_function_instead_of_a
 
 async def test_bulk_enqueue_and_map_accept_a_declared_function(mesh: Mesh) -> None:
     made = await mesh.enqueue_many(issue, [{"to": "ann"}, {"to": "bob"}], ids=["a", "b"])
-    assert [(await one.result(10)).to for one in made if not isinstance(one, PayloadConflict)] == ["ann", "bob"]
+    assert [(await one.result(30)).to for one in made if not isinstance(one, PayloadConflict)] == ["ann", "bob"]
     assert [one.cents async for one in mesh.map(issue, [{"to": "ann", "cents": n} for n in range(3)])] == [0, 1, 2]
 
 

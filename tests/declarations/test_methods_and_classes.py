@@ -236,7 +236,7 @@ async def test_bulk_calls_and_continue_as_new_reject_a_subclass_that_would_lose_
                 await anext(results)
         for name in ("many", "again"):
             with pytest.raises(RunFailed, match="this Circle would be deserialized as Shape"):
-                await (await mesh.start(name)).result(10)
+                await (await mesh.start(name)).result(30)
         # The good ones of the client's calls, and none of the runs.
         assert len(await mesh.tasks(capability="draw")) == 6
 
@@ -249,7 +249,7 @@ async def test_payload_dict_order_is_preserved_but_ignored_for_duplicate_detecti
         return ";".join(columns)
 
     async with working(mesh, agent):
-        assert await mesh.call("export", columns=columns, title="", id="e", timeout=10) == "name;first;born"
+        assert await mesh.call("export", columns=columns, title="", id="e", timeout=30) == "name;first;born"
         again = await mesh.enqueue("export", title="", columns=dict(reversed(columns.items())), id="e")
         assert not again.created
         (conflict,) = await mesh.enqueue_many("export", [{"columns": {"name": True}, "title": ""}], ids=["e"])

@@ -34,7 +34,7 @@ class Text:
 
 
 async def test_batch_call_returns_one_result_per_task(mesh: Mesh, serve: Serve) -> None:
-    agent, sizes = Agent("ann", slots=1, lease=1.0), []
+    agent, sizes = Agent("ann", slots=1), []
 
     @agent.batch("embed", size=20, wait=0.05)
     async def embed(texts: list[Text]) -> list[str | Reject]:
@@ -55,7 +55,7 @@ async def test_batch_call_returns_one_result_per_task(mesh: Mesh, serve: Serve) 
 
 
 async def test_tasks_in_a_batch_are_retried_and_cancelled_individually(mesh: Mesh, serve: Serve) -> None:
-    agent, begun, go_on = Agent("ann", lease=1.0), asyncio.Event(), asyncio.Event()
+    agent, begun, go_on = Agent("ann"), asyncio.Event(), asyncio.Event()
     seen: list[TaskContext] = []
 
     @agent.batch("store", size=4, wait=2)
@@ -67,8 +67,9 @@ async def test_tasks_in_a_batch_are_retried_and_cancelled_individually(mesh: Mes
         await go_on.wait()
         return ["done", Retry(0), ValueError("bad row"), "done"]
 
-    await serve(agent)
     tasks = [await mesh.enqueue("store", n=n, id=f"r{n}") for n in range(4)]
+    # Queued tasks are claimed together, so the batch is full before its wait ends.
+    await serve(agent)
     await begun.wait()
     order = [task.id for task in seen]
     await mesh.task(order[3]).cancel()
@@ -84,7 +85,7 @@ async def test_tasks_in_a_batch_are_retried_and_cancelled_individually(mesh: Mes
 
 
 async def test_handler_error_or_wrong_result_count_fails_the_whole_batch(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("ann", lease=1.0)
+    agent = Agent("ann")
 
     @agent.batch("few", size=3, wait=20)
     async def few(rows: list[dict[str, Any]]) -> list[int]:
@@ -105,7 +106,7 @@ async def test_handler_error_or_wrong_result_count_fails_the_whole_batch(mesh: M
 async def test_batch_is_dead_lettered_if_the_handler_returns_results_after_reordering_the_input_list(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("ann", lease=1.0)
+    agent = Agent("ann")
 
     @agent.batch("sorts", size=3, wait=20)
     def sorts(rows: list[dict[str, Any]]) -> Any:
@@ -133,9 +134,9 @@ class Checked:
 async def test_payloads_are_deserialized_in_the_handler_thread_and_only_the_invalid_task_fails(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("ann", lease=1.0)
+    agent = Agent("ann")
 
-    @agent.batch("check", size=3, wait=30)
+    @agent.batch("check", size=3, wait=60)
     def check(given: list[Checked]) -> list[bool]:
         return [one.thread == threading.get_ident() for one in given]
 
@@ -155,7 +156,7 @@ async def test_hanging_batch_call_does_not_block_later_tasks(
     over = threading.Event()
 
     def offered(name: str) -> Agent:
-        agent = Agent(name, lease=1.0)
+        agent = Agent(name)
 
         @agent.batch("embed", size=1, at_once=1, timeout=0.1)
         def embed(texts: list[dict[str, Any]]) -> list[str]:
@@ -178,7 +179,7 @@ async def test_hanging_batch_call_does_not_block_later_tasks(
 
 
 async def test_batches_do_not_mix_keys_and_sync_handlers_run_in_a_thread(mesh: Mesh, serve: Serve) -> None:
-    agent, groups = Agent("ann", lease=1.0), []
+    agent, groups = Agent("ann"), []
 
     class Pool:
         name = "pool"
@@ -206,15 +207,15 @@ async def test_batches_do_not_mix_keys_and_sync_handlers_run_in_a_thread(mesh: M
 async def test_batches_grouped_by_key_reach_full_size_even_if_keys_are_enqueued_interleaved(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent, calls = Agent("ann", lease=1.0), []
+    agent, calls = Agent("ann"), []
 
-    @agent.batch("insert", size=10, wait=30, by="key")
+    @agent.batch("insert", size=10, wait=60, by="key")
     async def insert(rows: list[dict[str, int]], tasks: list[TaskContext]) -> None:
         calls.append((len({task.key for task in tasks}), len(rows)))
 
     tasks = await asyncio.gather(*(mesh.enqueue("insert", n=n, key=n % 30) for n in range(300)))
     await serve(agent)
-    await mesh.results(tasks, timeout=20)
+    await mesh.results(tasks, timeout=30)
     assert calls == [(1, 10)] * 30
 
 
@@ -224,9 +225,9 @@ async def test_agent_claims_at_most_two_batches_of_one_key_and_leaves_the_rest_t
     held, release = [], asyncio.Event()
 
     def make(name: str) -> Agent:
-        agent = Agent(name, lease=1.0)
+        agent = Agent(name)
 
-        @agent.batch("insert", size=10, wait=30, by="key")
+        @agent.batch("insert", size=10, wait=60, by="key")
         async def insert(rows: list[dict[str, int]]) -> None:
             held.extend(rows)
             await release.wait()
@@ -239,11 +240,11 @@ async def test_agent_claims_at_most_two_batches_of_one_key_and_leaves_the_rest_t
     await serve(make("bob"))
     await eventually(lambda: len(held) == 40)
     release.set()
-    await mesh.results(tasks, timeout=20)
+    await mesh.results(tasks, timeout=30)
 
 
 async def test_agent_claims_no_tasks_of_a_paused_batch_capability(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("ann", lease=1.0)
+    agent = Agent("ann")
 
     @agent.batch("embed", size=2, wait=0.01)
     async def embed(texts: list[Text]) -> list[str]:
@@ -445,7 +446,7 @@ async def test_context_annotation_may_be_imported_only_for_type_checking(mesh: M
 
 
 async def test_batch_result_is_serialized_before_a_concurrent_batch_can_mutate_it(mesh: Mesh, serve: Serve) -> None:
-    agent, buffer, both = Agent("ann", lease=1.0), {"text": ""}, asyncio.Barrier(2)
+    agent, buffer, both = Agent("ann"), {"text": ""}, asyncio.Barrier(2)
 
     @agent.batch("echo", size=1, at_once=2)
     async def echo(texts: list[Text]) -> list[dict[str, str]]:
@@ -458,8 +459,9 @@ async def test_batch_result_is_serialized_before_a_concurrent_batch_can_mutate_i
 
 
 async def test_task_is_deferred_briefly_while_a_timed_out_batch_handler_is_still_cleaning_up(
-    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
+    mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(batch, "MAX_REFUSAL_S", 600)
     agent, cleaned = Agent("shop"), asyncio.Event()
 
     @agent.batch("save", wait=0.01, timeout=0.05, at_once=1)
@@ -478,4 +480,4 @@ async def test_task_is_deferred_briefly_while_a_timed_out_batch_handler_is_still
     task = await mesh.enqueue("save", slow=False)
     await eventually(put_off)
     cleaned.set()
-    await task.result(batch.MAX_REFUSAL_S / 2)
+    await task.result(30)

@@ -29,10 +29,10 @@ async def test_yielded_chunks_are_streamed_and_form_the_result(mesh: Mesh, serve
     }.items():
         task = await mesh.enqueue(capability, words=WORDS)
         assert await values(task.stream()) == WORDS
-        assert await task.result(5) == result
+        assert await task.result(30) == result
     task = await mesh.enqueue("tell-in-a-loop-of-its-own", words=WORDS)
     assert await values(task.stream()) == [*WORDS, "tell-in-a-loop-of-its-own, attempt 1"]
-    assert await task.result(5) == WORDS
+    assert await task.result(30) == WORDS
     with pytest.raises(TaskDead, match="also returned a str"):
         await mesh.call("both", words=WORDS)
 
@@ -41,7 +41,7 @@ async def test_isolated_handler_emits_chunks_and_progress_through_its_context(me
     await serve(agent)
     task = await mesh.enqueue("count", number=5000)
     assert await values(task.stream()) == list(range(5000))
-    found = await task.result(5)
+    found = await task.result(30)
     assert "has no connection to the mesh" in found["mesh"]
     assert found["own"]
     assert found["pid"] != os.getpid()
@@ -73,14 +73,14 @@ def test_stream_restarts_with_the_next_attempt_after_an_agent_is_lost(
                 )
         assert second is not None
         second.terminate()
-        assert second.wait(20) == 0
+        assert second.wait(30) == 0
         words = [part.value if isinstance(part, Chunk) else part.attempt for part in parts]
         assert words == [*(f"1.{n} " for n in range(5)), 2, *(f"2.{n} " for n in range(10))]
-        assert task.result(5) == "".join(words[6:])
+        assert task.result(30) == "".join(words[6:])
         if blow == signal.SIGSTOP:
             # It wakes, and gives out more: nobody gets that.
             first.process.send_signal(signal.SIGCONT)
             first.says("gave out too late")
             first.process.terminate()
-            first.process.wait(20)
+            first.process.wait(30)
             assert list(task.stream()) == parts

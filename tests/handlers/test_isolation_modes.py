@@ -50,7 +50,7 @@ async def test_plain_functions_run_in_threads(mesh: Mesh) -> None:
 
     @agent.capability("meet")
     def meet() -> str:
-        together.wait(5)
+        together.wait(30)
         return threading.current_thread().name
 
     tasks = [await mesh.enqueue("meet") for _ in range(3)]
@@ -94,16 +94,16 @@ async def test_timed_out_sync_task_fails_but_holds_its_slot_until_the_handler_th
     mesh: Mesh, serve: Serve
 ) -> None:
     """The outcome is recorded in time; the slot is free again only when the thread has ended."""
-    agent, go_on, ended = Agent("middling", slots=1, lease=1.0), threading.Event(), threading.Event()
+    agent, go_on, ended = Agent("middling", slots=1), threading.Event(), threading.Event()
 
     @agent.capability("block", timeout=0.05)
     def block() -> None:
-        go_on.wait(10)
+        go_on.wait(120)
         ended.set()
 
     await serve(agent)
     with pytest.raises(TaskDead, match="took longer"):
-        await mesh.call("block", timeout=5)
+        await mesh.call("block", timeout=30)
     assert not ended.is_set()
     assert agent.serving
     assert agent.serving.parts.tasks.slots.running == 1

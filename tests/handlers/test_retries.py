@@ -76,13 +76,14 @@ async def test_tenacity_policy_decides_which_errors_are_retried(mesh: Mesh) -> N
 
 
 async def test_backoff_between_attempts_is_stored_in_redis(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("patient", lease=1.0)
+    agent = Agent("patient")
 
     @agent.capability("fetch", retry=tenacity.Retrying(wait=tenacity.wait_fixed(60), stop=tenacity.stop_never))
     async def fetch() -> None:
         raise ConnectionError("down")
 
     await serve(agent)
+    before = time.time()
     task = await mesh.enqueue("fetch")
 
     async def delayed() -> bool:
@@ -92,7 +93,7 @@ async def test_backoff_between_attempts_is_stored_in_redis(mesh: Mesh, serve: Se
     record = await task.record()
     assert (record.error, record.fields["failures"]) == ("ConnectionError: down", "1")
     assert "Traceback" in record.fields["error_detail"]
-    assert 55_000 < int(record.fields["due"]) - time.time() * 1000 < 65_000
+    assert before + 59 < int(record.fields["due"]) / 1000 < time.time() + 61
     await task.cancel()
 
 
@@ -136,16 +137,16 @@ async def test_tenacity_stop_after_delay_counts_from_the_first_attempt_and_not_f
     """And not when the task was enqueued, nor anew with each attempt."""
     task = await mesh.enqueue("fetch")
     await mesh_clock.jump(seconds=60)
-    agent = Agent("fetcher", lease=1.0, slots=1)
+    agent = Agent("fetcher", slots=1)
     # So that no process has to be started for the first attempt.
     agent.capability("warm", isolation=isolation)(unreachable)
     await serve(agent)
     with pytest.raises(TaskDead):
-        await mesh.call("warm", timeout=20)
+        await mesh.call("warm", timeout=30)
     policy = tenacity.Retrying(stop=stop, wait=tenacity.wait_fixed(0.2))
     await agent.announce("fetch", unreachable, isolation=isolation, retry=policy)
     with pytest.raises(TaskDead, match="no route") as caught:
-        await task.result(timeout=20)
+        await task.result(timeout=30)
     assert 2 <= caught.value.attempts <= 6
 
 

@@ -82,7 +82,7 @@ def working(url: str, namespace: str, ledger: Ledger) -> Iterator[Crew]:
             agent.send_signal(signal.SIGCONT)
             agent.terminate()
         for agent in crew.agents:
-            agent.wait(20)
+            agent.wait(30)
 
 
 class Load:
@@ -169,7 +169,7 @@ async def test_limit_holds_on_a_cluster_despite_agent_kills_and_a_failover(
             await crew.at_work()
             replica = cluster.replica(cluster.owner(slot_of(mesh.keys.prefix())))
             ask(replica, "CLUSTER", "FAILOVER")
-            await eventually(lambda: ask(replica, "ROLE")[0] == "master", timeout=20)
+            await eventually(lambda: ask(replica, "ROLE")[0] == "master", timeout=30)
             crew.kill(dice)
             await mesh.results(load.tasks, timeout=60)  # type: ignore[arg-type]
             for n, run in enumerate(runs):

@@ -64,7 +64,7 @@ async def test_rate_limit_delays_tasks_and_starts_them_on_time(mesh: Mesh) -> No
     async def ask(n: int) -> None:
         starts.append(time.monotonic())
 
-    async with at_work(mesh, agent), asyncio.timeout(20):
+    async with at_work(mesh, agent), asyncio.timeout(30):
         await mesh.results(await mesh.enqueue_many("ask", [{"n": n} for n in range(25)]))
     # The first 5 at once, then one in 50 ms.
     assert 0.9 < starts[-1] - starts[0] < 8
@@ -169,7 +169,7 @@ async def test_doctor_suggests_fair_scheduling_if_the_backlog_of_one_limit_key_s
     async def ask() -> None:
         await go_on.wait()
 
-    async with at_work(mesh, agent), asyncio.timeout(20):
+    async with at_work(mesh, agent), asyncio.timeout(30):
         tasks = await mesh.enqueue_many("ask", [{}] * 102, key="acme")
         tasks += await mesh.enqueue_many("ask", [{}], key="bob")
         found = [one for one in await examine_mesh(mesh.store, mesh.keys) if one.subject == "starving keys"]
@@ -213,7 +213,7 @@ async def test_operator_override_applies_until_it_is_reset(mesh: Mesh) -> None:
         begun.append(n)
         await go_on.wait()
 
-    async with at_work(mesh, agent), asyncio.timeout(20):
+    async with at_work(mesh, agent), asyncio.timeout(30):
         tasks = await mesh.enqueue_many("ask", [{"n": n} for n in range(8)])
         await eventually(lambda: len(begun) == 2)
         await mesh.limits.set("api", concurrency=5, by="ada")

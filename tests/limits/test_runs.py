@@ -96,7 +96,7 @@ async def test_run_until_idle_returns_while_a_run_waits_for_a_limit(mesh: Mesh, 
         for run in runs:
             await run.signal("end", "sleep")
         await run_until_idle(own, chats.agent)
-        assert [await run.result(1) for run in runs] == ["a1", "a2"]
+        assert [await run.result(30) for run in runs] == ["a1", "a2"]
 
 
 # -- holders

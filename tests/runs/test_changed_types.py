@@ -117,7 +117,7 @@ async def test_value_that_no_longer_validates_makes_the_run_stuck_until_fixed(ur
                     assert "give new fields and parameters a default" in why
             agent.stop()
             await working
-        assert {await run.result(1) for run in runs} == {"hello Ada"}
+        assert {await run.result(30) for run in runs} == {"hello Ada"}
 
 
 async def test_step_result_that_failed_type_validation_raises_the_same_error_in_every_replay(

@@ -233,7 +233,7 @@ async def test_a_raw_xadd_starts_a_run(mesh: Mesh, serve: Serve, redis: Redis) -
 
 async def test_unknown_run_id_raises_run_not_found(mesh: Mesh) -> None:
     with pytest.raises(RunNotFound, match="never started"):
-        await mesh.run("no-such-run").result(5)
+        await mesh.run("no-such-run").result(30)
     with pytest.raises(RunNotFound):
         await mesh.run("no-such-run").head()
     with pytest.raises(RunNotFound):
@@ -395,7 +395,7 @@ async def test_another_agent_continues_the_run_when_the_executing_agent_is_kille
     try:
         first = agent()
         run = await mesh.start("travel", id="travel")
-        await eventually(lambda: _has(run, "done"), timeout=20)
+        await eventually(lambda: _has(run, "done"), timeout=30)
         if parked:
             await reaches(run, "parked")
         first.send_signal(signal.SIGKILL)
@@ -408,12 +408,12 @@ async def test_another_agent_continues_the_run_when_the_executing_agent_is_kille
         assert len(steps) == len(set(steps))
         assert (await mesh.task(await made(mesh, "travel", "double.0")).record()).attempt == 1
         # The living bury the dead one, and what belonged to it.
-        await eventually(lambda: _buried(mesh, "mortal.1"), timeout=20)
+        await eventually(lambda: _buried(mesh, "mortal.1"), timeout=30)
     finally:
         for process in processes:
             process.terminate()
         for process in processes:
-            process.wait(10)
+            process.wait(30)
 
 
 async def _has(run: RunHandle, what: str) -> bool:

@@ -167,7 +167,7 @@ async def test_signals_do_not_count_toward_the_maximum_number_of_steps_in_a_jour
 
     await serve(agent)
     run = await mesh.start("reader", signals=[("s", n) for n in range(100)])
-    assert await run.result(10) == 100
+    assert await run.result(30) == 100
 
 
 @pytest.mark.parametrize("kind", ["call", "step", "child"])

@@ -50,14 +50,14 @@ async def test_redis_writes_of_a_workflow_are_rejected_if_the_agent_no_longer_ow
     clerk = Clerk("clerk", lease=5.0)
     async with Mesh.connect(url, namespace=namespace) as mesh, clerk.serving(mesh):
         run = await mesh.start("held", id="r")
-        await asyncio.wait_for(clerk.going.wait(), 10)
+        await asyncio.wait_for(clerk.going.wait(), 30)
         await mesh.store.command("HSET", mesh.keys.run("r"), "agent", "", "state", "stuck")
         clerk.gate.set()
         assert clerk.agent.serving
         executor = clerk.agent.serving.parts.run_executor
         assert executor
-        await eventually(lambda: executor.services.committer.fenced == 1, timeout=10)
+        await eventually(lambda: executor.services.committer.fenced == 1, timeout=30)
         assert await mesh.store.command("EXISTS", mesh.keys.user("n")) == 0
         await run.resume()
-        await run.result(10)
+        await run.result(30)
         assert await mesh.store.command("GET", mesh.keys.user("n")) == "1"

@@ -99,7 +99,7 @@ async def judge(mesh: Mesh, url: str, namespace: str, *, steps: int = 1) -> None
                 assert client.xpending(prefix + stream, "agents")["pending"] == 0, stream
             return True
 
-        await eventually(empty, timeout=10)
+        await eventually(empty, timeout=30)
         for key in client.scan_iter(prefix + "task:*"):
             assert client.hget(key, "state") == "succeeded"
         client.delete(f"deeds:{namespace}")

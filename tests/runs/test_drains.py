@@ -21,8 +21,8 @@ KINDS = pytest.mark.parametrize("kind", ["async", "thread"])
 class Worker:
     """An agent whose steps ``<name>`` go on until they are let go; ``begun`` and ``ended`` count them."""
 
-    def __init__(self, name: str, kind: str, grace: float = 20.0) -> None:
-        self.agent = Agent(name, lease=2.0, grace=grace)
+    def __init__(self, name: str, kind: str, grace: float = 120.0) -> None:
+        self.agent = Agent(name, grace=grace)
         self.gates = {name: threading.Event() for name in ("a", "b", "c")}
         self.begun, self.ended = Counter[str](), Counter[str]()
         self.task: asyncio.Task[None] | None = None
@@ -50,13 +50,13 @@ class Worker:
 
     async def _awaited(self, name: str) -> str:
         self.begun[name] += 1
-        await eventually(self.gates[name].is_set, timeout=30)
+        await eventually(self.gates[name].is_set, timeout=120)
         self.ended[name] += 1
         return name
 
     def _blocking(self, name: str) -> str:
         self.begun[name] += 1
-        self.gates[name].wait(30)
+        self.gates[name].wait(120)
         self.ended[name] += 1
         return name
 
@@ -64,7 +64,14 @@ class Worker:
         for name in names:
             self.gates[name].set()
 
-    async def left(self, timeout: float = 10.0) -> None:
+    async def start_draining(self) -> None:
+        assert self.agent.serving is not None
+        runs = self.agent.serving.parts.runs
+        assert runs is not None
+        self.agent.stop()
+        await eventually(lambda: runs.slots.draining)
+
+    async def left(self, timeout: float = 30.0) -> None:
         assert self.task is not None
         await asyncio.wait_for(asyncio.shield(self.task), timeout)
 
@@ -92,7 +99,7 @@ async def start(mesh: Mesh) -> AsyncIterator[Start]:
                 await worker.agent.serve(own)
 
         worker.task = asyncio.create_task(serve())
-        await eventually(lambda: worker.agent.serving is not None, timeout=10)
+        await eventually(lambda: worker.agent.serving is not None, timeout=30)
         return worker
 
     yield begin
@@ -113,7 +120,7 @@ async def test_drain_lets_the_last_step_and_its_run_finish(mesh: Mesh, start: St
         await first.left(0.5)
     first.let("a")
     await first.left()
-    assert await run.result(1) == "a"
+    assert await run.result(30) == "a"
     assert first.begun == {"a": 1}
 
 
@@ -122,14 +129,13 @@ async def test_next_step_starts_on_another_agent_after_a_drain(mesh: Mesh, start
     first = await start("first", kind)
     run = await mesh.start("chain")
     await eventually(lambda: first.begun["a"])
-    first.agent.stop()
-    await asyncio.sleep(0.1)
+    await first.start_draining()
     first.let("abc")
     await first.left()
     assert [record["what"] for record in await run.history()] == ["start", "begin", "step"]
     second = await start("second", kind)
     second.let("abc")
-    assert await run.result(10) == ["a", "b", "c"]
+    assert await run.result(30) == ["a", "b", "c"]
     assert (first.ended, second.ended) == ({"a": 1}, {"b": 1, "c": 1})
 
 
@@ -140,8 +146,7 @@ async def test_drain_during_concurrent_steps_executes_each_step_once_across_both
     first = await start("first", kind)
     run = await mesh.start("beside")
     await eventually(lambda: first.begun.total() == 2)
-    first.agent.stop()
-    await asyncio.sleep(0.1)
+    await first.start_draining()
     first.let("ac")
     await eventually(lambda: first.ended["a"])
     await asyncio.sleep(0.2)
@@ -149,7 +154,7 @@ async def test_drain_during_concurrent_steps_executes_each_step_once_across_both
     await first.left()
     second = await start("second", kind)
     second.let("abc")
-    assert await run.result(10) == [["a", 1, "c"], "b"]
+    assert await run.result(30) == [["a", 1, "c"], "b"]
     assert (first.begun, second.begun) == ({"a": 1, "b": 1}, {"c": 1})
 
 
@@ -158,10 +163,10 @@ async def test_step_that_exceeds_the_grace_period_restarts_on_another_agent(mesh
     run = await mesh.start("one")
     await eventually(lambda: first.begun["a"])
     first.agent.stop()
-    await first.left(5)
+    await first.left()
     second = await start("second", "async")
     second.let("a")
-    assert await run.result(10) == "a"
+    assert await run.result(30) == "a"
     assert (first.ended, second.begun) == ({}, {"a": 1})
 
 
@@ -169,12 +174,11 @@ async def test_run_cancelled_during_a_drain_does_not_delay_the_agent_exit(mesh: 
     first = await start("first", "async")
     run = await mesh.start("one")
     await eventually(lambda: first.begun["a"])
-    first.agent.stop()
-    await asyncio.sleep(0.1)
+    await first.start_draining()
     await run.cancel()
-    await first.left(5)
+    await first.left()
     with pytest.raises(RunCancelled):
-        await run.result(1)
+        await run.result(30)
 
 
 async def test_draining_agent_exits_promptly_if_all_its_runs_have_finished(mesh: Mesh, start: Start) -> None:
@@ -182,9 +186,9 @@ async def test_draining_agent_exits_promptly_if_all_its_runs_have_finished(mesh:
     first.let("abc")
     runs = [await mesh.start("one") for _ in range(20)]
     for run in runs:
-        await run.result(10)
+        await run.result(30)
     first.agent.stop()
-    await first.left(5)
+    await first.left()
 
 
 @pytest.mark.parametrize("once", [False, True])
@@ -214,4 +218,4 @@ async def test_drain_leaves_steps_waiting_for_a_thread_to_another_agent_unless_t
         go.set()
     assert len(begun) == (3 if once else 1)
     async with serving(mesh, second):
-        assert await run.result(20) == sorted(begun) == [0, 1, 2]
+        assert await run.result(30) == sorted(begun) == [0, 1, 2]

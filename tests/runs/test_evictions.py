@@ -124,17 +124,17 @@ async def test_finally_block_runs_once_after_a_drain_during_a_step(url: str, nam
         first, second = Clerk("first", grace=0.1), Clerk("second")
         async with first.serving(mesh):
             run = await mesh.start("careful", id="r", holds=True)
-            await asyncio.wait_for(first.going.wait(), 10)
+            await asyncio.wait_for(first.going.wait(), 30)
             first.agent.stop()
-            await eventually(lambda: "r" in closed, timeout=10)
+            await eventually(lambda: "r" in closed, timeout=30)
             await untouched(mesh)
         assert first.deeds == {"held": 1}
         async with second.serving(mesh):
-            await asyncio.wait_for(second.going.wait(), 10)
+            await asyncio.wait_for(second.going.wait(), 30)
             await untouched(mesh)
             second.gate.set()
             await run.signal("go", "told")
-            assert await run.result(10) == ALL
+            assert await run.result(30) == ALL
         assert (first.deeds, second.deeds) == ({"held": 1}, ONCE | {"held": 1})
 
 

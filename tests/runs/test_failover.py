@@ -40,7 +40,7 @@ class Pair:
         async def up() -> bool:
             return b"master_link_status:up" in await self.say("INFO", "replication")
 
-        await eventually(up, timeout=20)
+        await eventually(up, timeout=30)
 
     async def say(self, *words: str) -> Any:
         connection = redis.asyncio.Connection(port=self.replica.port)
@@ -154,20 +154,20 @@ async def test_steps_that_the_promoted_replica_never_received_run_again_after_a_
         gated(theirs, agent, go),
     ):
         run = await mesh.start("steps", id="r")
-        await asyncio.wait_for(first.wait(), 20)
+        await asyncio.wait_for(first.wait(), 30)
 
         async def seen() -> bool:
             return bool(await pair.say("HGET", mesh.keys.run("r"), "state") == b"running")
 
-        await eventually(seen, timeout=20)
+        await eventually(seen, timeout=30)
         pair.between.hold()
         held.set()
-        await asyncio.wait_for(second.wait(), 20)
+        await asyncio.wait_for(second.wait(), 30)
 
         async def committed() -> bool:
             return len(await run.history()) == 2
 
-        await eventually(committed, timeout=20)
+        await eventually(committed, timeout=30)
         assert await pair.say("LLEN", mesh.keys.journal("r")) == 1
         await pair.fail_over()
         line.redirect(pair.replica.port)

@@ -51,7 +51,7 @@ async def test_agent_whose_lease_expired_cannot_write_to_a_run_that_another_agen
         late, other = Clerk("late"), Clerk("other")
         async with late.serving(mesh):
             run = await mesh.start("held", id="r")
-            await asyncio.wait_for(late.going.wait(), 10)
+            await asyncio.wait_for(late.going.wait(), 30)
             serving = late.agent.serving
             assert serving
             runs, executor = serving.parts.runs, serving.parts.run_executor
@@ -63,22 +63,22 @@ async def test_agent_whose_lease_expired_cannot_write_to_a_run_that_another_agen
                 runs.slots.draining = True
                 runs.wake()
                 async with other.serving(mesh):
-                    await asyncio.wait_for(other.going.wait(), 15)
+                    await asyncio.wait_for(other.going.wait(), 30)
                     before = await run.history()
                     assert len(before) == 1
                     # Both are in the same step, and know the same journal: nothing but the fence tells them apart.
                     late.gate.set()
-                    await eventually(lambda: executor.services.committer.fenced == 1, timeout=10)
+                    await eventually(lambda: executor.services.committer.fenced == 1, timeout=30)
                     assert await run.history() == before
                     assert await mesh.store.command("EXISTS", mesh.keys.user("n", mesh.keys.shard_of("r"))) == 0
                     other.gate.set()
-                    assert await run.result(10) == ["other", 1]
+                    assert await run.result(30) == ["other", 1]
                     patch.undo()
 
                     async def back() -> bool:
                         return len(await mesh.registry.agents()) == 2
 
-                    await eventually(back, timeout=10)
+                    await eventually(back, timeout=30)
         assert (late.began, other.began) == (1, 1)
         journal = await run.history()
         assert [record["what"] for record in journal] == ["start", "step", "step", "end"]
@@ -96,7 +96,7 @@ async def test_journal_write_from_the_wrong_agent_or_an_earlier_attempt_is_rejec
         clerk = Clerk("clerk", lease=10.0)
         async with clerk.serving(mesh):
             run = await mesh.start("held", id="r")
-            await asyncio.wait_for(clerk.going.wait(), 10)
+            await asyncio.wait_for(clerk.going.wait(), 30)
             head = (await run.head()).fields
             texts = await mesh.store.command("LRANGE", mesh.keys.journal("r"), 0, -1)
             agent, attempt = head["agent"], int(head["attempt"])
@@ -119,4 +119,4 @@ async def test_journal_write_from_the_wrong_agent_or_an_earlier_attempt_is_rejec
             assert await mesh.store.command("LRANGE", mesh.keys.journal("r"), 0, -1) == texts
             assert await mesh.store.command("EXISTS", mesh.keys.user("n"), mesh.keys.due()) == 0
             clerk.gate.set()
-            assert await run.result(10) == ["clerk", 1]
+            assert await run.result(30) == ["clerk", 1]

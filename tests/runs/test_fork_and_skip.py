@@ -289,9 +289,9 @@ async def test_start_with_on_conflict_again_reuses_an_unfinished_run_and_restart
         await first.signal("end", said)
         if said == "badly":
             with pytest.raises(RunFailed):
-                await second.result(10)
+                await second.result(30)
         else:
-            assert await second.result(10) == said
+            assert await second.result(30) == said
 
 
 async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> None:

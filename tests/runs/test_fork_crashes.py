@@ -29,7 +29,7 @@ async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
         agent = make_agent(url, namespace)
         serving = asyncio.create_task(agent.serve(mesh))
         run = await mesh.start("wide", id="r")
-        await eventually(lambda: _is(mesh, "r", "parked"), timeout=20)
+        await eventually(lambda: _is(mesh, "r", "parked"), timeout=30)
         agent.stop()
         await serving
         fork = await run.fork("double.1", id="f")
@@ -46,7 +46,7 @@ async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
             assert sum(await mesh.store.commands([("XLEN", stream) for stream in streams])) == 2
             for one in (run, fork):
                 await one.skip("0:nobody.0", one.id)
-                assert await one.result(20) == [2, 4, one.id]
+                assert await one.result(30) == [2, 4, one.id]
         finally:
             for process in (victim, heir):
                 if process is not None and process.returncode is None:

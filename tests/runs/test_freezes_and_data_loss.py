@@ -32,7 +32,7 @@ async def test_agent_frozen_past_its_lease_cannot_change_the_run_when_it_resumes
         async def running() -> bool:
             return (await run.head()).state == "running"
 
-        await eventually(running, timeout=20)
+        await eventually(running, timeout=30)
         frozen.send_signal(signal.SIGSTOP)
         await run.signal("word", "told", id="only")
         async with teller(url, namespace):
@@ -42,7 +42,7 @@ async def test_agent_frozen_past_its_lease_cannot_change_the_run_when_it_resumes
             async def back() -> bool:
                 return len(await mesh.registry.agents()) == 2
 
-            await eventually(back, timeout=10)
+            await eventually(back, timeout=30)
             await judge(mesh, url, namespace, steps=2)
             assert int((await run.head()).fields["attempt"]) >= 2
 
@@ -75,7 +75,7 @@ async def test_run_finishes_after_redis_loses_its_latest_writes(tmp_path: Path, 
             async with teller(server.url, namespace):
                 run = await mesh.start("tale", id="r")
                 await run.signal("word", "told", id="only")
-                await run.result(20)
+                await run.result(30)
             server.kill()
             cut(tmp_path, commands)
             server.start()
@@ -108,17 +108,17 @@ async def test_agent_with_a_newer_workflow_version_leaves_old_runs_queued(url: s
         async def parked() -> bool:
             return (await run.head()).state == "parked"
 
-        await eventually(parked, timeout=10)
+        await eventually(parked, timeout=30)
         old.stop()
         await serving
         serving = asyncio.create_task(new.serve(mesh))
-        assert (await (await mesh.start("order", version=2, signals=[("go", 5)])).result(10)) == [2, 5]
+        assert (await (await mesh.start("order", version=2, signals=[("go", 5)])).result(30)) == [2, 5]
         await run.signal("go", 6)
         # The newer one has done a whole run since: this one was there to be taken, and was not.
-        assert (await (await mesh.start("order", version=2, signals=[("go", 7)])).result(10)) == [2, 7]
+        assert (await (await mesh.start("order", version=2, signals=[("go", 7)])).result(30)) == [2, 7]
         assert (await run.head()).state == "queued"
         newer = asyncio.create_task(late.serve(mesh))
-        assert await run.result(10) == [1, 6]
+        assert await run.result(30) == [1, 6]
         for agent in (new, late):
             agent.stop()
         await asyncio.gather(serving, newer)

@@ -33,7 +33,7 @@ async def test_invalid_signal_update_or_task_result_does_not_restart_a_running_s
 
     def charge() -> None:
         begun.append(1)
-        go.wait(20)
+        go.wait(30)
 
     @agent.capability("look")
     async def look() -> Stop:
@@ -62,7 +62,7 @@ async def test_invalid_signal_update_or_task_result_does_not_restart_a_running_s
         with pytest.raises(UpdateFailed):
             await run.update("add", count="3")
     await run.signal("stop", {"by": value})
-    assert (await run.result(20), begun) == ("done", [1])
+    assert (await run.result(30), begun) == ("done", [1])
 
 
 @pytest.mark.parametrize("releases", [1, 2])

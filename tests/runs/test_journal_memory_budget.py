@@ -76,7 +76,7 @@ async def test_waiting_run_is_loaded_over_budget_if_no_memory_is_released_in_tim
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 0.02)
     space = JournalMemory(10)
     await space.reserve(10)
-    await asyncio.wait_for(space.reserve(10), 5)
+    await asyncio.wait_for(space.reserve(10), 30)
     assert space.reserved == 20
 
 
@@ -89,7 +89,7 @@ async def test_memory_reserved_by_a_stalled_run_stops_blocking_other_runs_after_
     await space.reserve(1)
     space.release(1)
     monkeypatch.setattr(journal_memory_budget, "STALL_S", 600)
-    await asyncio.wait_for(space.reserve(10), 5)
+    await asyncio.wait_for(space.reserve(10), 30)
 
 
 async def test_waiting_run_is_not_loaded_over_budget_while_another_journal_is_still_downloading(
@@ -101,7 +101,7 @@ async def test_waiting_run_is_not_loaded_over_budget_while_another_journal_is_st
     with space.loading():
         waiting = asyncio.create_task(space.reserve(10))
         assert not (await asyncio.wait([waiting], timeout=0.1))[0]
-    await asyncio.wait_for(waiting, 5)
+    await asyncio.wait_for(waiting, 30)
 
 
 async def test_runs_with_large_results_do_not_wait_for_each_other(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:

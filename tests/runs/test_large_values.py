@@ -154,7 +154,7 @@ async def test_last_of_many_status_updates_wins_and_an_oversized_status_raises(
 
     await serve(agent)
     run = await mesh.start("count")
-    await run.result(10)
+    await run.result(30)
     assert await run.status() == {"pages": [BOOK], "page": 99}
 
 

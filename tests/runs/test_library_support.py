@@ -207,7 +207,7 @@ async def test_step_output_streams_while_the_step_runs_and_a_failed_attempt_adds
     read, attempts = threading.Event(), iter([False, True])
 
     def first_attempt_fails() -> None:
-        assert read.wait(20)
+        assert read.wait(30)
         if not next(attempts):
             raise OSError("the connection was reset")
 

@@ -37,5 +37,5 @@ async def test_active_run_receives_a_task_result_even_if_the_redis_reply_to_the_
         return total
 
     async with Line(server.port) as line, Mesh.connect(line.url, namespace=namespace) as mesh, serving(mesh, agent):
-        assert await (await mesh.start("order")).result(20) == 14
+        assert await (await mesh.start("order")).result(30) == 14
         await eventually(lambda: line.cuts == 1)

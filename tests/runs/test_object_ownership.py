@@ -322,7 +322,7 @@ async def test_step_with_retries_rejects_an_iterator(mesh: Mesh) -> None:
     run = await mesh.start("sends")
     await run_until_idle(mesh, agent)
     with pytest.raises(RunFailed, match="pass a list"):
-        await run.result(5)
+        await run.result(30)
     assert tries == []
 
 

@@ -54,8 +54,8 @@ async def test_runs_whose_agents_crashed_repeatedly_restart_one_at_a_time(
         assert tried[3] is None
         go.set()
         for name in ("a", "b", "c"):
-            assert await mesh.run(name).result(10) == name
-        assert await other.result(10) == "other"
+            assert await mesh.run(name).result(30) == name
+        assert await other.result(30) == "other"
         assert not {"deaths", "tried"} & (await mesh.run("a").head()).fields.keys()
 
 

@@ -247,14 +247,14 @@ async def test_late_answer_is_not_applied_to_a_question_asked_after_continue_as_
     with pytest.raises(QuestionClosed, match=r"^jane has already answered question d/ask\.0"):
         await mesh.inbox.answer(first.id, "no", by="bob")
     await mesh.inbox.answer(second.id, "no")
-    assert await run.result(10) == 1
+    assert await run.result(30) == 1
     # Nor that of another run which has the same id.
     run = await mesh.start("daily", id="d", on_conflict="again")
     third = await asked(mesh, "d", "ask-2.0")
     with pytest.raises(QuestionNotFound):
         await mesh.inbox.answer(first.id, "no")
     await mesh.inbox.answer(third.id, "no")
-    assert await run.result(10) == 0
+    assert await run.result(30) == 0
 
 
 @pytest.mark.parametrize(

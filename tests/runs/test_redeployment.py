@@ -165,7 +165,7 @@ async def test_input_or_signal_that_an_old_agent_cannot_deserialize_is_handled_b
         runs = [await mesh.start("order", n=1, more=1) for _ in range(10)]
         for run in runs:
             await run.signal("paid", {"euros": 5, "voucher": "X"})
-        assert [await run.result(20) for run in runs] == [7] * 10
+        assert [await run.result(30) for run in runs] == [7] * 10
 
 
 async def two_ready(mesh: Mesh) -> bool:

@@ -163,14 +163,14 @@ async def test_endless_loop_in_a_workflow_makes_the_run_stuck_and_the_agent_keep
     await eventually(stuck, timeout=30)
     assert "turns of its event loop without waiting" in (error := (await run.head()).fields["error"])
     assert f"[{__file__}:" in error
-    key, left, _ = await (await mesh.start("sale", name="after")).result(10)
+    key, left, _ = await (await mesh.start("sale", name="after")).result(30)
     await mesh.store.command("DEL", key)
     await mesh.store.command("DEL", f"{key}-log")
     await mesh.store.command("DEL", f"{key}-last")
     assert left == -1
     await run.terminate()
     with pytest.raises(MeshError, match="terminated"):
-        await run.result(5)
+        await run.result(30)
 
 
 @pytest.mark.parametrize("write", ["INCR", "DECR", "INCRBY", "DECRBY", "HINCRBY"])

@@ -19,7 +19,7 @@ SHARDS = 3
 
 
 def make_agent(done: Counter[str]) -> Agent:
-    agent = Agent("clerk", slots=16, lease=1.0)
+    agent = Agent("clerk", slots=16)
 
     @agent.capability("note")
     async def note(what: str) -> str:

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.sharded
 
 def thinker(name: str, idea: Any, likes: str = "", *, heard: list[Ballot] | None = None, builds: bool = True) -> Agent:
     """Has an idea (or waits for ever), says what it thinks of the others, and votes for the idea that it likes."""
-    agent = Agent(name, lease=1.0, grace=0.05)
+    agent = Agent(name, grace=0.05)
 
     @agent.on("brainstorm")
     async def brainstorm(message: Message) -> Any:
@@ -105,7 +105,7 @@ async def test_solve_assigns_the_winning_idea_to_another_agent_if_its_author_can
     mesh: Mesh, serve: Serve
 ) -> None:
     await serve(thinker("ann", "bridge", builds=False))
-    builder = Agent("builder", lease=1.0)
+    builder = Agent("builder")
 
     @builder.capability("build")
     async def build(problem: Any, idea: str, critiques: list[Any]) -> str:
@@ -142,7 +142,7 @@ async def test_solve_can_be_called_from_a_user_workflow(mesh: Mesh, serve: Serve
 
 async def test_ballot_for_an_option_that_the_voter_may_not_choose_is_invalid(mesh: Mesh, serve: Serve) -> None:
     def voter(name: str, choice: int | str) -> Agent:
-        agent = Agent(name, lease=1.0)
+        agent = Agent(name)
 
         @agent.votes()
         async def vote(ballot: Ballot) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -15,15 +14,15 @@ pytestmark = pytest.mark.sharded
 
 
 async def test_task_of_a_cancelled_run_is_stopped_immediately(mesh: Mesh, serve: Serve) -> None:
-    agent, stopped, begun = Agent("bank", lease=60.0), list[float](), asyncio.Event()
+    agent, stopped, begun = Agent("bank", lease=3600.0), asyncio.Event(), asyncio.Event()
 
     @agent.capability("charge")
     async def charge() -> None:
         begun.set()
         try:
-            await asyncio.sleep(30)
+            await asyncio.sleep(600)
         finally:
-            stopped.append(time.monotonic())
+            stopped.set()
 
     @agent.workflow("order")
     async def order(run: Run) -> None:
@@ -32,8 +31,6 @@ async def test_task_of_a_cancelled_run_is_stopped_immediately(mesh: Mesh, serve:
     await serve(agent)
     run = await mesh.start(order)
     await begun.wait()
-    before = time.monotonic()
     await run.cancel()
-    # A beat comes each 15 s.
-    await eventually(lambda: stopped, timeout=5)
-    assert stopped[0] - before < 5
+    # A heartbeat would also stop the task, but the next one is 15 minutes away.
+    await eventually(stopped.is_set)

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.testing import MeshClock
 from tests.runs.shapes import Shape
 from tests.runs.world import BEGAN, World, execute
 from tests.support.eventually import eventually
@@ -67,25 +68,27 @@ def test_sleep_until_creates_a_timer_with_an_absolute_due_time() -> None:
 
 
 async def test_time_in_the_queue_does_not_shorten_a_timer(url: str, namespace: str) -> None:
-    agent = Agent("late", lease=3.0)
+    agent = Agent("late")
 
     @agent.workflow("order")
-    async def order(run: Run, until: str) -> list[Any]:
-        async with asyncio.timeout(1.5):
+    async def order(run: Run, until: str) -> bool:
+        async with asyncio.timeout(600):
             await run.signal("confirmed")
             await run.sleep(0.3)
         begun = run.now()
         await run.sleep(0.4)
         slept = (run.now() - begun).total_seconds()
+        # If the time in the queue were added to this date, the run would sleep for an hour.
         await run.sleep_until(datetime.fromisoformat(until))
-        return [slept >= 0.4, (run.now() - begun).total_seconds() < 2]
+        return slept >= 0.4
 
     async with Mesh.connect(url, namespace=namespace) as mesh:
-        run = await mesh.start("order", until=(datetime.now(UTC) + timedelta(seconds=2)).isoformat())
+        clock = await MeshClock.take(mesh)
+        run = await mesh.start("order", until=(await clock.now() + timedelta(hours=1, seconds=1)).isoformat())
         await run.signal("confirmed")
-        await asyncio.sleep(1.7)
+        await clock.jump(hours=1)
         working = asyncio.create_task(agent.serve(mesh))
-        assert await run.result(15) == [True, True]
+        assert await run.result(30) is True
         agent.stop()
         await working
 

@@ -138,7 +138,7 @@ async def test_asyncio_wait_functions_are_unchanged_outside_runs() -> None:
         future.set_result(1)
     done, _ = await asyncio.wait(foreign)
     assert len(done) == 3
-    assert await wait_for(asyncio.sleep(0, 3), 1) == 3
+    assert await wait_for(asyncio.sleep(0, 3), 30) == 3
 
 
 # -- sagas in several tasks

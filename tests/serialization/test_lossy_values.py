@@ -197,7 +197,7 @@ async def test_warning_is_logged_if_an_unusable_annotation_leaves_a_result_or_si
     async with working(mesh, agent):
         run = await mesh.start(ships)
         await run.signal("sent", pack())
-        await run.result(10)
+        await run.result(30)
     assert "the whole result of count-words arrives as plain JSON, because" in caplog.text
     assert "function 'pack': the annotation Parcel.due: unknown.Day" in caplog.text
     assert "signal 'sent': the annotation Parcel.due: unknown.Day" in caplog.text

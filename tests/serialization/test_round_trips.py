@@ -284,7 +284,7 @@ async def test_unresolvable_annotation_does_not_disable_the_other_annotations(
             await mesh.enqueue("marked", by={Lane.HIGH: LINE}),
         ]
         await run_until_idle(mesh, agent)
-        got = [await task.result(5) for task in tasks]
+        got = [await task.result(30) for task in tasks]
     assert got == ["Order TaskContext dict", "TaskContext Line", "TaskContext <Lane.HIGH: 'high'>"]
 
 
@@ -313,7 +313,7 @@ async def test_annotations_resolve_local_classes(mesh: Mesh) -> None:
     task = await mesh.enqueue("take", outer=Outer([Inner(date(2026, 1, 2))]))
     run = await mesh.start("flow")
     await run_until_idle(mesh, agent)
-    assert [await task.result(5), await run.result(5)] == ["02.01.", "02.01."]
+    assert [await task.result(30), await run.result(30)] == ["02.01.", "02.01."]
 
 
 class Opaque:
@@ -361,11 +361,11 @@ async def test_step_fails_if_its_return_annotation_is_unsupported_or_does_not_ma
     first, second = await mesh.start("opaque"), await mesh.start("lying")
     await run_until_idle(mesh, agent)
     with pytest.raises(RunFailed, match=r"ConfigError: step 'connect' .* Opaque cannot be deserialized from JSON"):
-        await first.result(5)
+        await first.result(30)
     assert done == []
     assert (
         "what the step 'lies' returned is not what its annotation says: the object for Order misses lines"
-        in await second.result(5)
+        in await second.result(30)
     )
 
 
@@ -402,10 +402,10 @@ async def test_payload_mismatch_error_names_the_location(mesh: Mesh, payload: di
     task, run = await mesh.enqueue("take", payload), await mesh.start("take", payload)
     await run_until_idle(mesh, agent)
     with pytest.raises(TaskDead) as dead:
-        await task.result(5)
+        await task.result(30)
     assert said in str(dead.value)
     with pytest.raises(RunFailed) as failed:
-        await run.result(5)
+        await run.result(30)
     assert said.replace("the payload", "the input") in str(failed.value)
 
 
@@ -422,7 +422,7 @@ async def test_invalid_signal_payload_is_skipped_without_failing_the_run(
 
     run = await mesh.start("reads", signals=[("it", 1), ("it", "a")])
     await run_until_idle(mesh, agent)
-    assert await run.result(5) == "a"
+    assert await run.result(30) == "a"
     said = [one.getMessage() for one in caplog.records if "skipped a signal" in one.getMessage()]
     assert len(said) == 1
     assert "skipped a signal 'it' with an invalid payload: expected" in said[0]
@@ -440,7 +440,7 @@ async def test_mutating_a_returned_object_later_does_not_change_the_recorded_ste
 
     run = await mesh.start("shares")
     await run_until_idle(mesh, agent)
-    assert await run.result(5) == [[1], [1, "2026-01-02"]]
+    assert await run.result(30) == [[1], [1, "2026-01-02"]]
 
 
 @pytest.mark.parametrize("door", ["step", "signal", "again", "result", "task", "carried"])

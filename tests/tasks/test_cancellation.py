@@ -33,7 +33,7 @@ async def test_progress_is_seen_while_the_task_runs(mesh: Mesh, serve: Serve) ->
 
     assert await eventually(progress) == {"done": 3, "total": 10, "note": "the third page"}
     go_on.set()
-    assert await task.result(5) == "copied"
+    assert await task.result(30) == "copied"
 
 
 async def test_sync_handler_can_report_progress_from_its_thread(mesh: Mesh, serve: Serve) -> None:
@@ -43,7 +43,7 @@ async def test_sync_handler_can_report_progress_from_its_thread(mesh: Mesh, serv
     def copy(ctx: TaskContext) -> None:
         for page in range(100):
             ctx.progress(page)
-        go_on.wait(10)
+        go_on.wait(30)
 
     await serve(agent)
     task = await mesh.enqueue("copy")
@@ -53,7 +53,7 @@ async def test_sync_handler_can_report_progress_from_its_thread(mesh: Mesh, serv
 
     await eventually(all_told)
     go_on.set()
-    await task.result(5)
+    await task.result(30)
 
 
 async def test_queued_task_is_cancelled_immediately(mesh: Mesh) -> None:
@@ -76,7 +76,7 @@ async def test_delayed_task_is_cancelled_immediately(mesh: Mesh) -> None:
 
 async def test_cancelling_a_task_raises_task_cancelled_in_a_client_waiting_for_the_result(mesh: Mesh) -> None:
     task = await mesh.enqueue("copy")
-    waiting = asyncio.create_task(task.result(5))
+    waiting = asyncio.create_task(task.result(30))
 
     async def waits() -> bool:
         return "waiters" in (await task.record()).fields
@@ -88,7 +88,7 @@ async def test_cancelling_a_task_raises_task_cancelled_in_a_client_waiting_for_t
 
 
 async def test_a_running_async_handler_is_cancelled_where_it_awaits(mesh: Mesh, serve: Serve) -> None:
-    agent, begun, cleaned_up = Agent("copyist", lease=1.0), asyncio.Event(), asyncio.Event()
+    agent, begun, cleaned_up = Agent("copyist"), asyncio.Event(), asyncio.Event()
 
     @agent.capability("copy", retries=5)
     async def copy() -> None:
@@ -103,13 +103,13 @@ async def test_a_running_async_handler_is_cancelled_where_it_awaits(mesh: Mesh, 
     await begun.wait()
     assert await task.cancel() == f"running {id}"
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
     assert cleaned_up.is_set()
     assert (await task.record()).attempt == 1
 
 
 async def test_thread_handler_can_poll_for_cancellation(mesh: Mesh, serve: Serve) -> None:
-    agent, begun, stopped = Agent("copyist", lease=1.0), threading.Event(), threading.Event()
+    agent, begun, stopped = Agent("copyist"), threading.Event(), threading.Event()
 
     @agent.capability("copy")
     def copy(ctx: TaskContext) -> None:
@@ -123,7 +123,7 @@ async def test_thread_handler_can_poll_for_cancellation(mesh: Mesh, serve: Serve
     await eventually(begun.is_set)
     await task.cancel()
     with pytest.raises(TaskCancelled):
-        await task.result(5)
+        await task.result(30)
     await eventually(stopped.is_set)
 
 

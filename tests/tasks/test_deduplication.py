@@ -9,6 +9,7 @@ import pytest
 
 from streammesh import Agent, Debounce, Mesh, Run, Unique
 from streammesh.errors import ConfigError, InvalidName, InvalidPayload, InvalidSchedule, RunFailed
+from streammesh.testing import MeshClock
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -22,7 +23,7 @@ class Desk:
     def __init__(self) -> None:
         self.go_on = asyncio.Event()
         self.done: list[object] = []
-        self.agent = agent = Agent("desk", slots=8, lease=1.0)
+        self.agent = agent = Agent("desk", slots=8)
 
         @agent.capability("report")
         async def report(quarter: str) -> str:
@@ -84,10 +85,12 @@ async def test_result_of_a_unique_task_is_reused_for_the_configured_period(mesh:
 
 async def test_debounced_calls_merge_into_one_task(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
+    clock = await MeshClock.take(mesh)
     await serve(desk.agent)
-    calls = [await mesh.enqueue("index", docs=[n], key="ada", debounce=0.3) for n in range(30)]
+    calls = [await mesh.enqueue("index", docs=[n], key="ada", debounce=600) for n in range(30)]
     assert [one.created for one in calls] == [True, *[False] * 29]
     assert {one.id for one in calls} == {calls[0].id}
+    await clock.jump(seconds=600)
     assert await calls[-1].result() == 1
     assert desk.done == [[29]]
 

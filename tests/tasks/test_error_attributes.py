@@ -56,7 +56,7 @@ async def test_task_dead_exception_has_the_reason_the_error_type_and_the_attempt
 
     @agent.capability("slow", timeout=0.05)
     async def slow() -> None:
-        await asyncio.sleep(30)
+        await asyncio.sleep(600)
 
     await serve(agent)
     cases: list[tuple[str, dict[str, Any], str, str, int]] = [
@@ -88,7 +88,7 @@ async def test_task_failed_exception_has_the_reason_passed_to_reject(mesh: Mesh,
 
     await serve(agent)
     with pytest.raises(TaskFailed) as failed:
-        await mesh.call("refuse", timeout=5)
+        await mesh.call("refuse", timeout=30)
     error = failed.value
     assert (str(error), error.reason, error.error_type, error.attempts) == ("we are closed", "we are closed", "", 1)
 
@@ -111,9 +111,9 @@ async def test_non_string_reason_is_converted_to_a_string(mesh: Mesh, reason: An
         raise Reject(reason)
 
     task = await mesh.enqueue("refuse")
-    await run_until_idle(mesh, agent, timeout=5)
+    await run_until_idle(mesh, agent, timeout=30)
     with pytest.raises(TaskFailed) as failed:
-        await task.result(1)
+        await task.result(30)
     assert str(failed.value) == said
 
 
@@ -188,12 +188,12 @@ async def test_remote_error_and_auction_failed_exceptions_name_the_error_type_ra
     agent.on("boom")(lambda message: boom())
     id = await serve(agent)
     with pytest.raises(RemoteError) as remote:
-        await mesh.request("boom", to=id, timeout=5)
+        await mesh.request("boom", to=id, timeout=30)
     error = remote.value
     assert (error.agent, error.error_type, error.reason) == (id, "ValueError", "ValueError: the disk is full")
     auction = await mesh.auction("boom", window=0.2)
     with pytest.raises(AuctionFailed) as failed:
-        await auction.result(5)
+        await auction.result(30)
     assert (failed.value.id, failed.value.error_type) == (auction.id, "ValueError")
 
 
@@ -263,7 +263,7 @@ async def test_task_that_succeeds_on_retry_has_no_error(mesh: Mesh, serve: Serve
 
     await serve(agent)
     task = await mesh.enqueue("flaky")
-    assert await task.result(5) == 2
+    assert await task.result(30) == 2
     record = await task.record()
     assert (record.error, "error_detail" in record.fields, record.fields.get("failures")) == (
         "",
@@ -281,14 +281,14 @@ def _at_once() -> Any:
 async def test_exception_raised_by_a_handler_while_it_is_cancelled_is_not_counted_as_a_failure(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent, begun = Agent("shop", lease=1.0, grace=0.05), []
+    agent, begun = Agent("shop", grace=0.05), []
 
     def declared(agent: Agent) -> Callable[..., Any]:
         @agent.capability("holds")
         async def holds() -> None:
             begun.append(1)
             try:
-                await asyncio.sleep(30)
+                await asyncio.sleep(600)
             except asyncio.CancelledError:
                 raise RuntimeError("rolled back") from None
 

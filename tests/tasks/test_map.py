@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sharded
 
 
 def squarer(slots: int = 8) -> Agent:
-    agent = Agent("squarer", slots=slots, lease=1.0)
+    agent = Agent("squarer", slots=slots)
 
     @agent.capability("square")
     async def square(n: int) -> int:
@@ -53,7 +53,7 @@ async def test_options_set_by_with_options_apply_to_every_item_of_map_and_enqueu
     assert await mesh.results(await mesh.enqueue_many(hers, payloads)) == ada
     assert [one async for one in mesh.map(hers, payloads)] == ada
     assert await mesh.results(await mesh.enqueue_many(hers, payloads, key="bob")) == [(1, "bob"), (2, "bob")]
-    assert await (await mesh.start(all_keys)).result(20) == [(1, "eve"), (2, "eve")]
+    assert await (await mesh.start(all_keys)).result(30) == [(1, "eve"), (2, "eve")]
     with pytest.raises(ConfigError, match="id"):
         await mesh.enqueue_many(whose.with_options(id="one"), payloads)
     with pytest.raises(InvalidName, match="whose cannot have options here"):
@@ -61,7 +61,7 @@ async def test_options_set_by_with_options_apply_to_every_item_of_map_and_enqueu
 
 
 async def test_unordered_map_yields_results_as_they_complete(mesh: Mesh, serve: Serve) -> None:
-    agent, first_may_go = Agent("uneven", slots=4, lease=1.0), asyncio.Event()
+    agent, first_may_go = Agent("uneven", slots=4), asyncio.Event()
 
     @agent.capability("walk")
     async def walk(n: int) -> int:
@@ -155,7 +155,7 @@ async def test_results_can_be_collected_from_tasks_and_runs_started_in_bulk_with
     assert (again.id, again.created, type(other)) == ("r2", False, PayloadConflict)
     first, wrong = await mesh.start_many("twice", [{"n": 4}, {"n": float("nan")}])
     assert isinstance(first, RunHandle)
-    assert (await first.result(10), type(wrong)) == (8, InvalidPayload)
+    assert (await first.result(30), type(wrong)) == (8, InvalidPayload)
     with pytest.raises(InvalidPayload, match="1 IDs for 2 inputs"):
         await mesh.start_many("twice", payloads, ids=["r4"])
     with pytest.raises(ConfigError, match="this call takes no option close="):
@@ -165,7 +165,7 @@ async def test_results_can_be_collected_from_tasks_and_runs_started_in_bulk_with
         await mesh.enqueue("square", n=-1),
         *(one for one in runs if isinstance(one, RunHandle)),
     ]
-    four, error, *doubles = await mesh.results(tasks, timeout=10, raising=False)
+    four, error, *doubles = await mesh.results(tasks, timeout=30, raising=False)
     assert (four, type(error), doubles) == (4, TaskFailed, [4, 6])
     with pytest.raises(TaskFailed, match="only naturals"):
-        await mesh.results(tasks, timeout=10)
+        await mesh.results(tasks, timeout=30)

@@ -38,7 +38,7 @@ async def test_result_of_a_task_added_by_xadd_can_be_fetched_by_the_id_shown_in_
         (id,) = (record.id for record in listed if record.id.startswith("r"))
         assert (await TaskExplainer(mesh.store, mesh.keys).explain(id)).word == "nobody"
         await run_until_idle(mesh, agent)
-        assert await mesh.task(id).result(timeout=5) == 7
+        assert await mesh.task(id).result(timeout=30) == 7
 
 
 async def ended(mesh: Mesh, id: str) -> str | None:

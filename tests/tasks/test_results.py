@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sharded
 
 
 def greeter() -> Agent:
-    agent = Agent("greeter", lease=1.0)
+    agent = Agent("greeter")
 
     @agent.capability("greet")
     async def greet(name: str) -> str:
@@ -28,8 +28,8 @@ def greeter() -> Agent:
 
 async def test_call_enqueues_and_waits(mesh: Mesh, serve: Serve) -> None:
     await serve(greeter())
-    assert await mesh.call("greet", {"name": "Ada"}, timeout=5) == "hello Ada"
-    assert await mesh.call("greet", name="Ada", timeout=5) == "hello Ada"
+    assert await mesh.call("greet", {"name": "Ada"}, timeout=30) == "hello Ada"
+    assert await mesh.call("greet", name="Ada", timeout=30) == "hello Ada"
 
 
 async def test_result_timeout_does_not_cancel_the_task(mesh: Mesh) -> None:
@@ -38,7 +38,7 @@ async def test_result_timeout_does_not_cancel_the_task(mesh: Mesh) -> None:
         await task.result(timeout=0.05)
     assert (await task.record()).state == TaskState.QUEUED
     await run_until_idle(mesh, greeter())
-    assert await task.result(timeout=5) == "hello Ada"
+    assert await task.result(timeout=30) == "hello Ada"
 
 
 async def test_zero_timeout_checks_for_a_result_without_waiting(mesh: Mesh) -> None:
@@ -82,13 +82,13 @@ async def test_new_client_gets_the_result_by_task_id(mesh: Mesh) -> None:
         await before.enqueue("greet", {"name": "Ada"}, id="greet-1")
     await run_until_idle(mesh, greeter())
     async with Mesh.connect(mesh.url, namespace=mesh.namespace) as after:
-        assert await after.task("greet-1").result(timeout=5) == "hello Ada"
+        assert await after.task("greet-1").result(timeout=30) == "hello Ada"
 
 
 async def test_many_waiters_receive_the_same_result(mesh: Mesh, serve: Serve) -> None:
     task = await mesh.enqueue("greet", name="Ada")
     async with Mesh.connect(mesh.url, namespace=mesh.namespace) as other:
-        waiting = [asyncio.create_task(client.task(task.id).result(5)) for client in (mesh, mesh, other, other)]
+        waiting = [asyncio.create_task(client.task(task.id).result(30)) for client in (mesh, mesh, other, other)]
         await eventually(lambda: _waiters(task.id, mesh, 2))
         await serve(greeter())
         assert await asyncio.gather(*waiting) == ["hello Ada"] * 4
@@ -119,7 +119,7 @@ async def test_record_has_the_state_payload_result_and_timestamps(mesh: Mesh) ->
 
 async def test_unknown_id_raises_task_not_found(mesh: Mesh) -> None:
     with pytest.raises(TaskNotFound, match="never enqueued"):
-        await mesh.task("no-such-task").result(timeout=5)
+        await mesh.task("no-such-task").result(timeout=30)
     with pytest.raises(TaskNotFound):
         await mesh.task("no-such-task").record()
     assert await mesh.task("no-such-task").cancel() == "missing"

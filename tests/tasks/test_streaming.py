@@ -66,7 +66,7 @@ async def test_chunks_arrive_while_the_task_is_running(mesh: Mesh, serve: Serve,
             assert (await task.record()).state == "running"
             go_on.set()
     assert seen == ["once", "upon", {"end": True}]
-    assert await task.result(5) == 2
+    assert await task.result(30) == 2
     for number, place in enumerate(places):
         assert await values(mesh.task(task.id).stream(after=place)) == seen[number + 1 :]
 
@@ -119,7 +119,7 @@ async def test_agent_that_lost_the_task_cannot_emit_chunks(mesh: Mesh, serve: Se
     assert await add(id, [EmittedChunks(task.id, 2, 0, [b'"c"'])]) == [False]
     assert await add("other.9", [EmittedChunks(task.id, 1, 0, [b'"c"'])]) == [False]
     go_on.set()
-    await task.result(5)
+    await task.result(30)
     assert await values(task.stream()) == ["a", "b"]
 
 

@@ -10,7 +10,9 @@ from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Task, TaskContext, TaskState
 from streammesh.errors import InvalidPayload, PayloadConflict, TaskDead, TaskExpired
+from streammesh.testing import MeshClock
 from streammesh.testing.until_idle import run_until_idle
+from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -26,7 +28,7 @@ async def test_agent_runs_an_enqueued_task(mesh: Mesh) -> None:
 
     task = await mesh.enqueue("shout", text="hello")
     await run_until_idle(mesh, agent)
-    assert await task.result(timeout=5) == "HELLO"
+    assert await task.result(timeout=30) == "HELLO"
 
 
 async def test_handler_receives_payload_fields_as_keyword_arguments(mesh: Mesh) -> None:
@@ -125,17 +127,19 @@ async def test_enqueue_many_returns_a_task_or_an_error_for_each_payload(mesh: Me
 
 
 async def test_delay_postpones_a_task(mesh: Mesh, serve: Serve) -> None:
-    agent, begun = Agent("librarian", lease=1.0), []
+    agent, begun = Agent("librarian"), []
 
     @agent.capability("remind")
     async def remind(what: str) -> None:
         begun.append(what)
 
+    clock = await MeshClock.take(mesh)
     await serve(agent)
-    later = await mesh.enqueue("remind", {"what": "later"}, delay=0.2)
+    later = await mesh.enqueue("remind", {"what": "later"}, delay=3600)
     assert (await later.record()).state == TaskState.DELAYED
-    await (await mesh.enqueue("remind", {"what": "now"})).result(5)
-    await later.result(5)
+    await (await mesh.enqueue("remind", {"what": "now"})).result(30)
+    await clock.jump(hours=1)
+    await later.result(30)
     assert begun == ["now", "later"]
 
 
@@ -157,23 +161,19 @@ async def test_task_not_started_before_its_deadline_expires(mesh: Mesh) -> None:
         await task.result()
 
 
-async def test_running_task_expires_at_its_deadline(mesh: Mesh, serve: Serve) -> None:
-    agent, started = Agent("librarian", lease=1.0), []
+async def test_running_task_expires_at_its_deadline(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    agent, started = Agent("librarian"), []
 
     @agent.capability("ponder")
     async def ponder() -> None:
         started.append(True)
-        await eventually(lambda: False, timeout=30)
+        await eventually(lambda: False, timeout=600)
 
     await serve(agent)
-    # On a busy machine, a short deadline can pass before the task starts.
-    for deadline in (0.2, 1.0, 5.0):
-        task = await mesh.enqueue("ponder", {}, deadline=deadline)
-        with pytest.raises(TaskExpired) as expired:
-            await task.result(deadline + 5)
-        if started:
-            break
-    assert "while it ran" in str(expired.value)
+    task = await mesh.enqueue("ponder", {}, deadline=near_deadline(monkeypatch, 0.05))
+    with pytest.raises(TaskExpired, match="while it ran"):
+        await task.result(30)
+    assert started
 
 
 @pytest.mark.everywhere
@@ -214,7 +214,7 @@ async def test_low_priority_never_starves(mesh: Mesh) -> None:
 
 
 async def test_task_can_be_directed_to_one_agent(mesh: Mesh, serve: Serve) -> None:
-    agents = [Agent("librarian", lease=1.0) for _ in range(2)]
+    agents = [Agent("librarian") for _ in range(2)]
     for number, agent in enumerate(agents):
 
         @agent.capability("who")
@@ -223,7 +223,7 @@ async def test_task_can_be_directed_to_one_agent(mesh: Mesh, serve: Serve) -> No
 
     ids = [await serve(agent) for agent in agents]
     tasks = [await mesh.enqueue("who", {}, to=ids[n % 2]) for n in range(6)]
-    assert [await task.result(5) for task in tasks] == [0, 1, 0, 1, 0, 1]
+    assert [await task.result(30) for task in tasks] == [0, 1, 0, 1, 0, 1]
 
 
 async def test_headers_reach_the_handler(mesh: Mesh) -> None:

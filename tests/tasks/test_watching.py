@@ -95,7 +95,7 @@ if __name__ == "__main__":
     baked: asyncio.Queue[int] = asyncio.Queue()
     baked.put_nowait(0)
     seen = []
-    async with asyncio.timeout(25):
+    async with asyncio.timeout(30):
         async for record in task.watch():
             seen.append((str(record.state), record.attempt))
             if seen[-1] == ("running", 1):

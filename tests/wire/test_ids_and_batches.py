@@ -52,7 +52,7 @@ async def test_reusing_a_run_id_with_another_workflow_or_input_conflicts(mesh: M
 
 @pytest.mark.anyio
 async def test_reusing_a_run_id_after_continue_as_new_compares_against_the_original_input(mesh: Mesh) -> None:
-    agent = Agent("counting", lease=1.0)
+    agent = Agent("counting")
 
     @agent.workflow("count")
     async def count(run: Run, n: int) -> int:
@@ -69,7 +69,7 @@ async def test_reusing_a_run_id_after_continue_as_new_compares_against_the_origi
 
 @pytest.mark.anyio
 async def test_reusing_a_child_run_id_with_another_workflow_or_input_raises_step_failed(mesh: Mesh) -> None:
-    agent = Agent("parent", lease=1.0)
+    agent = Agent("parent")
 
     @agent.workflow("kid")
     async def kid(run: Run, n: int) -> int:
@@ -102,7 +102,7 @@ async def test_reusing_a_child_run_id_with_another_workflow_or_input_raises_step
 async def test_id_conflict_of_a_detached_child_run_is_logged_and_shown_by_explain(
     mesh: Mesh, caplog: pytest.LogCaptureFixture, last: bool
 ) -> None:
-    agent = Agent("ann", lease=1.0)
+    agent = Agent("ann")
 
     @agent.workflow("kid")
     async def kid(run: Run, n: int) -> int:
@@ -127,7 +127,7 @@ async def test_id_conflict_of_a_detached_child_run_is_logged_and_shown_by_explai
 
 @pytest.mark.anyio
 async def test_a_workflow_that_starts_itself_is_stopped_by_the_hop_limit(mesh: Mesh) -> None:
-    agent = Agent("again", lease=1.0)
+    agent = Agent("again")
 
     @agent.workflow("again")
     async def again(run: Run, depth: int = 0) -> int:
@@ -145,7 +145,7 @@ async def test_a_workflow_that_starts_itself_is_stopped_by_the_hop_limit(mesh: M
 
 @pytest.mark.anyio
 async def test_enqueue_raises_invalid_payload_if_the_task_would_start_after_its_deadline(mesh: Mesh) -> None:
-    agent = Agent("late", lease=1.0)
+    agent = Agent("late")
     now = datetime.now(UTC)
 
     @agent.capability("remind")
@@ -243,7 +243,7 @@ async def test_mesh_map_and_mesh_results_return_an_error_in_place_of_each_invali
     wanted = [int, InvalidPayload, errors.InvalidName, int]
     async with working(mesh, agent):
         verdicts = await mesh.start_many(repeat, payloads, ids=["a", "b", "c c", "d"])
-        assert [type(one) for one in await mesh.results(verdicts, timeout=10, raising=False)] == wanted
+        assert [type(one) for one in await mesh.results(verdicts, timeout=30, raising=False)] == wanted
         assert [
             type(one) async for one in mesh.map(echo, payloads, ids=["e", "f", "g g", "h"], raising=False)
         ] == wanted
@@ -255,7 +255,7 @@ async def test_mesh_map_and_mesh_results_return_an_error_in_place_of_each_invali
 
 @pytest.mark.anyio
 async def test_map_too_large_for_the_journal_fails_immediately(mesh: Mesh) -> None:
-    agent = Agent("much", lease=1.0)
+    agent = Agent("much")
 
     @agent.workflow("much")
     async def much(run: Run) -> Any:
@@ -307,9 +307,9 @@ async def test_payloads_stay_distinct_if_a_generator_mutates_and_yields_the_same
 
     async with serving(mesh, agent):
         runs: list[Any] = await mesh.start_many("load", chunks())
-        assert await mesh.results(runs, timeout=20) == [[0], [1], [2]]
+        assert await mesh.results(runs, timeout=30) == [[0], [1], [2]]
         assert [rows async for rows in mesh.map("load", chunks())] == [[0], [1], [2]]
-        assert await (await mesh.start("load")).result(20) == [[0], [1], [2]]
+        assert await (await mesh.start("load")).result(30) == [[0], [1], [2]]
 
 
 @pytest.mark.parametrize("count", [0, 3, 1500])

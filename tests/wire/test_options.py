@@ -286,7 +286,7 @@ def test_invalid_option_raises_config_error_at_declaration(door: str) -> None:
 
 @pytest.mark.anyio
 async def test_workflow_can_catch_the_error_for_an_invalid_option(mesh: Mesh) -> None:
-    agent = Agent("refusing", lease=1.0)
+    agent = Agent("refusing")
     verbs: dict[str, tuple[Callable[..., Awaitable[Any]], dict[str, list[Any]]]] = {
         "call": (
             lambda run, **options: run.call(options.pop("capability", "x"), {}, **options),

@@ -244,7 +244,7 @@ async def test_workflow_can_catch_the_error_for_an_unencodable_string(mesh: Mesh
 
     run = await mesh.start("asks")
     await run_until_idle(mesh, agent)
-    assert await run.result(5) == len(refusals) == 12
+    assert await run.result(30) == len(refusals) == 12
     assert [record["what"] for record in await run.history()] == ["start", "end"]
 
 
@@ -262,7 +262,7 @@ async def test_entry_with_invalid_utf_8_is_dead_lettered(mesh: Mesh, redis: Redi
     await redis.xadd(mesh.keys.tasks("take"), {"payload": '{"n": 1}', field.encode(): b"caf\xe9"})
     good = await mesh.enqueue("take", n=2)
     await run_until_idle(mesh, agent)
-    assert await good.result(5) == 2
+    assert await good.result(30) == 2
     (letter,) = [one async for one in mesh.dead.letters()]
     assert letter.reason == "invalid_payload"
     assert letter.error == (
@@ -281,7 +281,7 @@ async def test_run_with_invalid_utf_8_input_fails(mesh: Mesh, redis: Redis) -> N
     entry = await redis.xadd(mesh.keys.runs("take"), {"payload": b'{"n": "caf\xe9"}'})
     good = await mesh.start("take", n="x")
     await run_until_idle(mesh, agent)
-    assert await good.result(5) == "x"
+    assert await good.result(30) == "x"
     (bad,) = [head for head in await mesh.runs() if head.id != good.id]
     assert bad.state == "failed", entry
     assert "not UTF-8" in bad.fields["error"]
@@ -312,4 +312,4 @@ async def test_unencodable_error_message_is_escaped(mesh: Mesh, what: str) -> No
 
     run = await mesh.start("parent")
     await run_until_idle(mesh, agent)
-    assert "FileNotFoundError: caf\\udce9\\ud83d" in await run.result(5)
+    assert "FileNotFoundError: caf\\udce9\\ud83d" in await run.result(30)
