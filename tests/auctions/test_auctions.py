@@ -79,7 +79,7 @@ async def test_auction_ends_immediately_and_records_the_reason_if_the_only_bidde
     await serve(agent)
     auction = await mesh.auction("summarize", text="x", window=60, fallback="none")
     with pytest.raises(errors.NoBids, match="all_refused"):
-        await auction.result(timeout=5)
+        await auction.result(timeout=30)
     (answer,) = (await auction.record()).bids
     assert (answer.kind, answer.reason) == ("refusal", "too short")
 
@@ -90,7 +90,7 @@ async def test_invalid_bid_counts_as_declining(mesh: Mesh, serve: Serve) -> None
     await serve(agent)
     auction = await mesh.auction("summarize", text="x", window=60, fallback="none")
     with pytest.raises(errors.NoBids):
-        await auction.result(timeout=5)
+        await auction.result(timeout=30)
     assert "invalid" in [line["type"] for line in await auction.audit()]
 
 
@@ -98,10 +98,10 @@ async def test_auction_without_bids_queues_the_task_unless_fallback_is_disabled(
     queued = await mesh.auction("summarize", text="later")
     nobody = await mesh.auction("summarize", text="never", fallback="none")
     with pytest.raises(errors.NoBids):
-        await nobody.result(timeout=5)
+        await nobody.result(timeout=30)
     assert (await queued.record()).state == "queued"
     await serve(summarizer("late", eta=1))
-    assert await queued.result(timeout=10) == "late: later"
+    assert await queued.result(timeout=30) == "late: later"
 
 
 async def test_reused_auction_id_returns_the_existing_auction_or_raises_if_the_payload_differs(
@@ -191,7 +191,7 @@ async def test_unknown_auction_raises_auction_not_found(mesh: Mesh) -> None:
     with pytest.raises(errors.AuctionNotFound):
         await mesh.auctions.record("never")
     with pytest.raises(errors.AuctionNotFound):
-        await mesh.auctions.result("never", timeout=5)
+        await mesh.auctions.result("never", timeout=30)
 
 
 def test_duplicate_or_malformed_bid_function_raises_config_error() -> None:

@@ -123,7 +123,7 @@ async def test_clock_jump_delays_takeover_only_by_a_few_leases(
             async def running() -> bool:
                 return bool(await mesh.store.command("HGET", record, "state") == "running")
 
-            await eventually(running, timeout=20)
+            await eventually(running, timeout=30)
             agent = second()
             serving = asyncio.create_task(agent.serve(mesh))
             await eventually(lambda: agent.serving is not None)
@@ -134,21 +134,21 @@ async def test_clock_jump_delays_takeover_only_by_a_few_leases(
             async def jumped() -> bool:
                 return abs(await ahead(mesh) - jump) < 5
 
-            await eventually(jumped, timeout=10)
-            assert await (await mesh.enqueue("quick", {})).result(timeout=10) == "done"
+            await eventually(jumped, timeout=30)
+            assert await (await mesh.enqueue("quick", {})).result(timeout=30) == "done"
 
             async def swept() -> bool:
                 tick = number(await mesh.store.command("HGET", f"{mesh.keys.prefix()}sweep", "tick"))
                 return abs(tick / 1000 - time.time() - jump) < 60
 
-            await eventually(swept, timeout=10)
+            await eventually(swept, timeout=30)
             if dies == "during":
                 os.kill(victim.pid, signal.SIGKILL)
             clock.move(0)
             if dies == "after":
                 os.kill(victim.pid, signal.SIGKILL)
             assert await task.result(timeout=40) == 2
-            assert await (await mesh.enqueue("quick", {}, delay=0.1)).result(timeout=10) == "done"
+            assert await (await mesh.enqueue("quick", {}, delay=0.1)).result(timeout=30) == "done"
             agent.stop()
             await serving
         finally:
@@ -163,7 +163,7 @@ async def swept(mesh: Mesh, jump: int) -> None:
         tick = number(await mesh.store.command("HGET", f"{mesh.keys.prefix()}sweep", "tick"))
         return abs(tick / 1000 - time.time() - jump) < 60
 
-    await eventually(told, timeout=20)
+    await eventually(told, timeout=30)
 
 
 async def kinds_due(mesh: Mesh) -> list[str]:

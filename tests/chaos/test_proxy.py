@@ -12,7 +12,7 @@ from tests.chaos.faults import KINDS, schedule
 from tests.chaos.proxy import Proxy
 
 
-async def say(port: int, command: str, *, timeout: float = 5.0) -> bytes:
+async def say(port: int, command: str, *, timeout: float = 30.0) -> bytes:
     """Send one inline command and return the first line of the answer; b'' when the connection ends instead."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:

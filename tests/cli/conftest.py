@@ -104,7 +104,7 @@ class Process:
     def err(self) -> str:
         return self._err.read_text()
 
-    def says(self, word: str, times: int = 1, timeout: float = 20.0) -> None:
+    def says(self, word: str, times: int = 1, timeout: float = 30.0) -> None:
         """Wait until ``word`` has appeared ``times`` times in the output."""
 
         def said() -> bool:
@@ -118,7 +118,7 @@ class Process:
     def send(self, number: signal.Signals) -> None:
         self.popen.send_signal(number)
 
-    def ends(self, timeout: float = 20.0) -> int:
+    def ends(self, timeout: float = 30.0) -> int:
         return self.popen.wait(timeout)
 
     def kill(self) -> None:

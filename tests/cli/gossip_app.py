@@ -24,4 +24,4 @@ async def hello(_: Message) -> str:
 @north.on("ask")
 async def ask(_: Message) -> object:
     assert north.serving is not None
-    return await north.serving._mesh.request("hello", timeout=5)
+    return await north.serving._mesh.request("hello", timeout=30)

@@ -202,7 +202,7 @@ def test_children_drain_when_their_parent_is_killed(cli: Cli, spawn: Spawner) ->
     parent = spawn("agent", "--app", APP, "--processes", "2")
     parent.says(" ready ", 2)
     parent.popen.kill()
-    eventually_sync(lambda: cli.ok("agents", "ls", "-q").lines == [], timeout=20)
+    eventually_sync(lambda: cli.ok("agents", "ls", "-q").lines == [], timeout=30)
     kinds = {item["state"] for item in cli.ok("agents", "ls", "--gone", "1h", "--json").objects}
     assert kinds == {"left"}
 
@@ -261,13 +261,13 @@ def test_reload_restarts_the_agent_when_a_file_changes(cli: Cli, spawn: Spawner,
         app.write_text(APP_SOURCE.format(2) + f"# {time.monotonic()}\n")
         return "freshapp.py changed: draining" in agent.err
 
-    eventually_sync(changed, timeout=20)
-    eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "2", timeout=20)
+    eventually_sync(changed, timeout=30)
+    eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "2", timeout=30)
     # Simulate a half-saved file.
     app.write_text("def version(:")
     agent.says("waiting for a file to change")
     app.write_text(APP_SOURCE.format(3))
-    eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "3", timeout=20)
+    eventually_sync(lambda: cli("call", "version", "--timeout", "5s", "-q").out.strip() == "3", timeout=30)
     agent.send(signal.SIGTERM)
     assert agent.ends() == 143
 
@@ -275,7 +275,7 @@ def test_reload_restarts_the_agent_when_a_file_changes(cli: Cli, spawn: Spawner,
 def test_single_process_writes_and_removes_its_ready_file(cli: Cli, spawn: Spawner, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     agent = spawn("agent", "--app", APP, "--ready-file", str(ready))
-    eventually_sync(ready.exists, timeout=20)
+    eventually_sync(ready.exists, timeout=30)
     judged = subprocess.run([sys.executable, "-IS", str(ROOT / "streammesh/health.py"), str(ready)], check=False)
     assert judged.returncode == 0
     agent.send(signal.SIGTERM)

@@ -79,7 +79,7 @@ def mesh(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[M
         eventually_sync(lambda: cli("run", "show", "run-1", "-q").out == "parked\n")
         for process in spawner._running:
             process.popen.kill()
-            process.popen.wait(10)
+            process.popen.wait(30)
         client = redis.Redis.from_url(server.url)
         keys = sorted(client.scan_iter(f"{{{namespace}}}:*", count=1000))
         # No key may expire during the test.

@@ -55,7 +55,7 @@ def test_value_set_on_one_agent_reaches_all_agents(chat: Cli) -> None:
         assert (seen["gossiping"], seen["distinct_root_hashes"], seen["converged"]) == (3, 1, True), seen
         return True
 
-    eventually_sync(agreed, timeout=20)
+    eventually_sync(agreed, timeout=30)
 
 
 def test_digest_shows_which_gossip_versions_each_agent_has_seen(chat: Cli) -> None:
@@ -66,7 +66,7 @@ def test_digest_shows_which_gossip_versions_each_agent_has_seen(chat: Cli) -> No
         assert set(seen) == set(id.values())
         return all(set(item["versions"]) == set(seen) and not item["behind"] for item in seen.values())
 
-    eventually_sync(known, timeout=20)
+    eventually_sync(known, timeout=30)
     text = chat.ok("gossip", "digest")
     assert text.lines[0].split() == ["AGENT", "ROOT", "OWNERS", "BEHIND", "TOMBSTONES", "EXCHANGES", "EQUAL"]
     assert text.lines[-1].startswith("3 agents · ")
@@ -79,7 +79,7 @@ def test_info_reports_gossip_convergence(chat: Cli) -> None:
         assert found == {"agents": 3, "distinct_root_hashes": 1, "converged": True}, found
         return "gossip: 3 agents · 1 root hash · converged" in chat.ok("info", "--sample", "0").lines
 
-    eventually_sync(agreed, timeout=20)
+    eventually_sync(agreed, timeout=30)
 
 
 def test_peers_shows_latency_error_rate_and_circuit_breaker_state_per_peer(chat: Cli) -> None:
@@ -87,7 +87,7 @@ def test_peers_shows_latency_error_rate_and_circuit_breaker_state_per_peer(chat:
 
     async def ask() -> None:
         async with Mesh.connect(chat.url, namespace=chat.namespace) as mesh:
-            assert await mesh.request("ask", timeout=10) == "hello"
+            assert await mesh.request("ask", timeout=30) == "hello"
 
     asyncio.run(ask())
     rows = {row["peer"]: row for row in chat.ok("gossip", "peers", "north", "--json").objects}

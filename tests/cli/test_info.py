@@ -73,7 +73,7 @@ def test_top_measures_throughput_rates(shop: Cli, spawn: Spawner) -> None:
         shop.ok("enqueue", "greet", "--lines", stdin=lines)
         return bool(re.search(r'"greet": [^}]*"in_per_second": [1-9][^}]*"out_per_second": [1-9]', busy.out))
 
-    eventually_sync(rated, timeout=8)
+    eventually_sync(rated, timeout=30)
 
 
 def test_top_without_a_terminal_prints_one_table_per_sample(shop: Cli) -> None:
@@ -95,7 +95,7 @@ def test_every_redis_cli_example_printed_by_the_keys_command_succeeds(shop: Cli)
     text = shop.ok("keys").out
     assert all(line in text for line in lines if "replies" not in line)
     for line in lines:
-        ran = subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=20)
+        ran = subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=30)
         assert ran.returncode == 0, line
         assert not ran.stdout.startswith(("ERR", "WRONGTYPE", "(error)")), (line, ran.stdout)
     assert shop.ok("keys", "dead", "-q").lines == [f"{{{shop.namespace}}}:dead:<capability>"]

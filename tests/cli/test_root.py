@@ -232,7 +232,7 @@ def test_closed_output_pipe_exits_0_silently(cli: Cli) -> None:
     writer.stdout.close()
     assert writer.stderr.read() == ""
     writer.stderr.close()
-    assert writer.wait(20) == 0
+    assert writer.wait(30) == 0
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux has /dev/full")

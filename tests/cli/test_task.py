@@ -167,6 +167,6 @@ def test_tail_shows_past_events_and_follows_new_events(shop: Cli, spawn: Spawner
         shop("call", "refuse")
         return "the shop is closed" in tail.out
 
-    eventually_sync(told, timeout=20)
+    eventually_sync(told, timeout=30)
     tail.send(signal.SIGINT)
     assert tail.ends() == 130

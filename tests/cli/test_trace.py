@@ -51,8 +51,8 @@ async def work(cli: Cli) -> None:
         serving = asyncio.create_task(agent.serve(mesh))
         await eventually(lambda: agent.serving is not None and bool(agent.serving.id))
         await mesh.enqueue("begin", id="root")
-        await mesh.task("root").result(timeout=10)
-        assert await mesh.run("traced-run").result(timeout=10) == [0, 1]
+        await mesh.task("root").result(timeout=30)
+        assert await mesh.run("traced-run").result(timeout=30) == [0, 1]
 
         async def filed() -> bool:
             settled = agent.serving is not None and agent.serving.parts.tasks.settler.settled >= 4

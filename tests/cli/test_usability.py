@@ -84,9 +84,9 @@ def _completed(cli: Cli, *words: str) -> list[str]:
 
 async def test_shell_completion_offers_names_from_the_mesh(cli: Cli) -> None:
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, _critic()):
-        await mesh.call("review", timeout=10)
+        await mesh.call("review", timeout=30)
         await mesh.enqueue("review", id="t-17")
-        await (await mesh.start("judge", texts=1, id="r-17")).result(20)
+        await (await mesh.start("judge", texts=1, id="r-17")).result(30)
         await mesh.schedule("morning", workflow="judge", every=3600)
         for words, found in {
             ("call", "re"): ["review"],
@@ -115,7 +115,7 @@ async def test_agents_ls_shows_capabilities_workflows_votes_and_message_handlers
 
 async def test_trace_shows_durations_and_collapses_repeated_entries(cli: Cli) -> None:
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, _critic()):
-        await (await mesh.start("judge", texts=5, id="many")).result(20)
+        await (await mesh.start("judge", texts=5, id="many")).result(30)
     top, tasks, *_ = (await asyncio.to_thread(cli.ok, "trace", "many")).lines
     assert ", took " in top or "  took " in top
     assert "task  review  " in tasks

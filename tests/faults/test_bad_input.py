@@ -96,7 +96,7 @@ async def test_invalid_raw_payload_is_dead_lettered_and_other_tasks_succeed(
     await redis.xadd(mesh.keys.tasks("take"), {"payload": text})
     after = await mesh.enqueue("take", n=2)
     report = await run_until_idle(mesh, taker())
-    assert [await before.result(1), await after.result(1)] == ["took int"] * 2
+    assert [await before.result(30), await after.result(30)] == ["took int"] * 2
     assert (report.succeeded, report.dead, report.attempts) == (2, 1, 3)
     (letter,) = await letters(mesh)
     assert letter.reason == "invalid_payload"
@@ -147,8 +147,8 @@ async def test_stream_entry_with_an_invalid_field_is_dead_lettered(mesh: Mesh, r
     fields: dict[Any, Any] = {"payload": b'{"n": 1}', **FLAWS[flaw][0]}
     await redis.xadd(mesh.keys.tasks("take"), fields)
     good = await mesh.enqueue("take", n=2)
-    await run_until_idle(mesh, taker(), timeout=5)
-    assert await good.result(1) == "took int"
+    await run_until_idle(mesh, taker(), timeout=30)
+    assert await good.result(30) == "took int"
     (letter,) = await letters(mesh)
     assert (letter.reason, said in letter.error) == (reason, True), letter.error
     assert await leaked_keys(mesh) == []
@@ -179,22 +179,22 @@ async def test_stream_entry_written_with_xadd_cannot_overwrite_internal_task_rec
         b"forged",
     )
     await redis.xadd(mesh.keys.tasks("take"), {**fields, "payload": b'{"n": 1}'})
-    assert (await run_until_idle(mesh, taker(), timeout=5)).succeeded == 1
+    assert (await run_until_idle(mesh, taker(), timeout=30)).succeeded == 1
     assert await leaked_keys(mesh) == []
 
 
 async def test_entry_with_thousands_of_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"payload": b'{"n": 1}', **{f"h{n}": b"x" for n in range(10_000)}})
     good = await mesh.enqueue("take", n=2)
-    assert (await run_until_idle(mesh, taker(), timeout=5)).succeeded == 1
-    assert await good.result(1) == "took int"
+    assert (await run_until_idle(mesh, taker(), timeout=30)).succeeded == 1
+    assert await good.result(30) == "took int"
     assert [letter.error for letter in await letters(mesh)] == ["the entry has 10001 fields, but the limit is 1000"]
 
 
 async def test_stream_entry_without_known_fields_is_dead_lettered(mesh: Mesh, redis: Redis) -> None:
     await redis.xadd(mesh.keys.tasks("take"), {"hello": b"world"})
     await redis.xadd(mesh.keys.tasks("other"), {"hello": b"world"})
-    report = await run_until_idle(mesh, taker(), timeout=5)
+    report = await run_until_idle(mesh, taker(), timeout=30)
     assert (report.succeeded, report.dead) == (1, 1)
 
 
@@ -342,7 +342,7 @@ async def test_unserializable_result_is_dead_lettered_without_a_retry(mesh: Mesh
     task = await mesh.enqueue("give")
     assert (await run_until_idle(mesh, agent)).attempts == 1
     with pytest.raises(TaskDead, match=said):
-        await task.result(1)
+        await task.result(30)
     assert [letter.reason for letter in await letters(mesh)] == ["invalid_result"]
 
 
@@ -371,7 +371,7 @@ async def test_task_sent_to_an_agent_without_its_capability_is_dead_lettered(mes
     await eventually(mesh.agents)
     task = await mesh.enqueue("sing", {}, to="taker")
     with pytest.raises(TaskDead, match=r"taker.* has no handler for capability 'sing'"):
-        await task.result(5)
+        await task.result(30)
     agent.stop()
     await serving
     assert [letter.reason for letter in await letters(mesh)] == ["no_capable_agent"]

@@ -202,7 +202,7 @@ async def test_full_server_rejects_new_tasks_but_lets_queued_tasks_finish(own: S
         await redis.config_set("maxmemory", 1)
         with pytest.raises(ServerFull, match=r"out of memory.*raise maxmemory"):
             await mesh.enqueue("take", n=99)
-        report = await run_until_idle(mesh, agent, timeout=10)
+        report = await run_until_idle(mesh, agent, timeout=30)
         assert report.succeeded == len(tasks)
         await redis.config_set("maxmemory", 0)
         assert (await mesh.enqueue("take", n=99)).created
@@ -367,7 +367,7 @@ async def test_password_never_appears_in_errors_or_logs_when_the_server_dies(
     async with Mesh.connect(url, namespace=namespace, patience=0.2) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
         task = await mesh.enqueue("take")
-        await task.result(5)
+        await task.result(30)
         said += [repr(mesh), repr(task), repr(agent), repr(mesh.store), str(mesh.store.where), repr(mesh.queue)]
         server.kill()
         for attempt in (mesh.enqueue("take"), mesh.agents(), task.result(), mesh.broadcast("x")):

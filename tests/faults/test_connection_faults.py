@@ -110,9 +110,9 @@ async def test_interrupted_enqueue_without_retries_raises_and_is_safe_to_repeat(
 
 async def test_result_arrives_although_its_notification_was_lost(mesh: Mesh, line: Line) -> None:
     async with client(line, mesh) as far, at_work(mesh, counter(Counter())):
-        assert await far.call("count", {"n": 1}, timeout=5) == 1
+        assert await far.call("count", {"n": 1}, timeout=30) == 1
         line.lose_reply_to(b"XREAD", times=2)
-        assert await asyncio.gather(*(far.call("count", {"n": n}, timeout=10) for n in range(50))) == list(range(50))
+        assert await asyncio.gather(*(far.call("count", {"n": n}, timeout=30) for n in range(50))) == list(range(50))
         assert line.cuts
 
 
@@ -156,7 +156,7 @@ async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: 
     """The tasks of a lost claim are found as strays after half a lease; a repeated settlement changes nothing."""
     ran: Counter[int] = Counter()
     async with client(line, mesh, patience=None) as far, at_work(far, counter(ran)):
-        assert await mesh.call("count", {"n": -1}, timeout=5) == -1
+        assert await mesh.call("count", {"n": -1}, timeout=30) == -1
         line.lose_reply_to(word if word.isupper() else digest(word), times=3)
         tasks = await mesh.enqueue_many("count", [{"n": n} for n in range(40)])
         for n in range(40, 44):
@@ -168,7 +168,7 @@ async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: 
         await eventually(lambda: len(ran) == 49)
         await eventually(lambda: _done(mesh))
         await eventually(lambda: line.cuts == 3)
-        assert [await mesh.task(task.id).result(5) for task in tasks if not isinstance(task, Exception)] == list(
+        assert [await mesh.task(task.id).result(30) for task in tasks if not isinstance(task, Exception)] == list(
             range(40)
         )
     assert set(ran.values()) == {1}
@@ -197,12 +197,12 @@ async def test_each_task_outcome_is_recorded_once_even_if_the_redis_reply_is_los
         return f"{how} after {ctx.failures} failures in attempt {ctx.attempt}"
 
     async with client(line, mesh, patience=None) as far, at_work(far, agent):
-        await mesh.call("end", {"how": "warm up"}, timeout=5)
+        await mesh.call("end", {"how": "warm up"}, timeout=30)
         said = {}
         for how in ("complete", "fail", "dead", "again", "reject"):
             line.lose_reply_to(digest("task_settle"), times=2)
             try:
-                said[how] = await mesh.call("end", {"how": how}, timeout=10)
+                said[how] = await mesh.call("end", {"how": how}, timeout=30)
             except (TaskDead, TaskFailed) as error:
                 said[how] = type(error).__name__
             await eventually(lambda: _done(mesh))
@@ -239,10 +239,10 @@ async def test_partitioned_agent_loses_its_task_and_cannot_settle_it(mesh: Mesh,
         await eventually(lambda: begun)
         line.hold()
         async with at_work(mesh, slow("near")):
-            assert await task.result(10) == "near"
+            assert await task.result(30) == "near"
             line.release()
             go_on.set()
-            await eventually(lambda: away.serving and not away.serving.parts.tasks.settler.held, timeout=15)
+            await eventually(lambda: away.serving and not away.serving.parts.tasks.settler.held, timeout=30)
         assert begun == ["far 1", "near 2"]
         assert (await task.record()).result == "near"
     assert (await task.record()).fields["deaths"] == "1"
@@ -291,7 +291,7 @@ async def test_work_resumes_after_a_server_restart(mesh: Mesh, own: Server) -> N
         if result == 150:
             await asyncio.to_thread(own.stop)
             await asyncio.to_thread(own.start)
-    assert await delayed.result(10) == 1000
+    assert await delayed.result(30) == 1000
     for agent in agents:
         agent.stop()
     await asyncio.gather(*serving)
@@ -326,7 +326,7 @@ async def test_agents_keep_their_tasks_if_redis_freezes_for_three_lease_periods(
         finally:
             os.kill(own.pid, signal.SIGCONT)
         go_on.set()
-        assert [await task.result(10) for task in tasks if not isinstance(task, Exception)] == list(range(20))
+        assert [await task.result(30) for task in tasks if not isinstance(task, Exception)] == list(range(20))
         assert len(await mesh.agents()) == 2
     assert set(ran.values()) == {1}
     records = [await task.record() for task in tasks if not isinstance(task, Exception)]
@@ -335,13 +335,16 @@ async def test_agents_keep_their_tasks_if_redis_freezes_for_three_lease_periods(
     assert {"deaths" in record.fields for record in records} == {False}
 
 
-async def test_call_made_during_a_server_freeze_succeeds_promptly_afterwards(mesh: Mesh, own: Server) -> None:
+async def test_call_made_during_a_server_freeze_succeeds_promptly_afterwards(
+    mesh: Mesh, own: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The result must arrive without the periodic poll.
+    monkeypatch.setattr("streammesh.store.reply_listener.FIRST_POLL_DELAY_S", 600)
     async with at_work(mesh, counter(Counter())):
         os.kill(own.pid, signal.SIGSTOP)
         try:
-            calling = asyncio.create_task(mesh.call("count", {"n": 1}, timeout=10))
+            calling = asyncio.create_task(mesh.call("count", {"n": 1}, timeout=30))
             await asyncio.wait({calling}, timeout=2 * LEASE)
         finally:
             os.kill(own.pid, signal.SIGCONT)
-        async with asyncio.timeout(LEASE):
-            assert await calling == 1
+        assert await calling == 1

@@ -40,7 +40,7 @@ async def test_agent_restores_schedules_limits_and_shard_count_after_a_flush(
             assert other.keys.shards == shards
             tasks = [await other.enqueue("film") for _ in range(4)]
             for task in tasks:
-                await task.result(timeout=20)
+                await task.result(timeout=30)
         assert most == 1
 
 

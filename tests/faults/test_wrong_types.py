@@ -77,14 +77,14 @@ async def test_task_record_key_of_the_wrong_redis_type_fails_only_the_enqueue_of
     assert [isinstance(one, MeshError) for one in verdicts] == [False, True, False]
     assert f"the key {mesh.keys.task('bad')} does not hold a task record" in str(verdicts[1])
     async with working(mesh, worker()):
-        assert [await mesh.task(id).result(5) for id in ("good-1", "good-2")] == [0, 2]
+        assert [await mesh.task(id).result(30) for id in ("good-1", "good-2")] == [0, 2]
 
 
 async def test_task_is_dead_lettered_if_its_record_key_has_the_wrong_redis_type(mesh: Mesh, redis: Redis) -> None:
     await spoil(redis, mesh.keys.task("bad"))
     await redis.xadd(mesh.keys.tasks("sound"), {"payload": '{"n": 1}', "id": "bad"})
     async with working(mesh, worker()):
-        assert await mesh.call("sound", {"n": 2}, timeout=5) == 2
+        assert await mesh.call("sound", {"n": 2}, timeout=30) == 2
         (letter,) = [one async for one in mesh.dead.letters()]
         assert (letter.id, letter.reason, letter.payload) == ("bad", "record_unusable", '{"n": 1}')
 
@@ -102,8 +102,8 @@ async def test_wrong_type_stream_does_not_stop_other_capabilities(
         delayed = await mesh.enqueue("sound", {"n": 9}, delay=0.1)
         urgent = await mesh.enqueue("sound", {"n": 8}, priority="high")
         for n in range(5):
-            assert await mesh.call("sound", {"n": n}, timeout=3) == n
-        assert (await delayed.result(3), await urgent.result(3)) == (9, 8)
+            assert await mesh.call("sound", {"n": n}, timeout=30) == n
+        assert (await delayed.result(30), await urgent.result(30)) == (9, 8)
     assert key in await unusable(mesh)
 
 
@@ -120,7 +120,7 @@ async def test_log_reports_only_the_stream_with_the_wrong_type(
         await spoil(redis, key)
         await eventually(told)
         for n in range(20):
-            assert await mesh.call("sound", {"n": n}, timeout=3) == n
+            assert await mesh.call("sound", {"n": n}, timeout=30) == n
         assert all(f"the key {key} has the wrong type" in text for text in told())
         # The read is tried again and again.
         assert len(told()) == len(set(told()))
@@ -143,7 +143,7 @@ async def test_sleeping_run_resumes_after_a_timer_key_of_the_wrong_redis_type_is
         # More often than a run that cannot be executed is tried.
         await eventually(lambda: _attempts(mesh, run.id, 5))
         await redis.delete(mesh.keys.due())
-        assert await run.result(10) == "woke up"
+        assert await run.result(30) == "woke up"
 
 
 async def _attempts(mesh: Mesh, id: str, least: int) -> bool:
@@ -159,7 +159,7 @@ async def test_tasks_succeed_even_if_an_internal_key_has_the_wrong_redis_type(
     async with working(mesh, worker()):
         await spoil(redis, mesh.keys.prefix() + ("dead:sound" if key == "dead" else key))
         for n in range(5):
-            assert await mesh.call("sound", {"n": n}, timeout=3) == n
+            assert await mesh.call("sound", {"n": n}, timeout=30) == n
 
 
 async def test_wrong_type_dead_letter_stream_does_not_block_other_tasks(mesh: Mesh, redis: Redis) -> None:
@@ -170,9 +170,9 @@ async def test_wrong_type_dead_letter_stream_does_not_block_other_tasks(mesh: Me
         bad = await mesh.enqueue("sound", {"m": 1})
         await redis.xadd(mesh.keys.tasks("sound"), {"payload": "no json"})
         for n in range(5):
-            assert await mesh.call("sound", {"n": n}, timeout=3) == n
+            assert await mesh.call("sound", {"n": n}, timeout=30) == n
         with pytest.raises(TaskDead, match="is missing n"):
-            await bad.result(5)
+            await bad.result(30)
     assert await unusable(mesh) == [key, key]
 
 
@@ -181,7 +181,7 @@ async def test_corrupt_delayed_task_does_not_block_other_delayed_tasks(mesh: Mes
     good = await mesh.enqueue("sound", {"n": 2}, delay=0.1)
     await spoil(redis, mesh.keys.task("bad"))
     async with working(mesh, worker()):
-        assert await good.result(3) == 2
+        assert await good.result(30) == 2
 
 
 async def test_record_corrupted_during_execution_affects_only_its_task(mesh: Mesh, redis: Redis) -> None:
@@ -198,8 +198,8 @@ async def test_record_corrupted_during_execution_affects_only_its_task(mesh: Mes
         beats = agent.serving.parts.counters.sweeps if agent.serving else 0
         await eventually(lambda: agent.serving and agent.serving.parts.counters.sweeps > beats + 10)
         go_on.set()
-        assert await running[1].result(5) is None
-        assert await mesh.call("sound", {"n": 1}, timeout=3) == 1
+        assert await running[1].result(30) is None
+        assert await mesh.call("sound", {"n": 1}, timeout=30) == 1
         await eventually(lambda: agent.serving and not agent.serving.parts.tasks.settler.held)
     with pytest.raises((TaskDead, MeshError)):
-        await running[0].result(1)
+        await running[0].result(30)

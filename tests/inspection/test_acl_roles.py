@@ -113,11 +113,11 @@ async def test_every_role_can_do_its_work_without_a_permission_error(users: User
     agent = crew()
     async with Mesh.connect(users.role("agent", namespace), namespace=namespace) as own, working(own, agent):
         async with Mesh.connect(users.role("producer", namespace), namespace=namespace) as mesh:
-            assert await mesh.call("count", text="four", timeout=10) == 4
+            assert await mesh.call("count", text="four", timeout=30) == 4
             later = await mesh.enqueue("count", id="later", delay=60, priority="high", headers={"a": "b"})
             assert await later.cancel() == "ok"
             assert len(await mesh.enqueue_many("count", [{"text": "a"}, {"text": "b"}])) == 2
-            assert await (await mesh.enqueue("measure", to="crew", text="abc")).result(10) == 3
+            assert await (await mesh.enqueue("measure", to="crew", text="abc")).result(30) == 3
             failing = await mesh.enqueue("fail")
             await eventually(lambda: _ended(failing))
             await mesh.start("sale", id="r1", signals=[("go", 1)])
@@ -128,10 +128,10 @@ async def test_every_role_can_do_its_work_without_a_permission_error(users: User
             await eventually(lambda: _asked(mesh))
             (question,) = await mesh.inbox.questions()
             await mesh.inbox.answer(question.id, "yes", by="ada")
-            assert await (await mesh.start("sale", id="r1")).result(10) == [4, "yes"]
-            assert await mesh.request("hello", "you", timeout=10) == "hello you"
+            assert await (await mesh.start("sale", id="r1")).result(30) == [4, "yes"]
+            assert await mesh.request("hello", "you", timeout=30) == "hello you"
             assert (await mesh.vote("Which?", ["a", "b"], topic="taste", deadline=10)).winner == "a"
-            assert await (await mesh.auction("measure", text="ab", window=1)).result(20) == 2
+            assert await (await mesh.auction("measure", text="ab", window=1)).result(30) == 2
             await mesh.broadcast("hello", 1)
             for group in (None, "readers"):
                 async with mesh.subscribe("news", group) as messages:

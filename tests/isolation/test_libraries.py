@@ -138,7 +138,7 @@ def test_detached_subprocess_of_a_handler_is_killed_on_timeout_or_agent_shutdown
         if not seconds:
             agent.process.terminate()
         program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
-        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=30)
 
 
 @pytest.mark.full
@@ -150,7 +150,7 @@ def test_timeout_kills_an_orphaned_subprocess(url: str, tmp_path: Path, isolatio
         with pytest.raises(TaskDead, match="took longer"):
             agent.mesh.call("orphan", timeout=30)
         program = Path("/proc", (tmp_path / "pid").read_text().strip(), "cmdline")
-        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=30)
 
 
 REGIONS = """

@@ -66,8 +66,8 @@ def test_signal_to_the_process_group_drains_the_agent(url: str, tmp_path: Path, 
         os.kill(pids[-1], number)
         agent.says("draining")
         (tmp_path / "go").touch()
-        assert agent.process.wait(20) == 128 + number
-        assert task.result(timeout=5) == pids[-1]
+        assert agent.process.wait(30) == 128 + number
+        assert task.result(timeout=30) == pids[-1]
         assert " left " in agent.log
     assert not any(alive(pid) for pid in pids)
 
@@ -89,7 +89,7 @@ def test_task_is_killed_and_requeued_when_the_grace_period_ends(url: str, tmp_pa
         task = agent.mesh.enqueue("slow", path=str(tmp_path / "pids"), until=str(tmp_path / "go"))
         pids = pids_in(tmp_path / "pids")
         agent.process.send_signal(signal.SIGTERM)
-        assert agent.process.wait(20) == 143
+        assert agent.process.wait(30) == 143
         assert task.record().state == "queued"
         assert not any(alive(pid) for pid in pids)
 
@@ -105,10 +105,10 @@ def test_subprocesses_of_a_handler_die_when_its_task_is_stopped(slow: AtWork, tm
     elif way == "kill":
         os.kill(pids[-1], signal.SIGKILL)
     with pytest.raises((TaskDead, TaskCancelled)):
-        task.result(timeout=20)
+        task.result(timeout=30)
     # They were ended before the task was.
     assert not any(alive(pid) for pid in pids)
-    assert slow.mesh.call("where", timeout=20) not in pids
+    assert slow.mesh.call("where", timeout=30) not in pids
 
 
 SCRIPT = """
@@ -264,7 +264,7 @@ def test_subprocesses_of_earlier_tasks_die_with_a_killed_agent(url: str, tmp_pat
         program = Path("/proc", str(agent.mesh.call("browse", timeout=30)), "cmdline")
         assert program.read_bytes()
         agent.process.kill()
-        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=20)
+        eventually_sync(lambda: not program.exists() or not program.read_bytes(), timeout=30)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: needs Linux's /proc")

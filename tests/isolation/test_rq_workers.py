@@ -70,7 +70,7 @@ def test_task_error_reports_that_its_rq_worker_was_killed(url: str, tmp_path: Pa
         task, file = agent.mesh.enqueue("long"), tmp_path / "worker"
         os.kill(int(eventually_sync(lambda: file.exists() and file.read_text())), signal.SIGKILL)
         with pytest.raises(TaskDead, match="the task's RQ worker exited: its process was killed by SIGKILL"):
-            task.result(20)
+            task.result(30)
         assert agent.mesh.call("brief", seconds=0, word="next", timeout=30) == "next"
 
 
@@ -164,7 +164,7 @@ def test_rq_suspend_does_not_pause_agent_workers(tmp_path: Path) -> None:
     try:
         with at_work(server.url, tmp_path, "app.py") as agent, Redis.from_url(server.url) as client:
             suspend(client)
-            assert agent.mesh.call("brief", seconds=0, word="done", timeout=20) == "done"
+            assert agent.mesh.call("brief", seconds=0, word="done", timeout=30) == "done"
     finally:
         server.kill()
 

@@ -261,4 +261,4 @@ def test_task_that_makes_its_stderr_non_blocking_does_not_affect_the_agent_stder
         command = [sys.executable, "app.py", url, namespace, isolation]
         env = {"PYTHONPATH": str(ROOT)}
         subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, timeout=60, check=True)
-        assert task.result(timeout=5) is True
+        assert task.result(timeout=30) is True

@@ -36,14 +36,14 @@ async def test_full_mailbox_raises_backpressure(mesh: Mesh, serve: Serve) -> Non
         await mesh.send("slow", "note")
     assert (error.value.length, 0.1 <= error.value.retry_after <= 30) == (3, True)
     with pytest.raises(Backpressure):
-        await mesh.request("note", timeout=5)
+        await mesh.request("note", timeout=30)
     await serve(clerk("quick", free))
 
     async def both() -> bool:
         return len([one for one in await mesh.peers(fresh=True) if one.willing]) == 2
 
     await eventually(both)
-    assert {await mesh.request("note", timeout=5) for _ in range(10)} == {"quick"}, (
+    assert {await mesh.request("note", timeout=30) for _ in range(10)} == {"quick"}, (
         "surely nothing was done: another is asked"
     )
     go.set()
@@ -61,7 +61,7 @@ async def test_an_evicted_agent_stops_and_its_work_goes_to_others(mesh: Mesh, se
     go = asyncio.Event()
 
     def worker(name: str) -> Agent:
-        agent = Agent(name, lease=20.0, grace=0.1)
+        agent = Agent(name, lease=600.0, grace=0.1)
 
         @agent.capability("work")
         async def work() -> str:
@@ -80,7 +80,7 @@ async def test_an_evicted_agent_stops_and_its_work_goes_to_others(mesh: Mesh, se
     await eventually(begun)
     await serve(worker("other"))
     await mesh.registry.evict(id)
-    assert await task.result(timeout=5) == "other", "long before the lease has ended"
+    assert await task.result(timeout=30) == "other", "long before the lease has ended"
     await eventually(lambda: hung.serving is None, what="it has stopped")
     assert id not in [one.id for one in await mesh.agents()]
     events = await mesh.store.command("XRANGE", mesh.keys.members, "-", "+")

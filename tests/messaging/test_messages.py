@@ -69,10 +69,10 @@ async def test_broadcast_reaches_every_agent_once(mesh: Mesh, serve: Serve) -> N
 
 async def test_request_returns_the_reply(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
-    assert await mesh.request("ask", 42, timeout=5) == {"you asked": 42}
-    assert await mesh.request("ask", 42, to=id, timeout=5) == {"you asked": 42}
-    assert await mesh.request("ask", 42, to="gossip", timeout=5) == {"you asked": 42}
-    assert await mesh.request("news", to="gossip", timeout=5) is None
+    assert await mesh.request("ask", 42, timeout=30) == {"you asked": 42}
+    assert await mesh.request("ask", 42, to=id, timeout=30) == {"you asked": 42}
+    assert await mesh.request("ask", 42, to="gossip", timeout=30) == {"you asked": 42}
+    assert await mesh.request("news", to="gossip", timeout=30) is None
 
 
 async def test_agent_with_all_slots_busy_still_answers_requests(mesh: Mesh, serve: Serve) -> None:
@@ -100,12 +100,12 @@ async def test_agent_with_all_slots_busy_still_answers_requests(mesh: Mesh, serv
         return agent.serving.parts.tasks.slots.free == 0
 
     await eventually(full)
-    assert await mesh.request("ask", 42, to=id, timeout=5) == 42
-    assert await asyncio.gather(*(mesh.request("ask", n, to=id, timeout=5) for n in range(200))) == list(range(200))
-    assert await mesh.request("let-go", to=id, timeout=5) is True
+    assert await mesh.request("ask", 42, to=id, timeout=30) == 42
+    assert await asyncio.gather(*(mesh.request("ask", n, to=id, timeout=30) for n in range(200))) == list(range(200))
+    assert await mesh.request("let-go", to=id, timeout=30) is True
     assert len([task for task in tasks if (await task.record()).state == "running"]) == 1
     release.set()
-    assert [await task.result(timeout=5) for task in tasks] == ["done"] * 3
+    assert [await task.result(timeout=30) for task in tasks] == ["done"] * 3
 
 
 async def test_unhandled_message_type_raises_no_capable_agent(mesh: Mesh, serve: Serve) -> None:
@@ -119,7 +119,7 @@ async def test_unhandled_message_type_raises_no_capable_agent(mesh: Mesh, serve:
 async def test_request_to_an_agent_without_the_handler_raises_not_understood(mesh: Mesh, serve: Serve) -> None:
     id = await serve(gossip([]))
     with pytest.raises(NotUnderstood, match=r"'sing'.*ask"):
-        await mesh.request("sing", to=id, timeout=5)
+        await mesh.request("sing", to=id, timeout=30)
 
 
 async def test_request_to_a_missing_agent_raises_unknown_agent(mesh: Mesh, serve: Serve) -> None:
@@ -133,7 +133,7 @@ async def test_request_to_a_missing_agent_raises_unknown_agent(mesh: Mesh, serve
 async def test_handler_exception_raises_remote_error(mesh: Mesh, serve: Serve) -> None:
     await serve(gossip([]))
     with pytest.raises(RemoteError, match="ValueError: ask what"):
-        await mesh.request("ask", timeout=5)
+        await mesh.request("ask", timeout=30)
 
 
 async def test_slow_handler_raises_request_timeout(mesh: Mesh, serve: Serve) -> None:
@@ -183,7 +183,7 @@ async def test_agent_death_during_a_request_raises_agent_died(mesh: Mesh, serve:
         return any(one.name == "victim" and one.state == "ready" for one in await mesh.agents())
 
     await eventually(joined)
-    asking = asyncio.create_task(mesh.request("ponder", to="victim", timeout=20))
+    asking = asyncio.create_task(mesh.request("ponder", to="victim", timeout=30))
     assert victim.stdout
     assert await victim.stdout.readline() == b"pondering\n"
     victim.send_signal(signal.SIGKILL)

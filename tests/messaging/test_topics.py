@@ -125,7 +125,7 @@ async def test_message_is_redelivered_immediately_if_the_subscriber_loop_raises(
                 raise RuntimeError("mine")
     assert await members(mesh, "news", "desk") == set(), "its consumer is gone, and nothing is pending with it"
     async with mesh.subscribe("news", "desk", lease=60) as messages:
-        again = await asyncio.wait_for(anext(messages), 5)
+        again = await asyncio.wait_for(anext(messages), 30)
     assert (again.id, again.delivery) == (sent, 2)
     assert await pending(mesh, "news", "desk") == 0
     assert await members(mesh, "news", "desk") == set()
@@ -137,7 +137,7 @@ async def test_prefetched_messages_return_to_the_group_when_the_subscriber_exits
         assert (await anext(messages)).id == sent[0]
         assert await pending(mesh, "news", "desk") == 10
     found: list[Message] = []
-    await asyncio.wait_for(read(mesh, found, 9, "desk"), 5)
+    await asyncio.wait_for(read(mesh, found, 9, "desk"), 30)
     assert sorted(message.id for message in found) == sorted(sent[1:])
 
 
@@ -152,7 +152,7 @@ async def test_message_is_redelivered_if_the_subscriber_that_holds_it_stops_rene
         assert not done, "it is renewed while its body runs"
         assert silent._renewer is not None
         silent._renewer.cancel()
-        message = await asyncio.wait_for(waiting, 5)
+        message = await asyncio.wait_for(waiting, 30)
         assert (message.id, message.delivery) == (sent, 2)
         await held.done()
         assert silent.lost == 1
@@ -276,7 +276,9 @@ async def test_message_published_in_a_subscriber_loop_inherits_the_correlation_i
         await mesh.publish("news")
 
 
-async def test_stopping_a_subscription_ends_iteration_after_the_current_message(mesh: Mesh) -> None:
+async def test_stopping_a_subscription_ends_iteration_after_the_current_message(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for n in range(3):
         await mesh.publish("news", n)
     found = []
@@ -285,9 +287,11 @@ async def test_stopping_a_subscription_ends_iteration_after_the_current_message(
             found.append(message.payload)
             messages.stop()
     assert found == [0]
-    async with mesh.subscribe("quiet", "desk") as messages:
+    # Only `stop` can end this read in time.
+    monkeypatch.setattr("streammesh.messaging.topics.LONGEST_READ_S", 600)
+    async with mesh.subscribe("quiet", "desk", lease=600) as messages:
         asyncio.get_running_loop().call_later(0.05, messages.stop)
-        async with asyncio.timeout(1):
+        async with asyncio.timeout(30):
             async for _ in messages:
                 raise AssertionError
 

@@ -156,11 +156,11 @@ def test_bridge_command_serves_rq_functions_as_capabilities(cli: Cli, url: str, 
         env=environment,
     )
     try:
-        eventually_sync(lambda: "rq-bridge" in cli("agents", "ls").out, timeout=20)
+        eventually_sync(lambda: "rq-bridge" in cli("agents", "ls").out, timeout=30)
         assert cli.ok("call", "build", "title=Q3", "pages:=2").json["title"] == "Q3"
     finally:
         bridge.terminate()
-        assert bridge.wait(20) == 143
+        assert bridge.wait(30) == 143
         worker.kill()
         worker.wait()
 

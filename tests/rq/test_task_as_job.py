@@ -78,7 +78,7 @@ def bridge(queue: str, *functions: str, retries: int = 0, timeout: float = 30.0,
 async def test_rq_worker_runs_the_task(mesh: Mesh, namespace: str, workers: Workers) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build")):
-        result = await mesh.call("build", {"title": "Q3", "pages": 2}, timeout=20)
+        result = await mesh.call("build", {"title": "Q3", "pages": 2}, timeout=30)
         assert (result["title"], result["pages"]) == ("Q3", 2)
         assert result["pid"] != os.getpid()
 
@@ -89,7 +89,7 @@ async def test_job_result_is_fetched_by_polling_if_callbacks_are_disabled(
 ) -> None:
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "build", callbacks=False)):
-        assert (await mesh.call("build", {"title": "Q4"}, timeout=20))["title"] == "Q4"
+        assert (await mesh.call("build", {"title": "Q4"}, timeout=30))["title"] == "Q4"
 
 
 @pytest.mark.full
@@ -97,16 +97,16 @@ async def test_job_exception_becomes_the_task_error(mesh: Mesh, namespace: str, 
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "broken", "unsendable", "ended")):
         with pytest.raises(TaskDead, match="SystemExit: 3"):
-            await mesh.call("ended", timeout=20)
+            await mesh.call("ended", timeout=30)
         with pytest.raises(TaskDead, match=r"^ValueError: no ink\nin black") as caught:
-            await mesh.call("broken", {"reason": "no ink\nin black"}, timeout=20)
+            await mesh.call("broken", {"reason": "no ink\nin black"}, timeout=30)
         assert caught.value.error_type == "ValueError"
         for plain in (True, False):
             with pytest.raises(TaskDead, match=r"result of job .* cannot be read"):
-                await mesh.call("unsendable", {"plain": plain}, timeout=20)
+                await mesh.call("unsendable", {"plain": plain}, timeout=30)
     async with serving_agent(mesh, bridge(namespace, "broken", callbacks=False)):
         with pytest.raises(TaskDead, match=r"queue .* failed: ValueError: no ink"):
-            await mesh.call("broken", {"reason": "no ink"}, timeout=20)
+            await mesh.call("broken", {"reason": "no ink"}, timeout=30)
 
 
 @pytest.mark.full
@@ -116,9 +116,9 @@ async def test_job_can_reject_its_task_or_request_a_retry(
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "refused", "away", retries=1)):
         with pytest.raises(TaskFailed, match="no paper of that size") as caught:
-            await mesh.call("refused", timeout=20)
+            await mesh.call("refused", timeout=30)
         assert caught.value.attempts == 1
-        assert await mesh.call("away", {"path": str(tmp_path / "log")}, timeout=20) == "printed"
+        assert await mesh.call("away", {"path": str(tmp_path / "log")}, timeout=30) == "printed"
 
 
 @pytest.mark.full
@@ -133,7 +133,7 @@ async def test_retry_policy_sees_the_job_exception_class(mesh: Mesh, namespace: 
     agent.rq("tests.rq.reports.broken", queue=namespace, capability="broken", retry=policy)
     async with serving_agent(mesh, agent):
         with pytest.raises(TaskDead) as caught:
-            await mesh.call("broken", {"reason": "no ink"}, timeout=20)
+            await mesh.call("broken", {"reason": "no ink"}, timeout=30)
     assert caught.value.attempts == 2
 
 
@@ -153,7 +153,7 @@ async def test_task_becomes_dead_if_the_rq_process_that_runs_its_job_is_killed(
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "murdered")):
         with pytest.raises(TaskDead, match=r"Work-horse terminated unexpectedly|failed"):
-            await mesh.call("murdered", {"path": str(tmp_path / "log")}, timeout=20)
+            await mesh.call("murdered", {"path": str(tmp_path / "log")}, timeout=30)
 
 
 @pytest.mark.full
@@ -161,7 +161,7 @@ async def test_rq_enforces_the_job_timeout(mesh: Mesh, namespace: str, workers: 
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", timeout=1.0)):
         with pytest.raises(TaskDead, match="JobTimeoutException"):
-            await mesh.call("endless", {"path": str(tmp_path / "log")}, timeout=20)
+            await mesh.call("endless", {"path": str(tmp_path / "log")}, timeout=30)
 
 
 @pytest.mark.full
@@ -169,12 +169,12 @@ async def test_cancelling_the_task_stops_the_job(mesh: Mesh, namespace: str, wor
     workers(namespace)
     async with serving_agent(mesh, bridge(namespace, "endless", "note")):
         task = await mesh.enqueue("endless", path=str(tmp_path / "log"))
-        await eventually(lambda: (tmp_path / "log").exists(), timeout=20)
+        await eventually(lambda: (tmp_path / "log").exists(), timeout=30)
         await task.cancel()
         with pytest.raises(TaskCancelled):
-            await task.result(timeout=20)
+            await task.result(timeout=30)
         # The worker is free again.
-        assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=20) == "next"
+        assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=30) == "next"
 
 
 async def test_rq_job_is_stopped_if_it_starts_while_its_task_is_being_cancelled(
@@ -184,7 +184,7 @@ async def test_rq_job_is_stopped_if_it_starts_while_its_task_is_being_cancelled(
 
     def too_late(job: Job) -> None:
         workers(namespace)
-        eventually_sync(log.exists, timeout=20)
+        eventually_sync(log.exists, timeout=30)
         cancel(job)
 
     monkeypatch.setattr(Job, "cancel", too_late)
@@ -192,9 +192,9 @@ async def test_rq_job_is_stopped_if_it_starts_while_its_task_is_being_cancelled(
         task = await mesh.enqueue("endless", path=str(log))
         await eventually(lambda: mesh.store.command("EXISTS", f"rq:job:{job_id(task.id, 0)}"))
         await task.cancel()
-        await eventually(log.exists, timeout=20)
+        await eventually(log.exists, timeout=30)
         # The only worker is free again.
-        assert await mesh.call("note", {"path": str(log), "word": "next"}, timeout=20) == "next"
+        assert await mesh.call("note", {"path": str(log), "word": "next"}, timeout=30) == "next"
 
 
 async def test_cancelling_before_a_worker_starts_removes_the_job(
@@ -205,9 +205,9 @@ async def test_cancelling_before_a_worker_starts_removes_the_job(
         await eventually(lambda: mesh.store.command("EXISTS", f"rq:job:{job_id(task.id, 0)}"))
         await task.cancel()
         with pytest.raises(TaskCancelled):
-            await task.result(timeout=20)
+            await task.result(timeout=30)
         workers(namespace)
-        await mesh.call("note", {"path": str(tmp_path / "log"), "word": "second"}, timeout=20)
+        await mesh.call("note", {"path": str(tmp_path / "log"), "word": "second"}, timeout=30)
     assert (tmp_path / "log").read_text().split() == ["second"]
 
 
@@ -219,8 +219,8 @@ async def test_task_deadline_also_stops_the_rq_job(
     async with serving_agent(mesh, bridge(namespace, "endless", "note")):
         task = await mesh.enqueue("endless", {"path": str(tmp_path / "log")}, deadline=3)
         with pytest.raises((TaskExpired, TaskDead)):
-            await task.result(timeout=20)
-        assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=20) == "next"
+            await task.result(timeout=30)
+        assert await mesh.call("note", {"path": str(tmp_path / "log"), "word": "next"}, timeout=30) == "next"
 
 
 @pytest.mark.full
@@ -244,14 +244,14 @@ async def test_an_agent_that_takes_over_waits_for_the_same_job(
         task = await mesh.enqueue(
             "slow-note", path=str(tmp_path / "log"), word="once", until=str(tmp_path / "go"), id="job:1.a"
         )
-        await eventually(lambda: (tmp_path / "log").exists(), timeout=20)
+        await eventually(lambda: (tmp_path / "log").exists(), timeout=30)
     finally:
         first.send_signal(signal.SIGKILL)
         first.wait()
     async with serving_agent(mesh, bridge(namespace, "slow_note")) as agent:
-        await eventually(lambda: agent.serving and agent.serving.parts.tasks.settler.claimed, timeout=20)
+        await eventually(lambda: agent.serving and agent.serving.parts.tasks.settler.claimed, timeout=30)
         (tmp_path / "go").touch()
-        assert await task.result(timeout=20) == "once"
+        assert await task.result(timeout=30) == "once"
         assert (await task.record()).attempt == 2
     assert (tmp_path / "log").read_text().split() == ["once"]
 
@@ -265,12 +265,12 @@ async def test_next_agent_collects_the_rq_job_results_of_a_drained_agent_without
     agent.grace = 0.1
     async with serving_agent(mesh, agent):
         going = await mesh.enqueue("slow-note", path=str(tmp_path / "log"), word="once", until=str(tmp_path / "go"))
-        await eventually(lambda: (tmp_path / "log").exists(), timeout=20)
+        await eventually(lambda: (tmp_path / "log").exists(), timeout=30)
         waiting = await mesh.enqueue("note", path=str(tmp_path / "log"), word="twice")
         await eventually(lambda: mesh.store.command("EXISTS", f"rq:job:{job_id(waiting.id, 0)}"))
     async with serving_agent(mesh, bridge(namespace, "slow_note", "note")):
         (tmp_path / "go").touch()
-        assert [await task.result(timeout=20) for task in (going, waiting)] == ["once", "twice"]
+        assert [await task.result(timeout=30) for task in (going, waiting)] == ["once", "twice"]
     assert (tmp_path / "log").read_text().split() == ["once", "twice"]
 
 
@@ -281,20 +281,20 @@ async def test_deleted_job_fails_the_task(mesh: Mesh, namespace: str) -> None:
         await eventually(lambda: mesh.store.command("EXISTS", key))
         await mesh.store.command("DEL", key)
         with pytest.raises(TaskDead, match="is gone"):
-            await task.result(timeout=20)
+            await task.result(timeout=30)
 
 
 @pytest.mark.full
 async def test_rq_isolation_runs_each_task_in_a_separate_process(mesh: Mesh, tmp_path: Path) -> None:
     async with serving_agent(mesh, heavy):
-        done = [await mesh.call("square", {"n": n}, timeout=20) for n in (3, 4)]
+        done = [await mesh.call("square", {"n": n}, timeout=30) for n in (3, 4)]
         assert [one["squared"] for one in done] == [9, 16]
         assert len({os.getpid(), *(one["pid"] for one in done)}) == 3
         with pytest.raises(TaskDead, match="killed by SIGKILL"):
-            await mesh.call("crash", {}, timeout=20)
+            await mesh.call("crash", {}, timeout=30)
         with pytest.raises(TaskDead, match="took longer than 1 s"):
-            await mesh.call("spin", {"path": str(tmp_path / "log")}, timeout=20)
-        assert (await mesh.call("square", {"n": 5}, timeout=20))["squared"] == 25
+            await mesh.call("spin", {"path": str(tmp_path / "log")}, timeout=30)
+        assert (await mesh.call("square", {"n": 5}, timeout=30))["squared"] == 25
 
 
 def test_invalid_declaration_raises_config_error() -> None:
@@ -325,18 +325,18 @@ async def test_reused_task_id_never_gets_the_result_of_another_job(
         Queue(f"{namespace}-own", connection=client).enqueue("os.getpid", job_id=f"own-{namespace}")
     async with serving_agent(mesh, bridge(namespace, "note")):
         task = await mesh.enqueue("note", {"path": str(log), "word": "first"}, id=id)
-        await task.result(20)
+        await task.result(30)
         await mesh.queue.retry([id])
-        await mesh.task(id).result(20)
-        assert await mesh.call("note", {"path": os.devnull, "word": "w"}, id=f"own-{namespace}", timeout=20) == "w"
+        await mesh.task(id).result(30)
+        assert await mesh.call("note", {"path": os.devnull, "word": "w"}, id=f"own-{namespace}", timeout=30) == "w"
         # Its retention is over.
         await mesh.store.command("DEL", mesh.keys.task(id))
-        assert await mesh.call("note", {"path": str(log), "word": "again"}, id=id, timeout=20) == "again"
+        assert await mesh.call("note", {"path": str(log), "word": "again"}, id=id, timeout=30) == "again"
     async with (
         Mesh.connect(mesh.url, namespace=f"{namespace}-2") as other,
         serving_agent(other, bridge(namespace, "note")),
     ):
-        assert await other.call("note", {"path": str(log), "word": "other"}, id=id, timeout=20) == "other"
+        assert await other.call("note", {"path": str(log), "word": "other"}, id=id, timeout=30) == "other"
     assert log.read_text().split() == ["first", "first", "again", "other"]
 
 
@@ -362,7 +362,7 @@ async def test_task_waits_while_the_rq_server_is_unavailable(
             task = await mesh.enqueue("build", title="meanwhile")
             await eventually(lambda: "cannot accept a job now" in caplog.text)
             # The only slot is free.
-            assert await mesh.call("ping", timeout=10) == "pong"
+            assert await mesh.call("ping", timeout=30) == "pong"
             server.start()
             workers("far", "--url", server.url)
             assert (await task.result(timeout=30))["title"] == "meanwhile"

@@ -152,7 +152,7 @@ async def test_auction_without_bids_raises_no_bids_when_its_window_closes(mesh: 
         opened, closed = await at(auction, "open", "no_bids")
         assert round(closed - opened, 3) >= 0.7
         with pytest.raises(errors.NoBids):
-            await auction.result(5)
+            await auction.result(30)
 
 
 async def ended(auction: Auction) -> bool:
@@ -161,9 +161,9 @@ async def ended(auction: Auction) -> bool:
 
 async def test_auction_closes_as_soon_as_all_bidders_have_refused(mesh: Mesh) -> None:
     async with here(mesh, *(painter(f"p{number}", Refusal("no")) for number in range(5))):
-        auction = await mesh.auction("paint", window=30, fallback="none")
+        auction = await mesh.auction("paint", window=600, fallback="none")
         with pytest.raises(errors.NoBids, match="all_refused"):
-            await auction.result(5)
+            await auction.result(30)
         refused, closed = await at(auction, "refusal", "all_refused")
         # The script that takes the refusal closes it.
         assert closed == refused

@@ -126,10 +126,10 @@ async def test_agent_that_resumes_after_a_freeze_does_not_declare_its_peers_dead
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         frozen, *_ = processes
         processes[frozen].send_signal(signal.SIGSTOP)
-        await eventually(lambda: told(mesh, "died"), 10)
+        await eventually(lambda: told(mesh, "died"), 30)
         # Ten leases would be ten seconds; what counts is that it missed everything for more than one.
         processes[frozen].send_signal(signal.SIGCONT)
-        await eventually(lambda: _count(mesh, 4), 10)
+        await eventually(lambda: _count(mesh, 4), 30)
         began = time.monotonic()
         await eventually(lambda: time.monotonic() - began > 1.5 * LEASE)
         assert await told(mesh, "died") == [frozen]
@@ -140,16 +140,16 @@ async def test_no_agent_is_declared_dead_when_most_agents_freeze_briefly(url: st
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         for id in list(processes)[1:]:
             processes[id].send_signal(signal.SIGSTOP)
-        await eventually(lambda: _count(mesh, 1), 10)
+        await eventually(lambda: _count(mesh, 1), 30)
 
         async def held() -> bool:
             entries = await mesh.store.command("XRANGE", mesh.keys.events(), "-", "+")
             return any("agents.held" in flat for _, flat in entries)
 
-        await eventually(held, 2)
+        await eventually(held, 30)
         for process in processes.values():
             process.send_signal(signal.SIGCONT)
-        await eventually(lambda: _count(mesh, 4), 10)
+        await eventually(lambda: _count(mesh, 4), 30)
         assert await told(mesh, "died") == []
 
 

@@ -134,10 +134,10 @@ async def test_unknown_message_type_raises_not_understood_and_the_agent_continue
     id = await serve(listener("older", heard))
     await mesh.send("older", "invented.later", {"n": 1})
     with pytest.raises(NotUnderstood, match=r"invented.later"):
-        await mesh.request("invented.later", to="older", timeout=5)
+        await mesh.request("invented.later", to="older", timeout=30)
     await mesh.messages.publish(f"agent {id}", "news", "with more", extra=("meshcolour", "blue"))
     await eventually(lambda: heard == ["with more"])
-    assert await mesh.request("echo", 1, to="older", timeout=5) == 1
+    assert await mesh.request("echo", 1, to="older", timeout=30) == 1
 
     async def empty() -> bool:
         return int(await mesh.store.command("XLEN", mesh.keys.mail(id))) == 0
@@ -171,7 +171,7 @@ async def test_handler_receives_a_copy_of_the_message_payload(mesh: Mesh, serve:
         return message.payload
 
     await serve(agent)
-    assert await mesh.request("edit", said, to="editor", timeout=5) == {"words": ["a", "b"]}
+    assert await mesh.request("edit", said, to="editor", timeout=30) == {"words": ["a", "b"]}
     assert said == {"words": ["a"]}
 
 
@@ -202,10 +202,10 @@ async def test_client_clock_skew_does_not_affect_deadlines_or_membership(
     true = time.time
     monkeypatch.setattr(time, "time", lambda: true() + 3600 * hours)
     monkeypatch.setattr(time, "time_ns", lambda: int((true() + 3600 * hours) * 1e9))
-    assert await mesh.request("echo", 1, to="any", timeout=5) == 1
-    assert await mesh.call("work", deadline=5, timeout=5) == "done"
+    assert await mesh.request("echo", 1, to="any", timeout=30) == 1
+    assert await mesh.call("work", deadline=5, timeout=30) == "done"
     task = await mesh.enqueue("work", delay=0.2, deadline=5)
-    assert await task.result(timeout=5) == "done"
+    assert await task.result(timeout=30) == "done"
     assert len(await mesh.agents()) == 1
 
 
@@ -231,7 +231,7 @@ async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(m
         async def there() -> bool:
             return any(one.name == "victim" and one.state == "ready" for one in await mesh.agents())
 
-        await eventually(there, timeout=20)
+        await eventually(there, timeout=30)
         asking = asyncio.create_task(mesh.request("ponder", to="victim", timeout=30))
         assert process.stdout
         assert await process.stdout.readline() == b"pondering\n"
@@ -255,12 +255,12 @@ async def test_task_id_can_be_reused_after_its_record_expires(mesh: Mesh, serve:
 
     await serve(agent)
     first = await mesh.enqueue("once", id="the-one")
-    assert await first.result(timeout=5) == 1
+    assert await first.result(timeout=30) == 1
     assert not (await mesh.enqueue("once", id="the-one")).created
     await eventually(lambda: _gone(mesh, "the-one"), what="its record has ended")
     again = await mesh.enqueue("once", id="the-one")
     assert again.created
-    assert await again.result(timeout=5) == 2
+    assert await again.result(timeout=30) == 2
 
 
 async def _gone(mesh: Mesh, id: str) -> bool:

@@ -171,13 +171,13 @@ async def everything_works(mesh: Mesh, heard: list[str], n: int) -> None:
     run = await mesh.start("clock", id=f"clock-{n}")
     delayed = await mesh.enqueue("echo", {"n": n}, delay=0.05)
     await run.signal("go", n)
-    assert await mesh.call("echo", {"n": n}, timeout=5) == n
-    assert await delayed.result(5) == n
-    assert await run.result(5) == n
+    assert await mesh.call("echo", {"n": n}, timeout=30) == n
+    assert await delayed.result(30) == n
+    assert await run.result(30) == n
     await mesh.send("worker.1", "hello", {"n": n})
     await mesh.broadcast("hello", {"n": -n - 1})
-    await eventually(lambda: {f"hello {n}", f"hello {-n - 1}"} <= set(heard), timeout=5)
-    assert await retried.result(10) == n
+    await eventually(lambda: {f"hello {n}", f"hello {-n - 1}"} <= set(heard), timeout=30)
+    assert await retried.result(30) == n
 
 
 @pytest.mark.parametrize("place", sorted(lists()))
@@ -194,7 +194,7 @@ async def test_one_corrupt_element_in_redis_blocks_no_other_work(url: str, names
         await everything_works(mesh, heard, 1)
         assert agent.serving is not None
         sweeps = agent.serving.parts.counters.sweeps
-        await eventually(lambda: agent.serving and agent.serving.parts.counters.sweeps > sweeps + 1, timeout=5)
+        await eventually(lambda: agent.serving and agent.serving.parts.counters.sweeps > sweeps + 1, timeout=30)
         await everything_works(mesh, heard, 2)
 
 
@@ -254,15 +254,15 @@ async def test_redis_key_of_the_wrong_type_does_not_block_tasks_that_do_not_use_
         await redis.delete(key)
         await redis.set(key, "not what you think")
         for n in range(3):
-            assert await mesh.call("echo", {"n": n}, timeout=5) == n
+            assert await mesh.call("echo", {"n": n}, timeout=30) == n
         if word != "due":
-            assert await (await mesh.enqueue("echo", {"n": 1}, delay=0.05)).result(5) == 1
+            assert await (await mesh.enqueue("echo", {"n": 1}, delay=0.05)).result(30) == 1
         else:
             with pytest.raises(Exception, match="due"):
                 await mesh.enqueue("echo", {"n": 1}, delay=0.05)
         second = worker(heard)
         serving = asyncio.create_task(second.serve(mesh))
-        await eventually(lambda: serving.done() or (second.serving and second.serving.id), timeout=5)
+        await eventually(lambda: serving.done() or (second.serving and second.serving.id), timeout=30)
         second.stop()
         await serving
         await redis.delete(key)

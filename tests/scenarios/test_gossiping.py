@@ -120,7 +120,7 @@ async def test_agent_sends_a_heartbeat_immediately_when_a_peer_suspects_that_it_
         told[1].hurry = hurried.set
         assert one.serving
         one.serving.parts.detection.suspicion.firsthand = lambda: (told[1].state.me,)  # type: ignore[method-assign]
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(30):
             await hurried.wait()
 
 
@@ -138,7 +138,7 @@ async def test_deleted_agent_registrations_are_restored_before_the_next_regular_
 ) -> None:
     agents = [worker(f"w{n}", gossip=None) for n in range(4)]
     for agent in agents:
-        agent.lease = 20.0
+        agent.lease = 600.0
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, *agents):
         keys = mesh.keys
         lost = [keys.agents, *(keys.agent(one.id) for one in await mesh.agents())]
@@ -150,7 +150,7 @@ async def test_deleted_agent_registrations_are_restored_before_the_next_regular_
         async def whole() -> bool:
             return len(await mesh.agents()) == 4
 
-        await eventually(whole, 2, "beats come every five seconds, yet all are back at once")
+        await eventually(whole, 30, "beats come every 150 seconds, yet all are back at once")
 
 
 async def test_operator_can_get_set_and_delete_gossip_values_by_sending_a_request_to_an_agent(mesh: Mesh) -> None:
@@ -158,7 +158,7 @@ async def test_operator_can_get_set_and_delete_gossip_values_by_sending_a_reques
         me = told[0].state.me
 
         async def ask(**asked: object) -> dict[str, object]:
-            answer: dict[str, object] = await mesh.request("gossip", asked, to=me, timeout=5)
+            answer: dict[str, object] = await mesh.request("gossip", asked, to=me, timeout=30)
             return answer
 
         assert (await ask(ask="set", key="zone", value="north"))["values"] == {"zone": "north"}

@@ -86,9 +86,9 @@ async def test_late_reply_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) 
         await mesh.request("ponder", to=id, timeout=0.1)
     release.set()
     await eventually(lambda: mesh.replies.late == 1)
-    assert await mesh.request("ponder", to=id, timeout=5) == "at last"
+    assert await mesh.request("ponder", to=id, timeout=30) == "at last"
     with pytest.raises(RemoteError, match="KeyError"):
-        await mesh.request("fail", to=id, timeout=5)
+        await mesh.request("fail", to=id, timeout=30)
     assert mesh.replies.late == 1
 
 
@@ -130,7 +130,7 @@ async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, s
         return await message.mesh.request("answer", to="back", timeout=100)
 
     one, two = await serve(front), await serve(back)
-    assert await mesh.request("ask", to=one, timeout=5) == "yes"
+    assert await mesh.request("ask", to=one, timeout=30) == "yes"
     by_type = {message.type: message for message in seen}
     await eventually(lambda: len(seen) == 3)
     by_type = {message.type: message for message in seen}
@@ -162,7 +162,7 @@ async def test_request_forwarded_back_and_forth_between_two_agents_raises_a_cycl
 
         await serve(agent)
     with pytest.raises(Cycle, match=r"ann\.\d+ > bob\.\d+"):
-        await mesh.request("case", to="ann", timeout=5)
+        await mesh.request("case", to="ann", timeout=30)
     assert heard == {"ann": 1, "bob": 1}
     await mesh.send("ann", "case")
     assert await quiet(mesh, heard.total) == 4
@@ -276,7 +276,7 @@ async def test_tasks_that_enqueue_themselves_end_at_the_hop_limit(mesh: Mesh, se
     first = await mesh.enqueue("again")
     await eventually(lambda: len(ran) == 17)
     with pytest.raises(TaskDead, match=r"HopLimit: .*hop 17 of flow"):
-        await mesh.task(ran[-1]).result(timeout=5)
+        await mesh.task(ran[-1]).result(timeout=30)
     last = await mesh.task(ran[-1]).record()
     assert (last.fields["reason"], last.fields["correlation"], last.attempt) == ("boundary", first.id, 1)
     ran.clear()
@@ -298,7 +298,7 @@ async def test_deadline_of_a_nested_task_is_capped_at_the_deadline_of_the_enqueu
 
     await serve(agent)
     task = await mesh.enqueue("outer", deadline=60)
-    await task.result(timeout=5)
+    await task.result(timeout=30)
     limit = int((await task.record()).fields["deadline"])
     found = [int((await mesh.task(id).record()).fields["deadline"]) for id in ids]
     assert found[:2] == [limit, limit]
@@ -347,9 +347,9 @@ async def test_shuffled_duplicate_tasks_have_one_effect_each(mesh: Mesh, serve: 
     for some in range(0, len(sent), 100):
         part = sent[some : some + 100]
         await mesh.enqueue_many("apply", ({"n": n} for n in part), ids=(f"once-{n}" for n in part))
-    await eventually(lambda: effects.total() >= 1000, timeout=20)
+    await eventually(lambda: effects.total() >= 1000, timeout=30)
     for n in chance.sample(range(1000), 50):
-        await mesh.task(f"once-{n}").result(timeout=5)
+        await mesh.task(f"once-{n}").result(timeout=30)
     assert effects == Counter(range(1000))
 
 

@@ -36,13 +36,13 @@ async def test_tasks_messages_runs_votes_and_auctions_started_by_one_task_form_o
         await ctx.mesh.broadcast("note")
         await ctx.mesh.publish("news", 1)
         decision = await ctx.mesh.vote("now?", ["yes", "no"], deadline=5)
-        collected = await ctx.mesh.collect("opinion", timeout=5)
-        sold = await (await ctx.mesh.auction("work", window=2)).result(timeout=10)
+        collected = await ctx.mesh.collect("opinion", timeout=30)
+        sold = await (await ctx.mesh.auction("work", window=2)).result(timeout=30)
         return [
             decision.winner,
             len(collected.responses),
             sold,
-            await (await ctx.mesh.start("tell")).result(timeout=10),
+            await (await ctx.mesh.start("tell")).result(timeout=30),
         ]
 
     @agent.capability("work")

@@ -53,7 +53,7 @@ async def member(mesh: Mesh) -> AsyncIterator[Member]:
         one = await asyncio.create_subprocess_exec(sys.executable, "-c", text, stdout=asyncio.subprocess.PIPE)
         begun.append(one)
         assert one.stdout
-        assert await asyncio.wait_for(one.stdout.readline(), 20) == b"begun\n"
+        assert await asyncio.wait_for(one.stdout.readline(), 30) == b"begun\n"
         return one
 
     yield begin
@@ -72,20 +72,20 @@ async def test_message_of_a_killed_group_member_is_handled_by_another_member(mes
     victim = await member(ponders=True)
     sent = [await mesh.publish("news", n) for n in range(20)]
     assert victim.stdout
-    begun = (await asyncio.wait_for(victim.stdout.readline(), 10)).decode().strip()
+    begun = (await asyncio.wait_for(victim.stdout.readline(), 30)).decode().strip()
     await member()
 
     async def all_others() -> bool:
         return set(await handled(mesh)) == set(sent) - {begun}
 
-    await eventually(all_others, timeout=10)
+    await eventually(all_others, timeout=30)
     victim.send_signal(signal.SIGKILL)
     await victim.wait()
 
     async def everything() -> bool:
         return set(await handled(mesh)) == set(sent)
 
-    await eventually(everything, timeout=10)
+    await eventually(everything, timeout=30)
     assert Counter(await handled(mesh)) == Counter(sent), "only what the victim had begun was given out again"
     group = await mesh.store.command("XPENDING", mesh.keys.topic("news"), "desk")
     assert int(group[0]) <= 1

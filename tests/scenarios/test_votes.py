@@ -182,7 +182,7 @@ async def test_vote_closes_although_its_opener_is_killed(mesh: Mesh, start: Star
     async def closed() -> bool:
         return await mesh.store.command("HGET", mesh.keys.vote("v"), "state") != "open"
 
-    await eventually(closed, timeout=5)
+    await eventually(closed, timeout=30)
     decision = await one_outcome(mesh, "v")
     assert decision.closed_by in ids, "an agent closed it"
     assert (decision.outcome, decision.winner) == (("decided", "a") if then == "they vote" else ("no_quorum", None))
@@ -199,7 +199,7 @@ async def test_run_opens_only_one_vote_although_its_agent_is_killed(mesh: Mesh, 
     executor = (await handle.head()).fields["agent"]
     processes[executor].kill()
     await mesh.broadcast("go")
-    outcome, winner, id = await handle.result(20)
+    outcome, winner, id = await handle.result(30)
     assert (outcome, winner) == ("decided", "a")
     assert [record["what"] for record in await handle.history()].count("vote") == 1
     assert (await one_outcome(mesh, id)).voters == 3

@@ -86,7 +86,7 @@ async def test_scheduled_task_starts_after_a_short_delay_if_the_agent_that_claim
         async with working(mesh, press):
             assert (await schedule.record()).fired == 0
             await clock.advance(seconds=3)
-            assert await mesh.task(f"hourly~{first:%Y%m%dT%H%M%SZ}").result(5) == "A"
+            assert await mesh.task(f"hourly~{first:%Y%m%dT%H%M%SZ}").result(30) == "A"
         assert (await schedule.record()).fired == 1
 
 

@@ -103,7 +103,7 @@ async def test_a_rollback_removes_a_limit_that_the_canary_added(mesh: Mesh) -> N
     async with deployed(mesh, release(1)):
         async with deployed(mesh, release(1, rate=(1, 3600))):
             tasks = await mesh.enqueue_many("charge", [{}] * 3)
-        await asyncio.gather(*(task.result(timeout=20) for task in tasks))
+        await asyncio.gather(*(task.result(timeout=30) for task in tasks))
 
 
 @pytest.mark.full

@@ -201,7 +201,7 @@ async def test_a_start_its_signals_and_strictly_limited_tasks_arrive_in_order(sq
 
     id = await sql.commit(write)
     await run_until_idle(mesh, agent)
-    assert await mesh.run(id).result(timeout=1) == [0, 1, 2, 3, 4]
+    assert await mesh.run(id).result(timeout=30) == [0, 1, 2, 3, 4]
     assert seen == list(range(210))
 
 

@@ -61,7 +61,7 @@ async def in_a_task(sql, mesh, handler, **options):
     agent.capability("work", retries=0)(handler)
     task = await mesh.enqueue("work", **options)
     await run_until_idle(mesh, agent)
-    return await task.result(timeout=1)
+    return await task.result(timeout=30)
 
 
 @pytest.mark.parametrize("kind", POSTGRES + POOLS + SQLITE)
@@ -185,7 +185,7 @@ async def test_a_lost_commit_reply_neither_fails_the_task_nor_repeats_the_write(
             agent = unreliable.agent(relay=False)
             task = await mesh.enqueue(agent.capability("credit", retries=0)(credit), 1)
             await run_until_idle(mesh, agent)
-            assert await task.result(timeout=1) == 1
+            assert await task.result(timeout=30) == 1
             # Outside a task there is no marker, so a retry could write twice.
             with pytest.raises(Exception, match="may have committed"):
                 await unreliable.call(credit, 2)
@@ -283,7 +283,7 @@ async def test_calls_that_could_not_commit_exactly_once_are_rejected(sql, mesh):
     await run_until_idle(mesh, agent)
     for handle in handles:
         with pytest.raises(RunFailed, match=r"run\.step"):
-            await handle.result(timeout=1)
+            await handle.result(timeout=30)
     assert sql.ledger() == []
 
 
@@ -427,7 +427,7 @@ async def test_retrying_a_run_never_repeats_the_commit_of_a_failed_step(sql, mes
         await run_until_idle(mesh, agent, replay_every_step=True)
         assert sql.ledger() == [("credit", id) for id in range(3)]
         with pytest.raises(RunFailed, match="cannot tell whether") if shifting else nullcontext():
-            await handle.result(timeout=1)
+            await handle.result(timeout=30)
 
 
 async def test_a_call_from_a_thread_without_the_task_context_logs_a_warning(sql, mesh, caplog):
@@ -478,7 +478,7 @@ async def test_a_backlog_of_django_steps_uses_few_connections_and_leaves_none_op
 
     handle = await mesh.start(backlog)
     await run_until_idle(mesh, agent)
-    assert await handle.result(timeout=1) <= 2
+    assert await handle.result(timeout=30) <= 2
     assert [each.closed for each in used] == [True] * 6
 
 

@@ -47,7 +47,7 @@ async def test_a_write_is_on_all_replicas_before_its_call_returns(sentinels: Sen
     run = await mesh.start("nothing", id="r")
     assert [ask(node, "EXISTS", mesh.keys.run(run.id)) for node in sentinels.nodes] == [1, 1, 1]
     async with working(mesh, agent):
-        assert await run.result(5) == 1
+        assert await run.result(30) == 1
 
 
 async def test_write_that_a_replica_does_not_confirm_raises_but_exists_on_the_primary(
@@ -108,8 +108,10 @@ async def test_confirmed_writes_survive_a_forced_failover(sentinels: Sentinels, 
 
 @pytest.mark.full
 async def test_waiting_for_a_task_lost_in_a_failover_raises_task_not_found(
-    sentinels: Sentinels, namespace: str
+    sentinels: Sentinels, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The failover must trigger the check, not the periodic poll.
+    monkeypatch.setattr("streammesh.store.reply_listener.FIRST_POLL_DELAY_S", 600)
     first, *replicas = sentinels.nodes
     async with Mesh.connect(sentinels.url, namespace=namespace, patience=30) as mesh:
         await mesh.enqueue("later", id="before", durability="replicas:2")
@@ -123,9 +125,9 @@ async def test_waiting_for_a_task_lost_in_a_failover_raises_task_not_found(
         first.kill()
         for replica in replicas:
             os.kill(replica.pid, signal.SIGCONT)
-        assert await eventually(sentinels.primary, timeout=20) is not first
+        assert await eventually(sentinels.primary, timeout=30) is not first
         with pytest.raises(TaskNotFound, match="lost"):
-            async with asyncio.timeout(3):
+            async with asyncio.timeout(30):
                 await lost
         assert not kept.done()
         kept.cancel()

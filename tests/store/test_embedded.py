@@ -49,7 +49,7 @@ def test_killed_client_does_not_keep_the_server_running(tmp_path: Path) -> None:
     one = Embedded(tmp_path)
     one.start()
     other.kill()
-    other.wait(10)
+    other.wait(30)
     other.stdout.close()
     assert one.release() is True
 
@@ -198,7 +198,7 @@ def test_directory_or_server_of_another_user_raises_config_error(tmp_path: Path)
             with pytest.raises(ConfigError, match="belongs to another user"):
                 ours.start()
         finally:
-            stranger.communicate(timeout=10)
+            stranger.communicate(timeout=30)
 
 
 @pytest.mark.anyio

@@ -220,7 +220,7 @@ async def test_tasks_of_a_killed_agent_are_taken_over_despite_clock_skew_between
                 return "heir"
 
             async with testing.working(mesh, agent):
-                assert await mesh.results(tasks, timeout=10) == ["heir"] * len(tasks)
+                assert await mesh.results(tasks, timeout=30) == ["heir"] * len(tasks)
 
 
 @pytest.mark.full
@@ -291,5 +291,5 @@ async def test_failover_works_when_a_sentinel_dies_with_the_primary(sentinels: S
         sentinels.kill_sentinels(1)
         killed(old)
         await steady
-        assert await eventually(lambda: sentinels.primary(1), timeout=20) is not old
+        assert await eventually(lambda: sentinels.primary(1), timeout=30) is not old
         assert await work.judged() == (0, 0)

@@ -135,7 +135,7 @@ async def test_agent_works_without_permission_for_diagnostic_and_admin_commands(
     async with Mesh.connect(url, namespace=namespace) as mesh:
         task = await mesh.enqueue("sound")
         await worker().serve(mesh, burst=True)
-        assert await task.result(5) == 1
+        assert await task.result(30) == 1
 
 
 @pytest.mark.everywhere
@@ -144,7 +144,7 @@ async def test_agent_works_with_only_the_redis_permissions_listed_as_required(us
     async with Mesh.connect(url, namespace=namespace) as mesh:
         task = await mesh.enqueue("sound")
         await worker().serve(mesh, burst=True)
-        assert await task.result(5) == 1
+        assert await task.result(30) == 1
 
 
 async def test_forbidden_key_pattern_is_named_in_the_error(users: Users, namespace: str) -> None:

@@ -113,13 +113,13 @@ async def test_second_mesh_can_neither_read_nor_change_the_runs_archived_by_the_
     before = files(tmp_path / "storage")
 
     with pytest.raises(StorageUnavailable, match="belongs to another mesh"):
-        await staging.run("order-7").result(5)
+        await staging.run("order-7").result(30)
     async with working(staging, shop()):
         await (await staging.start("invoice", customer="a test account", id="order-7")).result(30)
         await eventually(lambda: staging.store.command("HGET", staging.keys.storage, "errors"))
     await assert_unavailable(staging, "belongs to another mesh")
     assert files(tmp_path / "storage") == before
-    assert await production.run("order-7").result(5) == "invoice for a customer"
+    assert await production.run("order-7").result(30) == "invoice for a customer"
 
 
 async def test_agent_with_the_wrong_storage_url_leaves_large_payloads_to_other_agents(connect, url, tmp_path):
@@ -379,7 +379,7 @@ async def test_new_mesh_can_archive_runs_after_a_typo_in_the_storage_url_is_corr
     await shop().serve(typo, burst=True)
     await shop().serve(mesh := await connect(url), burst=True)
     await eventually(lambda: archived(mesh, "order-7"))
-    assert await mesh.run("order-7").result(5) == "invoice for a customer"
+    assert await mesh.run("order-7").result(30) == "invoice for a customer"
 
 
 async def test_storage_stays_readable_after_a_crash_while_taking_ownership_of_it(connect, url, monkeypatch):

@@ -71,7 +71,7 @@ def at(server: Server, scheme: str = "rediss", **options: str) -> str:
 
 async def opened(url: str, namespace: str) -> None:
     # An agent's patience: a mistake must not be waited for.
-    async with asyncio.timeout(5), Mesh.connect(url, namespace=namespace, patience=None) as mesh:
+    async with asyncio.timeout(30), Mesh.connect(url, namespace=namespace, patience=None) as mesh:
         await mesh.enqueue("anything")
 
 

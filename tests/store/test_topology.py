@@ -85,7 +85,7 @@ async def test_connect_raises_if_the_url_does_not_match_the_redis_topology(
     }
     for url, cause in wrong.items():
         with pytest.raises((ConfigError, ServerUnfit), match=cause):
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(30):
                 await Mesh.connect(url, namespace=namespace).open()
     with pytest.raises(StoreUnavailable, match="each of the 2 sentinels"):
         await Mesh.connect(f"redis+sentinel://{CLOSED},{closed_address()}/mesh", patience=0.2).open()

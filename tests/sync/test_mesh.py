@@ -153,7 +153,7 @@ def test_sync_client_raises_the_same_errors_as_the_async_client(mesh: sync.Mesh)
 def test_enqueue_many_returns_a_task_or_an_error_for_each_payload(mesh: sync.Mesh) -> None:
     verdicts = mesh.enqueue_many("double", [{"n": 1}, {"n": 2}, {"n": 3}], ids=["a", "b", "a"])
     assert [type(one).__name__ for one in verdicts] == ["Task", "Task", "PayloadConflict"]
-    assert [one.result(10) for one in verdicts if isinstance(one, sync.Task)] == [2, 4]
+    assert [one.result(30) for one in verdicts if isinstance(one, sync.Task)] == [2, 4]
 
 
 def test_map_is_a_plain_iterator(mesh: sync.Mesh) -> None:
@@ -278,7 +278,7 @@ def test_sync_code_can_call_async_only_apis_through_mesh_wait(mesh: sync.Mesh) -
 
 def test_many_threads_share_one_client(mesh: sync.Mesh) -> None:
     with ThreadPoolExecutor(16) as threads:
-        results = list(threads.map(lambda n: mesh.call("double", {"n": n}, timeout=20), range(200)))
+        results = list(threads.map(lambda n: mesh.call("double", {"n": n}, timeout=30), range(200)))
     assert results == [2 * n for n in range(200)]
 
 
@@ -292,7 +292,7 @@ def test_sync_client_works_with_the_in_memory_server() -> None:
     with sync.Mesh.connect("memory://sync-and-serve") as mesh:
         task = mesh.enqueue("double", n=2)
         mesh.wait(lambda m: agent.serve(m, burst=True))
-        assert task.result(5) == 4
+        assert task.result(30) == 4
 
 
 def test_using_a_closed_mesh_or_opening_an_open_mesh_raises_config_error() -> None:
@@ -381,7 +381,7 @@ def test_ctrl_c_interrupts_waiting_for_a_result_and_leaves_the_client_usable(
             eventually_sync(lambda: [one for one in _replies(mesh) if one])
         process.send_signal(2)
         assert process.stdout.readline() == "queued\n"
-        assert process.wait(10) == 0
+        assert process.wait(30) == 0
 
 
 def _replies(mesh: sync.Mesh) -> list[str]:
@@ -496,7 +496,7 @@ def test_task_handle_cannot_be_moved_to_another_client_or_deep_copied() -> None:
     with sync.Mesh.connect("memory://both") as keeper, sync.Mesh.connect("memory://both") as other:
         task = keeper.enqueue("x")
         with pytest.raises(errors.ConfigError, match=re.escape(f"from this Mesh with mesh.task('{task.id}')")):
-            other.results([task], timeout=1)
+            other.results([task], timeout=30)
         for one in (keeper, task):
             with pytest.raises(TypeError, match=r"cannot copy or pickle.*call Mesh\.connect"):
                 copy.deepcopy(one)

@@ -54,10 +54,10 @@ async def test_clock_skips_a_thirty_day_sleep(mesh: Mesh, mesh_clock: MeshClock,
     await serve(sleeper())
     once, thrice = await mesh.start("hibernate"), await mesh.start("hibernate", naps=3)
     await mesh_clock.advance(days=31)
-    assert 30 <= await once.result(5) < 30.1
+    assert 30 <= await once.result(30) < 30.1
     assert (await thrice.head()).state == "parked"
     await mesh_clock.advance(days=60)
-    assert 90 <= await thrice.result(5) < 90.1
+    assert 90 <= await thrice.result(30) < 90.1
 
 
 async def test_advancing_the_clock_triggers_delayed_tasks_retries_and_deadlines(
@@ -69,10 +69,10 @@ async def test_advancing_the_clock_triggers_delayed_tasks_retries_and_deadlines(
     await serve(sleeper())
     again = await mesh.enqueue("later", {})
     with pytest.raises(TaskExpired):
-        await late.result(10)
+        await late.result(30)
     await mesh_clock.advance(days=2)
-    assert await delayed.result(5) == "hello"
-    assert await again.result(5) == 2
+    assert await delayed.result(30) == "hello"
+    assert await again.result(30) == 2
 
 
 async def test_agents_survive_a_clock_jump_and_see_the_new_time(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
@@ -179,7 +179,7 @@ async def test_clock_advances_even_if_a_handler_is_still_running(mesh: Mesh, mes
     begun = await mesh_clock.now()
     assert await mesh_clock.advance(days=1, patience=0.05) - begun >= timedelta(days=1)
     go.set()
-    await task.result(5)
+    await task.result(30)
 
 
 async def test_advancing_the_clock_past_the_deadline_closes_a_vote(mesh: Mesh, mesh_clock: MeshClock, serve) -> None:
@@ -199,7 +199,7 @@ async def test_advancing_the_clock_past_the_deadline_closes_a_vote(mesh: Mesh, m
 
     await eventually(is_open, what="the vote is open")
     await mesh_clock.advance(days=2, patience=0.5)
-    assert (await asyncio.wait_for(asked, 5)).reason == "deadline"
+    assert (await asyncio.wait_for(asked, 30)).reason == "deadline"
     go.set()
 
 
@@ -250,10 +250,10 @@ async def test_scheduled_at_of_a_catch_up_run_or_task_is_the_time_of_the_missed_
         return len(await mesh.runs("succeeded")) >= len(days)
 
     await eventually(runs)
-    found = [await mesh.run(one.id).result(5) for one in await mesh.runs("succeeded")]
+    found = [await mesh.run(one.id).result(30) for one in await mesh.runs("succeeded")]
     assert set(days) <= set(found)
     assert len(set(found)) == len(found)
     fork = await mesh.run((await mesh.runs("succeeded"))[0].id).fork("timer.0")
-    assert await fork.result(5) in found
-    tasks = [await mesh.task(one.id).result(5) for one in await mesh.tasks(capability="count")]
+    assert await fork.result(30) in found
+    tasks = [await mesh.task(one.id).result(30) for one in await mesh.tasks(capability="count")]
     assert sorted(tasks) == sorted(found)

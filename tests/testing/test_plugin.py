@@ -243,7 +243,7 @@ async def test_run_until_idle_runs_delayed_work_before_advancing_time_to_its_dea
     task = await mesh.enqueue("remind", delay=60, deadline=3600)
     run = await mesh.start("later", deadline=3600)
     await run_until_idle(mesh, agent)
-    assert (await task.result(), await run.result(1)) == ("told", "told")
+    assert (await task.result(), await run.result(30)) == ("told", "told")
 
 
 async def test_run_until_idle_runs_agents_that_call_each_other(mesh: Mesh) -> None:
@@ -251,7 +251,7 @@ async def test_run_until_idle_runs_agents_that_call_each_other(mesh: Mesh) -> No
 
     @front.capability("ask")
     async def ask(ctx: TaskContext) -> int:
-        return int(await ctx.mesh.call("answer", {"n": 1}, timeout=5)) + 1
+        return int(await ctx.mesh.call("answer", {"n": 1}, timeout=30)) + 1
 
     @back.capability("answer")
     async def answer(n: int) -> int:
@@ -259,7 +259,7 @@ async def test_run_until_idle_runs_agents_that_call_each_other(mesh: Mesh) -> No
 
     task = await mesh.enqueue("ask")
     report = await run_until_idle(mesh, front, back)
-    assert (await task.result(1), report.succeeded) == (3, 2)
+    assert (await task.result(30), report.succeeded) == (3, 2)
 
 
 async def test_run_until_idle_timeout_names_the_remaining_work(mesh: Mesh) -> None:

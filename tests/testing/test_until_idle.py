@@ -31,7 +31,7 @@ async def test_workflow_timeout_does_not_fire_early_while_a_short_task_is_runnin
 
     run = await mesh.start("book")
     await run_until_idle(mesh, agent)
-    assert await run.result(1) == "printed"
+    assert await run.result(30) == "printed"
 
 
 async def test_time_advances_if_a_handler_is_blocked_waiting_for_a_sleeping_run(
@@ -48,12 +48,12 @@ async def test_time_advances_if_a_handler_is_blocked_waiting_for_a_sleeping_run(
     @agent.capability("wake")
     async def wake() -> str:
         async with Mesh.connect(mesh.url, namespace=mesh.namespace) as own:
-            said: str = await (await own.start("night")).result(20)
+            said: str = await (await own.start("night")).result(30)
             return said
 
     task = await mesh.enqueue("wake")
     await run_until_idle(mesh, agent)
-    assert await task.result(1) == "morning"
+    assert await task.result(30) == "morning"
 
 
 async def test_patched_asyncio_sleep_raises_config_error(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.sharded
 
 def voter(choice: Any, name: str = "voter", *, topic: str = "default", heard: list[Ballot] | None = None) -> Agent:
     """An agent whose vote is settled before it is asked."""
-    agent = Agent(name, lease=1.0)
+    agent = Agent(name)
 
     @agent.votes(topic)
     async def vote(ballot: Ballot) -> Any:
@@ -71,7 +71,7 @@ async def test_vote_ends_early_once_the_outcome_is_certain(mesh: Mesh, serve: Se
         await never.wait()
 
     ids = await serve_all(serve, {"ann": "tea", "bob": "tea"})
-    sleeper = Agent("sleeper", lease=1.0, grace=0.05)
+    sleeper = Agent("sleeper", grace=0.05)
     sleeper.votes()(silent)
     ids["sleeper"] = await serve(sleeper)
     async with asyncio.timeout(10):
@@ -253,7 +253,7 @@ async def test_ballots_can_be_cast_manually_and_the_vote_cancelled(mesh: Mesh, s
 async def test_vote_does_not_wait_for_departed_or_dead_voters(mesh: Mesh, serve: Serve) -> None:
     await serve_all(serve, {"ann": "a", "bob": "b"})
     asked = asyncio.Event()
-    sleeper = Agent("sleeper", lease=1.0, grace=0.05)
+    sleeper = Agent("sleeper", grace=0.05)
 
     @sleeper.votes()
     async def silent(_: Ballot) -> None:
@@ -300,7 +300,7 @@ async def test_votes_work_from_the_sync_client(mesh: Mesh, serve: Serve) -> None
 
 async def test_workflow_can_hold_a_vote(mesh: Mesh, serve: Serve) -> None:
     ids = await serve_all(serve, {"ann": "a", "bob": "a", "eve": "b"})
-    flow = Agent("flow", lease=1.0)
+    flow = Agent("flow")
 
     @flow.workflow("choose")
     async def choose(run: Run) -> Any:
@@ -318,7 +318,7 @@ async def test_workflow_can_hold_a_vote(mesh: Mesh, serve: Serve) -> None:
 
 async def test_a_vote_is_cancelled_with_its_run(mesh: Mesh, serve: Serve) -> None:
     never = asyncio.Event()
-    sleeper = Agent("sleeper", lease=1.0, grace=0.05)
+    sleeper = Agent("sleeper", grace=0.05)
 
     @sleeper.votes()
     async def silent(_: Ballot) -> None:
@@ -344,7 +344,7 @@ async def test_a_vote_is_cancelled_with_its_run(mesh: Mesh, serve: Serve) -> Non
 
 
 def answering(name: str, answer: Any) -> Agent:
-    agent = Agent(name, lease=1.0, grace=0.05)
+    agent = Agent(name, grace=0.05)
 
     @agent.on("idea")
     async def idea(message: Message) -> Any:

@@ -23,27 +23,27 @@ def folder(tmp_path: Path) -> Path:
 
 
 async def digest(mesh: Mesh, folder: Path) -> tuple[str, list[str]]:
-    listing = await mesh.call("list-documents", {"folder": str(folder)}, timeout=20)
+    listing = await mesh.call("list-documents", {"folder": str(folder)}, timeout=30)
     read = [await mesh.enqueue("read-document", {"path": p, "folder": listing["folder"]}) for p in listing["documents"]]
     documents, refused = [], []
     for task in read:
         try:
-            documents.append(await task.result(timeout=20))
+            documents.append(await task.result(timeout=30))
         except errors.MeshError as error:
             refused.append(str(error))
-    counts = [(await mesh.call("count-terms", {"text": d["text"]}, timeout=20))["counts"] for d in documents]
+    counts = [(await mesh.call("count-terms", {"text": d["text"]}, timeout=30))["counts"] for d in documents]
     frequencies = keywords.document_frequencies(counts)
     entries: list[dict[str, Any]] = []
     for document, count in zip(documents, counts, strict=True):
         known = {term: frequencies[term] for term in count}
         ranking = {"counts": count, "frequencies": known, "documents": len(documents)}
         summary = {"text": document["text"], "title": document["title"], "sentences": 2}
-        ranked = await mesh.call("rank-keywords", ranking, timeout=20)
-        chosen = (await mesh.call("summarize", summary, timeout=20))["sentences"]
-        scores = await mesh.call("criticize", {"summary": chosen, "text": document["text"]}, timeout=20)
+        ranked = await mesh.call("rank-keywords", ranking, timeout=30)
+        chosen = (await mesh.call("summarize", summary, timeout=30))["sentences"]
+        scores = await mesh.call("criticize", {"summary": chosen, "text": document["text"]}, timeout=30)
         assert 0.0 < scores["overall"] <= 1.0
         entries.append({**document, "text": "", "summary": chosen, "keywords": ranked["keywords"]})
-    written = await mesh.call("assemble-digest", {"documents": entries, "title": "Notes"}, timeout=20)
+    written = await mesh.call("assemble-digest", {"documents": entries, "title": "Notes"}, timeout=30)
     return written["markdown"], refused
 
 
