@@ -58,6 +58,7 @@ CONSTRUCTED = {
     "Agent",
     "Bid",
     "Caller",
+    "Database",
     "Debounce",
     "Defer",
     "Gateway",

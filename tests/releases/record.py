@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import gzip
 import json
+import sqlite3
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from tests.releases.release_code import HERE, ROOT, release_python, unpack_release
 from tests.releases.stored_meshes import connect, dump, wait_until_leases_expire
+from tests.support.postgres import Postgres, find_program
 from tests.support.servers import Server
 
 CORPUS = ROOT / "tests" / "runs" / "corpus"
@@ -58,13 +60,49 @@ class Recorder:
     def surface(self) -> bytes:
         return self.python(HERE / "public_surface.py").encode()
 
+    def snapshot(self, url: str) -> dict[str, object]:
+        wait_until_leases_expire(url)
+        with connect(url) as client:
+            return {"at": int(client.execute_command("TIME")[0]) * 1000, "keys": dump(url)}
+
+    def as_json(self, recording: dict[str, object]) -> bytes:
+        """Each entry of a section gets one line."""
+
+        def lines(section: object) -> str:
+            if not isinstance(section, dict):
+                return json.dumps(section, indent=0)
+            entries = (f"{json.dumps(key)}: {json.dumps(one, separators=(',', ':'))}" for key, one in section.items())
+            return "{\n" + ",\n".join(entries) + "\n}"
+
+        text = ", ".join(f'"{name}": {lines(section)}' for name, section in recording.items())
+        return self.without_local_paths(f"{{{text}}}\n").encode()
+
     def mesh(self, writer: str, *arguments: object) -> bytes:
-        with self.server() as url, connect(url) as client:
+        with self.server() as url:
             self.python(HERE / writer, url, *arguments)
-            wait_until_leases_expire(url)
-            keys, now = dump(url), int(client.execute_command("TIME")[0]) * 1000
-        lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(one, separators=(',', ':'))}" for key, one in keys.items())
-        return self.without_local_paths(f'{{"at": {now}, "keys": {{\n{lines}\n}}}}\n').encode()
+            return self.as_json(self.snapshot(url))
+
+    def keys(self) -> bytes:
+        """A mesh, and the digests and idempotency keys with which the release itself then finished its work."""
+        with self.server() as url:
+            self.python(HERE / "keys_app.py", "start", url)
+            recording = self.snapshot(url)
+            recording["finished"] = json.loads(self.python(HERE / "keys_app.py", "finish", url))
+        return gzip.compress(self.as_json(recording), mtime=0)
+
+    def sqlite_tables(self) -> bytes:
+        database = self.folder / "shop.db"
+        with self.server() as url, closing(sqlite3.connect(database)) as connection:
+            self.python(HERE / "sql_app.py", url, database)
+            return self.as_json(self.snapshot(url) | {"sql": list(connection.iterdump())})
+
+    def postgres_tables(self) -> bytes:
+        with self.server() as url, Postgres() as postgres:
+            self.python(HERE / "sql_app.py", url, database := postgres.create_database())
+            script = subprocess.check_output([find_program("pg_dump"), "--inserts", "--no-owner", database], text=True)
+            # The settings and psql commands depend on the server's version.
+            lines = [line for line in script.splitlines() if line and not line.startswith(("--", "SET ", "\\"))]
+            return self.as_json(self.snapshot(url) | {"sql": lines})
 
     def archive(self) -> bytes:
         """The storage's files by path. They are compressed because they include values of several megabytes."""
@@ -82,6 +120,9 @@ class Recorder:
             HERE / "meshes" / f"{self.commit}-{SHARDS}.json": lambda: self.mesh("stored_writer.py", SHARDS),
             HERE / "llm_runs" / f"{self.commit}.json": lambda: self.mesh("llm_runs_writer.py"),
             HERE / "archives" / f"{self.commit}.json.gz": self.archive,
+            HERE / "keys" / f"{self.commit}.json.gz": self.keys,
+            HERE / "tables" / f"{self.commit}-sqlite.json": self.sqlite_tables,
+            HERE / "tables" / f"{self.commit}-postgres.json": self.postgres_tables,
         }.items():
             if not path.exists():
                 path.parent.mkdir(exist_ok=True)

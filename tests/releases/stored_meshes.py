@@ -1,7 +1,8 @@
-"""Writes, dumps and restores the meshes of releases. `record.py` keeps the dumps in `meshes/` and `llm_runs/`."""
+"""Writes, dumps and restores the meshes of releases. `record.py` keeps the dumps in the folders here."""
 
 from __future__ import annotations
 
+import gzip
 import json
 import subprocess
 from pathlib import Path
@@ -60,9 +61,18 @@ def dump(url: str) -> dict[str, Any]:
     return found
 
 
+def recordings(folder: str) -> list[str]:
+    return sorted(path.name.partition(".")[0] for path in (HERE / folder).glob("*.json*"))
+
+
+def load(folder: str, name: str) -> dict[str, Any]:
+    [path] = (HERE / folder).glob(f"{name}.json*")
+    return json.loads(gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes())
+
+
 def restore(name: str, url: str, folder: str = "meshes") -> int:
     """Write a recorded mesh to Redis. Returns the time of the recording in ms."""
-    recorded = json.loads((HERE / folder / f"{name}.json").read_text(encoding="utf-8"))
+    recorded = load(folder, name)
     with connect(url) as client, client.pipeline(transaction=False) as pipeline:
         for key, stored in recorded["keys"].items():
             for command in _writes(key, stored):

@@ -15,7 +15,7 @@ from tests.docs.test_pages import Page, save, type_into
 from tests.releases.release_code import ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
-LAST_RELEASE = "a1d1212c"
+LAST_RELEASE = "2e11b89d"
 #: Without these variables, nothing leads a program back to the checkout or to another Redis.
 CLEAN = {name: value for name, value in os.environ.items() if not re.match("STREAMMESH_|REDIS|PYTEST|PYTHON", name)}
 
@@ -85,6 +85,6 @@ def test_an_upgrade_replaces_the_last_release(source: str, venv: Path, tmp_path:
         commits = git("rev-parse", LAST_RELEASE, "HEAD").stdout.decode().split()
         old, new = (f"streammesh @ git+file://localhost{ROOT}@{commit}" for commit in commits)
     install(venv, old)
-    assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.1.0\n"
+    assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.4.0\n"
     install(venv, "--upgrade", new)
     assert run(venv / "bin" / "streammesh", "--version") == f"streammesh {streammesh.__version__}\n"

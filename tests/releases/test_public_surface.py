@@ -35,7 +35,7 @@ def released(kind: str) -> set[str]:
 def test_every_release_in_the_changelog_has_a_public_api_snapshot() -> None:
     changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
     assert set(re.findall(r"^Commit `(\w+)`", changelog, re.MULTILINE)) == set(RELEASES)
-    assert all(RELEASES["a1d1212c"][kind] for kind in ("python", "metrics", *public_surface.LISTS))
+    assert all(RELEASES["2e11b89d"][kind] for kind in ("python", "metrics", *public_surface.LISTS))
 
 
 @pytest.mark.parametrize("release", RELEASES)

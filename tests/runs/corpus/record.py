@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gzip
 import json
 import re
 import sys
@@ -14,6 +15,7 @@ from streammesh import Mesh
 from streammesh.errors import UpdateFailed
 
 ENDED = ("succeeded", "failed", "cancelled")
+MAX_PLAIN_BYTES = 100_000
 #: The directories in tracebacks, which a replay does not read.
 DIRECTORY = re.compile(r'(?<=")/[\w./-]*/(?=\w+\.py)')
 
@@ -38,7 +40,11 @@ class Recorder:
         head = await self.wait(run, *([state] if stage else ENDED))
         name = f"{run.id}.{stage}.jsonl" if stage else f"{run.id}.jsonl"
         lines = [json.dumps(record, separators=(",", ":")) + "\n" for record in await run.history()]
-        (self.folder / name).write_text(DIRECTORY.sub("", "".join(lines)))
+        content = DIRECTORY.sub("", "".join(lines)).encode()
+        if len(content) > MAX_PLAIN_BYTES:
+            (self.folder / f"{name}.gz").write_bytes(gzip.compress(content, mtime=0))
+        else:
+            (self.folder / name).write_bytes(content)
         self.index[name] = {"id": run.id, "rested": head.fields.get("rested", "") if stage else ""}
 
     async def record(self) -> None:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 from pathlib import Path
 
 import pytest
 
-from streammesh.runs.replay import read, replay_every_prefix
+from streammesh.runs.replay import journal_of, replay_every_prefix
 from tests.runs.corpus.workflows import agent
 
-JOURNALS = sorted(Path(__file__).parent.glob("*/*.jsonl"))
+JOURNALS = sorted(Path(__file__).parent.glob("*/*.jsonl*"))
 ENGINE_MARKS = {
     "cancel-passed-on",
     "cancelled-first",
@@ -26,10 +27,15 @@ ENGINE_MARKS = {
 }
 
 
-@pytest.mark.parametrize("path", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.stem}")
+def read(path: Path) -> list[dict]:
+    content = path.read_bytes()
+    return journal_of((gzip.decompress(content) if path.suffix == ".gz" else content).decode())
+
+
+@pytest.mark.parametrize("path", JOURNALS, ids=lambda path: f"{path.parent.name}/{path.name.partition('.jsonl')[0]}")
 def test_recorded_journal_replays_when_truncated_after_any_record(path: Path) -> None:
     journal = read(path)
-    run = json.loads(path.with_name("index.json").read_text())[path.name]
+    run = json.loads(path.with_name("index.json").read_text())[path.name.removesuffix(".gz")]
     result = replay_every_prefix(agent.workflows[journal[0]["workflow"]], journal, **run)
     assert result.remark == ""
     assert result.ended == journal[-1].get("state", "") if journal[-1]["what"] == "end" else not result.ended
