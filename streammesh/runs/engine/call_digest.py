@@ -27,6 +27,7 @@ from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
+from streammesh.errors import PayloadError
 from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, contents_of, is_data, reachable
 from streammesh.runs.step_arguments.named_objects import is_others
@@ -97,14 +98,27 @@ def value_digest(value: Any, **options: Any) -> Digest:
 
 
 def payload_digest(values: Mapping[str, Any], **options: Any) -> Digest:
-    """Digest the payload of a task or the input of a child."""
+    """Digest the payload of a task or the input of a child. Accepts every payload that `codec.encode` accepts."""
+    if isinstance(key := options.get("key"), int) and not codec.is_json(key):
+        options["key"] = f"{key:d}"
     args = full = _json_digest(values, **options)
     if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
         with suppress(Exception):
             if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
                 args = f"{main} {full}"
-    parts = _split([*islice(values.values(), _MAX_PARTS)])
-    return _with_parts(args, [*map(_json_digest, parts)] if len(parts) > 1 else [])
+    return _with_parts(args, _payload_parts([*islice(values.values(), _MAX_PARTS)]))
+
+
+def _payload_parts(arguments: list[Any]) -> list[str]:
+    if len(parts := _split(arguments)) < 2:
+        return []
+    try:
+        return [*map(_json_digest, parts)]
+    except PayloadError:
+        # Only its model can serialize a field such as bytes or an IP address. The other fields also keep the digests
+        # that they have while that field is None.
+        written = _split([codec.decode_own(codec.encode(arguments[0], limit=codec.MAX_VALUE_BYTES))])
+        return [*dict.fromkeys(map(_json_digest, [*filter(codec.is_json, parts), *written]))]
 
 
 def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = None) -> Digest:
