@@ -108,15 +108,18 @@ async def test_deadline_before_1970_counts_as_expired(mesh: Mesh, point: datetim
     assert len(ran) == 1
 
 
-async def test_task_that_expires_between_attempts_reports_its_last_error(mesh: Mesh) -> None:
+async def test_task_that_expires_between_attempts_reports_its_last_error(mesh: Mesh, mesh_clock) -> None:
     agent = Agent("ann")
 
-    @agent.capability("flaky", retry=tenacity.Retrying(wait=tenacity.wait_fixed(60)))
+    @agent.capability("flaky", retry=tenacity.Retrying(wait=tenacity.wait_fixed(7200)))
     async def flaky() -> None:
         raise ConnectionError("no route")
 
     async with working(mesh, agent):
+        task = await mesh.enqueue("flaky", deadline=3600)
+        await eventually(lambda: mesh.tasks("delayed"))
+        await mesh_clock.jump(seconds=3601)
         with pytest.raises(TaskExpired, match="before its next attempt") as raised:
-            await mesh.call("flaky", deadline=2, timeout=20)
+            await task.result(30)
     assert raised.value.attempts == 1
     assert "ConnectionError: no route" in raised.value.detail

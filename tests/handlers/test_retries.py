@@ -15,7 +15,7 @@ from streammesh.handlers.handler import Isolation
 from streammesh.testing.clock import MeshClock
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
-from tests.support.serving import Serve
+from tests.support.serving import Serve, serving
 
 pytestmark = pytest.mark.sharded
 
@@ -129,25 +129,32 @@ async def test_rejected_task_fails_without_a_retry_or_dead_letter(mesh: Mesh) ->
 
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
-@pytest.mark.parametrize("stop", [tenacity.stop_after_delay(1), tenacity.stop_before_delay(1)], ids=["after", "before"])
+@pytest.mark.parametrize(
+    "stop", [tenacity.stop_after_delay(900), tenacity.stop_before_delay(1500)], ids=["after", "before"]
+)
 @pytest.mark.full
 async def test_tenacity_stop_after_delay_counts_from_the_first_attempt_and_not_from_enqueue(
-    mesh: Mesh, mesh_clock: MeshClock, serve: Serve, isolation: Isolation, stop: Any
+    mesh: Mesh, mesh_clock: MeshClock, isolation: Isolation, stop: Any
 ) -> None:
     """And not when the task was enqueued, nor anew with each attempt."""
     task = await mesh.enqueue("fetch")
-    await mesh_clock.jump(seconds=60)
+    await mesh_clock.jump(hours=1)
     agent = Agent("fetcher", slots=1)
-    # So that no process has to be started for the first attempt.
-    agent.capability("warm", isolation=isolation)(unreachable)
-    await serve(agent)
-    with pytest.raises(TaskDead):
-        await mesh.call("warm", timeout=30)
-    policy = tenacity.Retrying(stop=stop, wait=tenacity.wait_fixed(0.2))
-    await agent.announce("fetch", unreachable, isolation=isolation, retry=policy)
+    policy = tenacity.Retrying(stop=stop, wait=tenacity.wait_fixed(600))
+    agent.capability("fetch", isolation=isolation, retry=policy)(unreachable)
+    for attempt in (1, 2, 3):
+
+        async def has_failed(attempt: int = attempt) -> bool:
+            record = await task.record()
+            return record.attempt == attempt and record.state != "running"
+
+        # A new agent reads the moved clock immediately.
+        async with serving(mesh, agent):
+            await eventually(has_failed)
+        await mesh_clock.jump(seconds=600)
     with pytest.raises(TaskDead, match="no route") as caught:
         await task.result(timeout=30)
-    assert 2 <= caught.value.attempts <= 6
+    assert caught.value.attempts == 3
 
 
 @pytest.mark.parametrize("wait", [timedelta(minutes=1), -5.0], ids=["timedelta", "in-the-past"])

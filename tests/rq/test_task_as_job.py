@@ -342,8 +342,10 @@ async def test_reused_task_id_never_gets_the_result_of_another_job(
 
 async def test_queue_without_a_worker_is_logged(mesh: Mesh, namespace: str, caplog: pytest.LogCaptureFixture) -> None:
     async with serving_agent(mesh, bridge(namespace, "build")):
-        await mesh.enqueue("build", title="Q3")
+        task = await mesh.enqueue("build", title="Q3")
         await eventually(lambda: f"RQ's queue {namespace!r} has no worker" in caplog.text)
+        # Otherwise the agent would wait for the task until its grace period ends.
+        await task.cancel()
 
 
 async def test_task_waits_while_the_rq_server_is_unavailable(

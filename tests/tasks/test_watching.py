@@ -16,8 +16,8 @@ from tests.support.serving import Serve
 pytestmark = pytest.mark.sharded
 
 
-def baker(baked: asyncio.Queue[int]) -> Agent:
-    agent = Agent("baker")
+def baker(baked: asyncio.Queue[int], **options: float) -> Agent:
+    agent = Agent("baker", **options)
 
     @agent.capability("bake", retries=1)
     async def bake(ctx: TaskContext, fails: int = 0) -> str:
@@ -77,8 +77,7 @@ async def _watched(mesh: Mesh, id: str) -> bool:
 async def test_watch_shows_a_new_attempt_after_an_agent_dies(
     mesh: Mesh, serve: Serve, script: Callable[..., subprocess.Popen[str]]
 ) -> None:
-    first = script(
-        """
+    program = """
 import asyncio
 from streammesh import Agent
 agent = Agent("baker", lease=1.0)
@@ -90,7 +89,6 @@ async def bake() -> None:
 if __name__ == "__main__":
     agent.run(URL, namespace=SPACE)
 """
-    )
     task = await mesh.enqueue("bake")
     baked: asyncio.Queue[int] = asyncio.Queue()
     baked.put_nowait(0)
@@ -98,9 +96,11 @@ if __name__ == "__main__":
     async with asyncio.timeout(30):
         async for record in task.watch():
             seen.append((str(record.state), record.attempt))
-            if seen[-1] == ("running", 1):
+            if seen[-1] == ("queued", 0):
+                first = script(program)
+            elif seen[-1] == ("running", 1):
                 first.kill()
-                await serve(baker(baked))
+                await serve(baker(baked, lease=2.0))
     assert seen == [("queued", 0), ("running", 1), ("running", 2), ("succeeded", 2)]
 
 

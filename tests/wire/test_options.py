@@ -405,7 +405,7 @@ async def test_enum_members_work_as_question_names_and_shard_counts(url: str, na
 @pytest.mark.anyio
 @pytest.mark.parametrize("of", [Name, lambda text: Text(Name(text).value)], ids=["an enum", "a subclass"])
 async def test_str_subclass_is_treated_as_its_string_value_everywhere(mesh: Mesh, of: Callable[[str], Any]) -> None:
-    agent = Agent("named", lease=1.0)
+    agent = Agent("named")
 
     @agent.capability(of("echo"))
     async def echo(x: str, ctx: TaskContext) -> list[Any]:
