@@ -6,11 +6,14 @@ import argparse
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -27,19 +30,50 @@ class Lane:
 
     name: str
     commands: Sequence[str]
+    #: Whether a failure stops the lanes that follow.
+    is_gate: bool = False
+    #: Commands that run in the background during the earlier lanes. Lanes with an equal setup share it.
+    setup: Sequence[str] = ()
 
     def is_selected_by(self, name: str) -> bool:
         return name in (self.name, self.name.partition("/")[0])
 
 
-def in_environment(name: str, python: str, pip_options: str, test_arguments: str) -> list[str]:
-    """Return the commands that install the checkout in a separate virtual environment, and test it there."""
-    venv = f".venv/environments/{name}"
+def install_in(environment: str, python: str, pip_options: str) -> list[str]:
+    """Return the commands that install the checkout in a separate virtual environment."""
+    venv = f".environments/{environment}"
     return [
         shlex.join([python, "-m", "venv", venv]),
-        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} --editable .[dev]",
-        f"env STREAMMESH_TEST_VENV={venv} ops/test {test_arguments}",
+        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} --editable '.[dev]'",
     ]
+
+
+def run_tests_in(environment: str, arguments: str = "") -> str:
+    return f"env STREAMMESH_TEST_VENV=.environments/{environment} ./ops/test {arguments}".rstrip()
+
+
+@contextmanager
+def _in_background(commands: Sequence[str]) -> Iterator[Callable[[], bool]]:
+    """Start the commands. The yielded function waits for them, and returns whether all of them passed."""
+    script = ["sh", "-exc", "\n".join(commands)]
+    with (
+        tempfile.TemporaryFile("w+", errors="replace") as log,
+        subprocess.Popen(
+            script, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log, process_group=0
+        ) as process,
+    ):
+
+        def wait() -> bool:
+            if process.wait():
+                log.seek(0)
+                print(log.read(), flush=True)
+            return process.returncode == 0
+
+        try:
+            yield wait
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGTERM)
 
 
 def _execute(command: str, counts: list[str]) -> bool:
@@ -74,10 +108,10 @@ def _execute(command: str, counts: list[str]) -> bool:
     return process.returncode == 0
 
 
-def _run(lane: Lane) -> tuple[bool, str]:
+def _run(lane: Lane, wait_for_setup: Callable[[], bool]) -> tuple[bool, str]:
     print(f"\n--- {lane.name}", flush=True)
     started, counts = time.monotonic(), list[str]()
-    passed = all(_execute(command, counts) for command in lane.commands)
+    passed = wait_for_setup() and all(_execute(command, counts) for command in lane.commands)
     result = f"{'passed' if passed else 'FAILED'} {time.monotonic() - started:6.0f} s  {''.join(counts[-1:])}".rstrip()
     print(f"--- {lane.name}: {result}", flush=True)
     return passed, result
@@ -102,21 +136,36 @@ def main(
     selected = [lane for lane in lanes if not options.names or any(map(lane.is_selected_by, options.names))]
     if options.list:
         for lane in selected:
-            print(lane.name, *lane.commands, sep="\n    ")
+            print(lane.name, *lane.setup, *lane.commands, sep="\n    ")
         return 0
+    with ExitStack() as stack:
+        distinct = {tuple(lane.setup) for lane in selected}
+        running = {setup: stack.enter_context(_in_background(setup)) for setup in distinct}
+        setups = [running[tuple(lane.setup)] for lane in selected]
+        return _run_all(selected, setups, progress, has_changed)
 
+
+def _run_all(
+    selected: Sequence[Lane],
+    setups: Sequence[Callable[[], bool]],
+    progress: Path | None,
+    has_changed: Callable[[], bool],
+) -> int:
     started, results, failed = time.monotonic(), {}, []
-    for lane in selected:
+    for lane, wait_for_setup in zip(selected, setups, strict=True):
         record = progress / f"{lane.name}.passed" if progress else None
         if record and record.exists():
             results[lane.name] = f"{record.read_text()} (earlier run)"
             continue
-        passed, results[lane.name] = _run(lane)
+        passed, results[lane.name] = _run(lane, wait_for_setup)
         if has_changed():
             print(f"FAILED: the code changed while {lane.name} ran; start again, and edit in another checkout")
             return 1
         if not passed:
             failed.append(lane.name)
+            if lane.is_gate:
+                results |= {later.name: "not run" for later in selected if later.name not in results}
+                break
         elif record:
             record.parent.mkdir(parents=True, exist_ok=True)
             record.write_text(results[lane.name])

@@ -3,34 +3,33 @@
 from __future__ import annotations
 
 import hashlib
+import os
+import re
+import secrets
 import subprocess
 import sys
 from pathlib import Path
 
-from ops.lanes import ROOT, Lane, in_environment, main
+from ops.lanes import ROOT, Lane, install_in, main, run_tests_in
 
 #: The tests in these folders measure time, so they run in one process.
 TIMED = {"chaos", "scenarios", "store"}
+_UPGRADE = "--upgrade --upgrade-strategy eager"
+_SLOW = re.compile(r"mark\.slow|with_slow=")
 
 
 def slow_lanes() -> list[Lane]:
     """Return one lane for each folder with slow tests, so that an interruption loses little."""
-    files = [path for path in ROOT.glob("tests/*/**/test_*.py") if "mark.slow" in path.read_text(encoding="utf-8")]
-    # tests/support only mentions the marker, in the tests of the options.
-    folders = sorted({path.relative_to(ROOT).parts[1] for path in files} - {"support"})
+    files = [path for path in ROOT.glob("tests/*/**/test_*.py") if _SLOW.search(path.read_text(encoding="utf-8"))]
+    folders = sorted({path.relative_to(ROOT).parts[1] for path in files})
     return [Lane(f"slow/{name}", [f"ops/test -n {1 if name in TIMED else 2} -m slow tests/{name}"]) for name in folders]
-
-
-def newest_dependencies(test_arguments: str) -> list[str]:
-    return in_environment("newest", sys.executable, "--upgrade --upgrade-strategy eager", test_arguments)
 
 
 LANES = [
     Lane("compose", ["ops/test -m docker tests/ops"]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
     Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
-    Lane("newest/fast", newest_dependencies("--parallel --quick")),
-    Lane("newest/long", newest_dependencies("--long")),
+    Lane("newest", [*install_in("newest", sys.executable, _UPGRADE), run_tests_in("newest", "--parallel")]),
     Lane("variants", ["ops/test --parallel --variants"]),
     *slow_lanes(),
 ]
@@ -48,9 +47,20 @@ def progress_folder(checkout: Path) -> Path:
     return checkout / ".venv" / "release" / f"{git('rev-parse', 'HEAD').decode()[:8]}{suffix}"
 
 
+def seed_for(progress: Path) -> str:
+    """Return a new seed for the tests, or the seed with which the run in ``progress`` began."""
+    path = progress / "seed"
+    if not path.exists():
+        progress.mkdir(parents=True, exist_ok=True)
+        path.write_text(str(1 + secrets.randbelow(99_999)))
+    return path.read_text()
+
+
 if __name__ == "__main__":
     if subprocess.check_output(["git", "rev-parse", "--is-shallow-repository"], cwd=ROOT).strip() != b"false":
         sys.exit("The compatibility tests need the commits of earlier releases. Run `git fetch --unshallow` first.")
     progress = progress_folder(ROOT)
     print(f"Progress is kept in {progress.relative_to(ROOT)}. Delete that folder to start over.")
+    seed = os.environ.setdefault("STREAMMESH_TEST_SEED", seed_for(progress))
+    print(f"To repeat a failed test, set STREAMMESH_TEST_SEED={seed}.")
     sys.exit(main(LANES, sys.argv[1:], progress, lambda: progress_folder(ROOT) != progress))

@@ -11,6 +11,8 @@ import pytest
 from tests.chaos.faults import KINDS, schedule
 from tests.chaos.proxy import Proxy
 
+pytestmark = pytest.mark.slow
+
 
 async def say(port: int, command: str, *, timeout: float = 30.0) -> bytes:
     """Send one inline command and return the first line of the answer; b'' when the connection ends instead."""

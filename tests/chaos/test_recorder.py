@@ -14,6 +14,8 @@ from tests.chaos.checker import check
 from tests.chaos.history import Event, Execution, Final, Ledger, Recorder, read_final, read_history
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 WRITES_AND_DIES = """
 import os, signal, sys
 from pathlib import Path

@@ -42,7 +42,7 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
     extras = {
         extra: wanted
         for extra, wanted in project["optional-dependencies"].items()
-        if extra not in {"all", "dev", *ADAPTER_EXTRAS}
+        if extra not in {"all", "dev", "test", *ADAPTER_EXTRAS}
     }
     declared = names(project["dependencies"]) | {name for wanted in extras.values() for name in names(wanted)}
     imported_as = {
@@ -62,7 +62,10 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
 def test_all_and_dev_extras_include_the_other_extras(project: dict[str, Any]) -> None:
     extras = project["optional-dependencies"]
     [everything] = extras["all"]
-    assert set(re.findall(r"[\w-]+", everything)) == {"streammesh", *extras} - {"all", "dev", "bench"} - ADAPTER_EXTRAS
+    assert (
+        set(re.findall(r"[\w-]+", everything))
+        == {"streammesh", *extras} - {"all", "dev", "test", "bench"} - ADAPTER_EXTRAS
+    )
     assert {name for wanted in extras["dev"] for name in re.findall(r"[\w-]+", wanted)} >= ADAPTER_EXTRAS
     assert "streammesh[all]" in extras["dev"]
 
@@ -95,7 +98,8 @@ def test_package_includes_py_typed_and_the_lua_scripts() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["ops/bootstrap", "ops/test", "ops/release", "ops/demo", "ops/site", ".ci/install", ".ci/run"]
+    "command",
+    ["ops/bootstrap", "ops/test", "ops/repeat", "ops/release", "ops/demo", "ops/site", ".ci/install", ".ci/run"],
 )
 def test_project_scripts_are_executable(command: str) -> None:
     assert os.access(ROOT / command, os.X_OK)

@@ -32,7 +32,7 @@ from tests.conventions.rules import GROUPS
 from tests.ops.test_compose import compose
 from tests.support import markdown_session as markdown
 from tests.support.markdown_session import Block, Line, Shell, Terminal
-from tests.support.programs import prefork
+from tests.support.programs import UNUSED_PLUGINS, prefork
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -66,6 +66,7 @@ def typed(found: list[Block]) -> list[Line]:
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))]
 #: Those that test_howtos.py runs, all in one process.
 HOWTOS = [page for page in PAGES if page.path.parent.name == "howto"]
+QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
 every_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
 #: How a line begins that is not run here -> what it is held to instead.
@@ -97,14 +98,15 @@ main()
 """
 
 
-def environment(folder: Path) -> dict[str, str]:
+def environment(folder: Path, code: str = "") -> dict[str, str]:
     """PATH as after `. .venv/bin/activate`, in a terminal that nobody has set anything in."""
     bin = folder / "bin"
     bin.mkdir()
     real = shutil.which("redis-cli")
     python = shlex.quote(sys.executable)
     cli = f"{shlex.quote(real)} -e --no-raw" if real else f"{python} -m tests.support.redis_cli"
-    quick = f"{python} -I -S {shlex.quote(str(ROOT / 'tests/support/type_command.py'))} {shlex.quote(str(prefork()))}"
+    server = shlex.quote(str(prefork(code)))
+    quick = f"{python} -I -S {shlex.quote(str(ROOT / 'tests/support/type_command.py'))} {server}"
     plugin = not any(point.name == "streammesh" for point in entry_points(group="pytest11"))
     for name, text in {
         "python": f'case "$1" in -*) exec {python} "$@";; esac; exec {quick} "$@"',
@@ -121,6 +123,7 @@ def environment(folder: Path) -> dict[str, str]:
         "PYTHONPATH": str(ROOT),
         "STREAMMESH_TIME": "relative",  # as on a terminal
         "NO_COLOR": "1",
+        "PYTEST_ADDOPTS": UNUSED_PLUGINS,
         **({"PYTEST_PLUGINS": "streammesh.testing.plugin"} if plugin else {}),
     }
 
@@ -137,7 +140,8 @@ def follow(found: list[Block], folder: Path) -> dict[int, str]:
     work = folder / "work"
     work.mkdir()
     save(found, work)
-    return type_into(Shell(work, environment(folder)), [line for line in typed(found) if not held_by(line)])
+    shell = Shell(work, environment(folder, "\n".join(block.text for block in found)))
+    return type_into(shell, [line for line in typed(found) if not held_by(line)])
 
 
 def type_into(shell: Terminal, lines: list[Line]) -> dict[int, str]:
@@ -203,6 +207,11 @@ def _test(line: Line) -> None:
     assert os.access(ROOT / program, os.X_OK)
     for argument in arguments:
         assert "/" not in argument or (ROOT / argument).exists()
+
+
+@held("./ops/repeat")
+def _repeat(line: Line) -> None:
+    helped([sys.executable, "-m", "ops.repeat"], [word for word in line.words[1:] if word.startswith("--")])
 
 
 @held(".ci/run")
@@ -303,7 +312,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if page not in HOWTOS and any(not held_by(line) for line in page.lines)], ids=str
+    "page",
+    [page for page in PAGES if page not in (QUICKSTART, *HOWTOS) and any(not held_by(line) for line in page.lines)],
+    ids=str,
 )
 @pytest.mark.full
 def test_page_commands_produce_the_documented_output(page: Page, folder: Path) -> None:
@@ -507,12 +518,12 @@ nonsense
 """
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_page_checker_passes_a_correct_page(folder: Path) -> None:
     assert follow(markdown.blocks(GOOD), folder) == {}
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_page_checker_reports_every_error_in_a_deliberately_wrong_page(folder: Path) -> None:
     tiny = markdown.blocks(GOOD)[0]
     flawed = markdown.blocks(BAD)

@@ -19,6 +19,7 @@ from tests.erasure.shop import ADA, BOB, STATES, Customer, running, shop_agent, 
 from tests.support.acl_users import Users
 from tests.support.data_scan import places_with, stored_data
 from tests.support.eventually import eventually
+from tests.support.seeds import seeds
 from tests.support.topologies import Cluster
 
 #: Fields and keys that agents change in the background.
@@ -118,7 +119,7 @@ async def has_no_leaks(mesh: Mesh) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 async def test_erase_leaves_no_trace_of_randomly_generated_tasks_and_runs(
     url: str, namespace: str, storage_url: str, seed: int
 ) -> None:

@@ -203,7 +203,7 @@ def accepts(check, *arguments):
 FORMATS = FormatChecker(["date", "uuid"])
 for name in ("date-time", "time"):
     FORMATS.checks(name)(lambda value: not isinstance(value, str) or value.endswith(("Z", "+00:00")))
-generated = settings(max_examples=10, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+generated = settings(max_examples=10, deadline=None, suppress_health_check=list(HealthCheck))
 
 
 @pytest.mark.parametrize("case", PLAIN + MODELS + RESULTS)

@@ -9,7 +9,8 @@ import pytest
 
 from tests.gossip.network import Network, settled
 
-SLOW = pytest.mark.slow
+pytestmark = pytest.mark.slow
+
 Figure = Callable[[str, object], None]
 
 
@@ -27,14 +28,11 @@ def rounds_until_known(network: Network, limit: int) -> int:
 @pytest.mark.parametrize(
     ("n", "seeds"),
     [
-        (50, 4),
-        (200, 1),
-        pytest.param(50, 100, marks=SLOW),
-        pytest.param(200, 100, marks=SLOW),
-        pytest.param(500, 30, marks=[SLOW, pytest.mark.timeout(900)]),
+        (50, 100),
+        (200, 100),
+        pytest.param(500, 30, marks=pytest.mark.timeout(900)),
     ],
 )
-@pytest.mark.full
 def test_change_reaches_every_node_within_the_expected_number_of_gossip_rounds(
     n: int, seeds: int, loss: float, record_property: Figure
 ) -> None:
@@ -49,7 +47,7 @@ def test_change_reaches_every_node_within_the_expected_number_of_gossip_rounds(
 
 @pytest.mark.parametrize(
     ("n", "seeds"),
-    [(50, 1), pytest.param(50, 20, marks=SLOW), pytest.param(200, 10, marks=SLOW), pytest.param(500, 5, marks=SLOW)],
+    [(50, 20), (200, 10), (500, 5)],
 )
 def test_partitioned_halves_converge_after_healing(n: int, seeds: int) -> None:
     for seed in range(seeds):
@@ -65,7 +63,7 @@ def test_partitioned_halves_converge_after_healing(n: int, seeds: int) -> None:
         network.check_views()
 
 
-@pytest.mark.parametrize("n", [50, pytest.param(200, marks=SLOW)])
+@pytest.mark.parametrize("n", [50, 200])
 def test_gossip_traffic_stays_within_its_byte_budget(n: int, record_property: Figure) -> None:
     network = settled(n, 1, checked=False)
     network.rounds(10)
@@ -81,7 +79,6 @@ def test_gossip_traffic_stays_within_its_byte_budget(n: int, record_property: Fi
     assert network.sent - before <= 4096 * n
 
 
-@pytest.mark.full
 def test_frames_never_exceed_the_size_cap() -> None:
     network = Network(60, 3, frame=4096)
     for number, node in enumerate(network.nodes.values()):

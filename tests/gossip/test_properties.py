@@ -9,10 +9,9 @@ import pytest
 from streammesh.errors import InvalidPayload, PayloadTooLarge
 from streammesh.gossip.protocol import Frame, Gossip
 from tests.gossip.network import Network
+from tests.support.seeds import seeds
 
-pytestmark = pytest.mark.full
-
-SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 100))]
+SEEDS = seeds(1, with_slow=100)
 
 
 def storm(seed: int, n: int = 12, rounds: int = 60) -> tuple[Network, set[tuple[str, str]]]:

@@ -16,6 +16,8 @@ def dropped_runs():
         warnings.filterwarnings("ignore", "Unclosed <MemoryObject|unclosed database", ResourceWarning)
         yield
         gc.collect()
+    # Otherwise the next collection would scan the frameworks' modules again, which takes longer than most tests.
+    gc.freeze()
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from streammesh.limits.limit import Limit
 from streammesh.serialization.large_reference import LargeValue
 from tests.lua.limit_helpers import declare
 from tests.lua.shard import Shard
+from tests.support.seeds import seeds
 from tests.support.servers import Server
 
 LARGE = LargeValue.of("ab" * 16, 2_000_000, "0" * 64, "redis")
@@ -76,7 +77,7 @@ def outcome(server: Server, namespace: str, trouble: str, seed: int, *, together
 
 
 @pytest.mark.parametrize("trouble", TROUBLES)
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 12))])
+@pytest.mark.parametrize("seed", seeds(2, with_slow=12))
 def test_batch_enqueue_has_the_same_effect_as_enqueueing_the_tasks_one_by_one(
     each_server: Server, namespace: str, trouble: str, seed: int
 ) -> None:

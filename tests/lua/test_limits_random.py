@@ -17,6 +17,7 @@ from streammesh.limits.limit import Limit
 from streammesh.store import scripts
 from tests.lua.limit_helpers import declare, flaws, members
 from tests.lua.shard import Claimed, New, Outcome, Shard, again, complete, dead, fail, reject, release
+from tests.support.seeds import seeds
 
 LIMITS = (
     Limit.make("shared", concurrency=3),
@@ -162,7 +163,7 @@ class World:
         return lines + [one for one in self.shard.due() if not one.startswith("limit ")]
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", seeds(1, with_slow=10))
 @pytest.mark.full
 def test_limit_invariants_hold_under_random_load(shard: Shard, seed: int) -> None:
     world = World(shard, seed)

@@ -15,6 +15,7 @@ from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.scripts import load_script
 from tests.lua.limit_helpers import declare
 from tests.lua.shard import Claimed, New, Outcome, Shard, again, complete, dead, fail, reject, release
+from tests.support.seeds import seeds
 from tests.support.servers import Server
 
 AGENTS = ("ann.1", "bob.2")
@@ -174,7 +175,7 @@ def run_load(server: Server, namespace: str, seed: int, *, quick: bool, mistake:
             server.clear()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(n, marks=pytest.mark.slow) for n in range(3, 40))])
+@pytest.mark.parametrize("seed", seeds(3, with_slow=40))
 def test_fast_path_and_general_path_give_the_same_replies_and_keys_for_random_operations(
     each_server: Server, namespace: str, seed: int
 ) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.lua.run_shard import Runs, Taken
 from tests.lua.shard import Shard
+from tests.support.seeds import seeds
 
 GATES = {"w": "chat all", "x": "chat", "y": "all"}
 
@@ -47,7 +48,7 @@ def put(shard: Shard, sizes: dict[str, int]) -> None:
         pass
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_random_operations_admit_the_runs_that_the_model_admits(shard: Shard, seed: int) -> None:
     dice, runs, model, running = random.Random(seed), Runs(shard), Model(), dict[str, Taken]()
     put(shard, model.sizes)

@@ -10,6 +10,7 @@ import pytest
 from tests.lua.run_shard import CLIENT, Runs, task
 from tests.lua.shard import complete, reject
 from tests.lua.test_quick_parts import AGENTS, RETENTIONS, VALUES, Frozen
+from tests.support.seeds import seeds
 
 NEVER_IN_THE_REPLY = ("if step and not task[7] and", "if false and")
 
@@ -45,7 +46,7 @@ def settle_random_steps(shard, seed):
     return statuses, sorted([*in_stream, *in_replies], key=str), keys, len(in_replies)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 def test_step_notifications_in_the_settle_reply_are_equivalent_to_those_sent_through_the_stream(
     each_server, namespace, seed
 ):

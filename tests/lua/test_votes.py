@@ -12,6 +12,7 @@ from streammesh.voting import tally
 from streammesh.voting.motion import Motion
 from streammesh.voting.scatter_gather import Collection
 from tests.lua.shard import Shard
+from tests.support.seeds import seeds
 from tests.voting.test_tally import draw
 
 VOTERS = {"ann.1": 1, "bob.2": 1, "eve.3": 1}
@@ -315,7 +316,7 @@ def test_collect_request_keeps_only_valid_answers_and_closes_on_each_stop_condit
 # -- the arithmetic
 
 
-@pytest.mark.parametrize("seed", [*range(60), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(60, 200))])
+@pytest.mark.parametrize("seed", seeds(60, with_slow=200))
 def test_lua_vote_count_matches_the_python_tally_after_every_ballot(shard: Shard, seed: int) -> None:
     chance = random.Random(seed)
     voters, rules, planned = draw(chance)

@@ -13,6 +13,8 @@ from tests.model.protocol import Protocol
 from tests.model.state import Faults, first_state
 from tests.model.verdicts import MUTANTS, Deadly, Mutant
 
+pytestmark = pytest.mark.slow
+
 MOST_STATES = 1_000_000
 
 ONE_TASK = [
@@ -50,18 +52,15 @@ def holds(tasks: int, faults: Faults, deaths: int = 2) -> None:
 
 
 @pytest.mark.parametrize("faults", ONE_TASK, ids=luck)
-@pytest.mark.full
 def test_one_task_is_settled_once_in_every_interleaving(faults: Faults) -> None:
     holds(1, faults)
 
 
 @pytest.mark.parametrize("faults", TWO_TASKS, ids=luck)
-@pytest.mark.full
 def test_two_tasks_are_settled_once_in_every_interleaving(faults: Faults) -> None:
     holds(2, faults)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("tasks", "faults"), LONG, ids=luck)
 def test_invariants_hold_with_more_injected_faults(tasks: int, faults: Faults) -> None:
     holds(tasks, faults)

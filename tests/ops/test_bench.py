@@ -15,14 +15,10 @@ from ops.bench.workload_size import TINY
 from ops.lanes import TOOLS
 from tests.support.skips import NO_BENCHMARK_PEER
 
-#: The groups that are tried each time; the others with --slow.
-FIRST = frozenset(("throughput", "latency", "runs"))
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(
-    "group", [pytest.param(group, marks=() if group in FIRST else pytest.mark.slow) for group in GROUPS]
-)
-@pytest.mark.full
+@pytest.mark.parametrize("group", GROUPS)
 def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if group == "dbos":
         pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
@@ -41,7 +37,6 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
             assert figure.met, figure
 
 
-@pytest.mark.slow
 def test_against_option_benchmarks_another_commit_and_reports_the_machine(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

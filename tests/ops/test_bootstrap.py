@@ -90,15 +90,15 @@ def test_bootstrap_installs_nothing_for_the_demo_if_all_extras_are_already_insta
     assert bootstrap(checkout, "cli,embedded") == (0, "")
 
 
-def test_demo_installs_only_its_extras_and_the_test_script_installs_the_rest(checkout: Path) -> None:
+def test_each_script_installs_only_its_extras_and_only_once(checkout: Path) -> None:
     ready(checkout, "outdated")
     calls = checkout.parent / "calls"
     (checkout / ".venv" / "bin" / "python").write_text(f'#!/bin/sh\necho "$@" >> "{calls}"\n')
     program(checkout, "python3", "exit 0")
-    for extras in (["cli,embedded"], ["cli,embedded"], [], []):
+    for extras in (["cli,embedded"], ["test"], ["cli,embedded"], ["test"], [], []):
         assert bootstrap(checkout, *extras)[0] == 0
     installs = [line.split()[-1] for line in calls.read_text().splitlines() if "pip install" in line]
-    assert installs == [".[cli,embedded]", ".[dev]"]
+    assert installs == [".[cli,embedded]", ".[test]", ".[dev]"]
     assert '"$root/ops/bootstrap" cli,embedded' in (ROOT / "ops" / "demo").read_text()
 
 

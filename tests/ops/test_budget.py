@@ -35,7 +35,7 @@ def test_commands_and_round_trips_are_within_the_budget(checked: subprocess.Comp
     assert json.loads(checked.stdout).keys() == CHECKED.keys()
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_budget_check_fails_if_the_code_adds_a_redis_command_and_a_round_trip(checked, tmp_path: Path) -> None:
     package = shutil.copytree(ROOT / "streammesh", tmp_path / "streammesh")
     # One command in each call of a script that only runs use, and one round trip in each bulk enqueue.

@@ -12,6 +12,8 @@ from ops.bench.commits import has_commit
 from ops.bench.counts.__main__ import main
 from ops.bench.counts.report import summary, table
 
+pytestmark = pytest.mark.slow
+
 
 def test_cost_ratios_are_the_working_tree_counts_divided_by_the_baseline_commit_counts() -> None:
     ours = {"agent": 100_000, "redis": 200_000, "trips": 4, "commands": 25, "HSET": 2}
@@ -42,7 +44,6 @@ def test_invalid_arguments_exit_with_code_2_and_a_fix(words: list[str], message:
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_comparing_the_working_tree_with_git_head_gives_a_cost_ratio_near_one(tmp_path: Path) -> None:
     if not shutil.which("valgrind") or not has_commit("HEAD"):
         pytest.skip("needs valgrind (apt-get install valgrind) and a Git checkout")

@@ -27,6 +27,39 @@ def test_failed_ci_job_does_not_stop_the_other_jobs(capsys: pytest.CaptureFixtur
     assert not (tmp_path / "next-command").exists()
 
 
+def test_failed_gate_stops_the_later_jobs(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    later = Lane("later", [f"touch {tmp_path}/ran"])
+    assert lanes.main([Lane("gate", ["false"], is_gate=True), later], []) == 1
+    assert capsys.readouterr().out.splitlines()[-2].split() == ["later", "not", "run"]
+    assert not (tmp_path / "ran").exists()
+    assert lanes.main([Lane("gate", ["true"], is_gate=True), later], []) == 0
+    assert (tmp_path / "ran").exists()
+
+
+def test_setup_overlaps_the_earlier_jobs_and_its_failure_fails_only_its_job(capsys, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    only_once = [f"mkdir {tmp_path}/ready", f"echo > {pipe}"]
+    selection = [
+        Lane("first", [f"cat {pipe}"]),
+        Lane("broken", ["true"], setup=["echo no space left", "false", "true"]),
+        *(Lane(name, [f"test -e {tmp_path}/ready"], setup=only_once) for name in ("third", "last")),
+    ]
+    assert lanes.main(selection, []) == 1
+    printed = capsys.readouterr().out
+    assert "no space left" in printed
+    assert "FAILED: broken (" in printed
+
+
+def test_failed_gate_does_not_wait_for_a_setup() -> None:
+    assert lanes.main([Lane("gate", ["false"], is_gate=True), Lane("later", [], setup=["sleep 1000"])], []) == 1
+
+
+def test_release_draws_a_new_seed_and_keeps_it_when_it_resumes(tmp_path: Path) -> None:
+    drawn = [release.seed_for(tmp_path / name) for name in "abca"]
+    assert drawn[0] == drawn[3]
+    assert len(set(drawn)) > 1
+
+
 def test_rerun_repeats_only_the_ci_jobs_that_failed(tmp_path: Path) -> None:
     once, repaired = tmp_path / "once", tmp_path / "repaired"
     selection = [Lane("slow/first", [f"mkdir {once}"]), Lane("slow/second", [f"test -e {repaired}"])]
@@ -74,6 +107,7 @@ def test_release_script_starts_a_new_progress_folder_when_the_code_changes(tmp_p
 ON_PATH = ["git", "redis-server", "redis-cli", "chromium", "promtool", "openssl", "systemd-analyze", "cc", "valgrind"]
 IN_CACHE = [
     *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node", "nginx")),
+    "python3.11/bin/python3.11",
     "redis8/bin/redis-server",
 ]
 
@@ -81,9 +115,9 @@ IN_CACHE = [
 def run_ci(folder: Path, hidden: str) -> subprocess.CompletedProcess[str]:
     """Run a copy of .ci/run with stubs for all programs except ``hidden``. Its package managers always fail."""
     stubs = {f"path/{name}": "exit 0" for name in ON_PATH if name != hidden}
-    stubs |= {f"cache/streammesh-ci/{path}": "exit 0" for path in IN_CACHE if path != hidden}
-    stubs |= {"path/apt-get": "exit 100", "path/micromamba": "exit 1", "ops/bootstrap": "exit 0"}
-    stubs |= {"tests/gateway/node/install": f"exit {int(hidden == 'npm')}", ".venv/bin/python": "echo lanes ran"}
+    stubs |= {f"cache/streammesh-ci/{path}": "echo lanes ran" for path in IN_CACHE if path != hidden}
+    stubs |= {"path/apt-get": "exit 100", "path/micromamba": "exit 1"}
+    stubs |= {"tests/gateway/node/install": f"exit {int(hidden == 'npm')}"}
     stubs |= {"tests/gateway/old_clients/install": f"exit {int(hidden == 'pip')}"}
     for name, code in stubs.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
 """Open, waiting and failed work that reports its idempotency keys. Every release since 0.4 can run it.
 
-`python keys_app.py start URL` leaves the work in a mesh. `python keys_app.py finish URL` finishes it, and prints its keys
-and digests. Add new workflows freely, but do not change the existing ones.
+`python keys_app.py start URL` leaves the work in a mesh. `python keys_app.py finish URL` finishes it, and prints its
+keys and digests. Add new workflows freely, but do not change the existing ones.
 """
 
 import asyncio

@@ -46,10 +46,11 @@ def venv(tmp_path: Path) -> Path:
 
 
 @pytest.mark.full
-def test_the_quickstart_runs_from_the_wheel(venv: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+@pytest.mark.parametrize("extras", ["embedded,web", pytest.param("all", marks=pytest.mark.slow)])
+def test_the_quickstart_runs_from_the_wheel(extras: str, venv: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     wheel = build_wheel(ROOT, tmp_path_factory.mktemp("dist"))
     assert wheel.name == f"streammesh-{streammesh.__version__}-py3-none-any.whl"
-    install(venv, f"{wheel}[all]")
+    install(venv, f"{wheel}[{extras}]")
     package = Path(run(venv / "bin" / "python", "-c", "import streammesh; print(streammesh.__path__[0])").strip())
     assert package.is_relative_to(venv)
     assert package_files(package) == package_files(ROOT / "streammesh")

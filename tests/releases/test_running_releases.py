@@ -116,7 +116,9 @@ async def test_doctor_reports_an_agent_that_is_too_old_to_report_its_version(url
             assert f"{old.id} runs a release before 0.4.0" in (await asyncio.to_thread(cli, "doctor")).out
 
 
-@pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c", "2e11b89d"])
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(older, marks=pytest.mark.slow) for older in ("53baeb4f", "a1d1212c")), "2e11b89d"]
+)
 async def test_released_and_current_agents_serve_one_mesh_together(release: str, url: str, tmp_path: Path) -> None:
     waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
     workflows = (*waiting, "decisions", "saga", "parent", "busy")

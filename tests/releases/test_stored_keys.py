@@ -1,4 +1,4 @@
-"""Work that a release left open or failed gets the digests and idempotency keys that this release would have given it."""
+"""Work that a release left open or failed gets the digests and idempotency keys of that release."""
 
 import pytest
 

@@ -88,6 +88,7 @@ async def finish_run(mesh: Mesh, id: str, count: int, size: int) -> None:
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.parametrize("storage_url", ["directory", pytest.param("s3", marks=pytest.mark.slow)], indirect=True)
 @pytest.mark.parametrize(
     ("runs", "count", "size", "limit"),
     [

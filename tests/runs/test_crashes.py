@@ -107,6 +107,7 @@ async def judge(mesh: Mesh, url: str, namespace: str, *, steps: int = 1) -> None
 
 @pytest.mark.parametrize("what", ["request", "reply"])
 @pytest.mark.parametrize("script", SCRIPTS)
+@pytest.mark.full
 async def test_run_succeeds_whichever_script_call_is_lost(url: str, namespace: str, script: str, what: str) -> None:
     """The n-th call of the script, for each n until the run makes fewer of them."""
     for number in range(1, 13):
@@ -152,7 +153,6 @@ async def _dies(dying: asyncio.Task[int]) -> bool:
     return bool(done)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_run_succeeds_if_the_executing_agent_is_killed_at_any_journal_write(
     url: str, namespace: str, when: str

@@ -23,6 +23,7 @@ from streammesh.errors import ConfigError, RunFailed
 from streammesh.testing import working
 from tests.inspection.test_metrics import scraped
 from tests.support.eventually import eventually
+from tests.support.seeds import seeds
 from tests.support.serving import seen_ready
 
 pytestmark = pytest.mark.anyio
@@ -132,7 +133,7 @@ async def test_cached_run_wakes_without_a_replay_and_is_freed_when_it_ends(fleet
     await eventually(lambda: (services.cache.used, services.journal_memory.reserved) == (0, 0))
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_run_that_moves_between_agents_is_replayed_once_per_agent_and_streams_no_duplicates(fleet, seed):
     draw = random.Random(seed)
     for name in "abc":

@@ -18,6 +18,7 @@ from streammesh.runs.run import Run
 from tests.runs.shapes import SHAPES, Shape
 from tests.runs.test_replay_invariants import some
 from tests.runs.world import World, commands, execute, replayed
+from tests.support.seeds import seeds
 
 EACH = pytest.mark.parametrize("name", SHAPES)
 
@@ -187,7 +188,7 @@ async def torn(run: Run) -> Any:
     return log
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(12))
 def test_run_forked_at_any_step_succeeds_even_if_a_saga_cancelled_calls(seed: int) -> None:
     shape = Shape("torn", torn)
     world = World(shape, seed, crash=0.5)

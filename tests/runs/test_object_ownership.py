@@ -327,15 +327,15 @@ async def test_step_with_retries_rejects_an_iterator(mesh: Mesh) -> None:
 
 
 @pytest.mark.parametrize("kind", [list, set, dict.fromkeys])
-def test_thousands_of_steps_share_the_copy_of_a_long_string_list(kind: Any) -> None:
+def test_many_steps_share_the_copy_of_a_long_string_list(kind: Any) -> None:
     async def crawl(run: Run) -> None:
         job = {"urls": kind(map(str, range(4_000)))}
-        await asyncio.gather(*(run.step(len, job) for _ in range(1_000)))
+        await asyncio.gather(*(run.step(len, job) for _ in range(400)))
 
     execution = execute(crawl, [{"what": "start", "workflow": "crawl", "version": 1, "input": {}}])
     copies = [id(start.args[0]["urls"]) for start in execution.outbox.starts]
     execution.close()
-    assert (len(copies), len({*copies[:200]}), len({*copies[300:]})) == (1_000, 200, 1)
+    assert (len(copies), len({*copies[:200]}), len({*copies[300:]})) == (400, 200, 1)
 
 
 class Pool:

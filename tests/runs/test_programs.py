@@ -9,13 +9,13 @@ import pytest
 from tests.runs import program_maker, programs, pythons
 from tests.runs.test_corpus import JOURNALS
 from tests.runs.test_replay_invariants import fingerprint
+from tests.support.seeds import FIRST_CASE
 
 #: Nobody cares what the oracle leaves behind on its own loops.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 PARTS = 10
-#: How many programs are checked, and how many with --quick.
-PROGRAMS = (500, 100)
+PROGRAMS = 500
 #: On each other Python, and those with --slow.
 ELSEWHERE = (40, 400)
 #: The tests that need neither a server nor an agent.
@@ -42,8 +42,8 @@ WITH_SERVER = (
 @pytest.mark.parametrize("part", range(PARTS))
 @pytest.mark.timeout(3600)
 def test_random_programs_satisfy_the_replay_invariants(part: int, pytestconfig: pytest.Config) -> None:
-    count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS[pytestconfig.getoption("--quick")]) // PARTS)
-    programs.main(count, part * count)
+    count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS) // PARTS)
+    programs.main(count, FIRST_CASE + part * count)
 
 
 @pytest.mark.parametrize("version", pythons.PYTHONS)

@@ -17,6 +17,7 @@ from streammesh.errors import RunConflict
 from streammesh.testing import assert_replays
 from tests.runs.retry_programs import World, agent_for, case_of
 from tests.support.eventually import eventually
+from tests.support.seeds import FIRST_CASE
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
@@ -107,7 +108,7 @@ async def test_a_retried_run_has_the_effects_of_a_run_that_never_failed(
             except Exception:
                 problems.append(f"seed {seed}: {traceback.format_exc(-1)}")
 
-    seeds = range(batch, request.config.option.programs or 240, BATCHES)
+    seeds = range(FIRST_CASE + batch, FIRST_CASE + (request.config.option.programs or 240), BATCHES)
     outcomes = Counter(await asyncio.gather(*map(check, seeds)))
     request.node.user_properties.append(("outcomes", dict(outcomes)))
     assert not problems, "\n".join([f"{len(problems)} of {len(seeds)} cases failed", *problems[:10]])

@@ -27,6 +27,7 @@ from streammesh.runs.engine.plain_steps import plain_step
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.testing.until_idle import working
 from tests.support.eventually import eventually
+from tests.support.seeds import seeds
 
 T = TypeVar("T")
 PRICES = {"pen": [2]}
@@ -224,7 +225,7 @@ async def stored_by(mesh: Mesh, id: str, seed: int, ending: str) -> dict[str, An
 
 
 @pytest.mark.parametrize("ending", ["succeeded", "failed", *INTERRUPTIONS])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 8))])
+@pytest.mark.parametrize("seed", seeds(1, with_slow=8))
 async def test_generated_workflows_store_the_same_data_with_and_without_the_step_fast_paths(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, seed: int, ending: str
 ) -> None:

@@ -26,6 +26,7 @@ from streammesh.runs.engine.step_state.tracking import _warn_once
 from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.library import reaches
+from tests.support.seeds import seeds
 
 
 class Color(enum.Enum):
@@ -154,7 +155,7 @@ async def test_generated_changes_have_the_same_effect_as_without_steps(mesh, rep
         assert await handle.result(10) == await generated_program(seed, lambda function, state: function(state)), seed
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 async def test_overlapping_steps_and_workflow_code_leave_the_same_common_object_in_a_replay(mesh, seed):
     endings = []
 

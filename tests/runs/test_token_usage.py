@@ -22,6 +22,7 @@ from tests.cli.conftest import Cli
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.archived_runs import LARGE, move_to_archive
 from tests.support.billed_models import billing_agent, openai_response, pydantic_response, retry_until_done
+from tests.support.seeds import seeds
 
 FORMS = ("pydantic", "streamed", "openai", "tool", "tool with state")
 USAGE = {"input_tokens": 5, "output_tokens": 1}
@@ -35,7 +36,7 @@ async def usage_everywhere(mesh: Mesh, id: str) -> TokenUsage:
     return usage
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 async def test_usage_equals_the_bill_after_retries_a_fork_and_archiving(mesh: Mesh, tmp_path: Path, seed: int) -> None:
     choose, bill = random.Random(seed).choice, Counter[str]()
     requests = [

@@ -21,7 +21,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TypedDict
 
-#: These modules are imported before the first fork. Each program imports the rest itself.
+#: These modules are imported before the first fork. So are those on the server's command line.
 MODULES = (
     "streammesh.agent.agent",
     "streammesh.agent.lifecycle",
@@ -87,7 +87,9 @@ def serve(listener: socket.socket) -> Job:
 
 def starts_subprocesses(words: list[str]) -> bool:
     """Whether the command starts agents in subprocesses."""
-    return bool({"dev", "--processes", "--reload", "ops.demo"} & set(words)) or words.count("--app") > 1
+    return (
+        bool({"dev", "--processes", "--reload", "ops.demo", "ops.demo_agents"} & set(words)) or words.count("--app") > 1
+    )
 
 
 def start_nested_server() -> Job | None:
@@ -104,7 +106,7 @@ def start_nested_server() -> Job | None:
         read_end, write_end = os.pipe()
         if os.fork():
             os.close(read_end)
-            programs.SERVER_ADDRESS[:] = [listener.getsockname()]
+            programs.SERVER_ADDRESSES.update(dict.fromkeys(programs.PRELOADED, listener.getsockname()))
             subprocess.Popen = programs.Popen  # type: ignore[misc]
             return None
         os.setsid()
@@ -151,7 +153,8 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     default_path = list(sys.path)
     sys.path.insert(0, str(Path(__file__).parents[2]))
-    for name in MODULES:
+    gc.disable()
+    for name in (*MODULES, *sys.argv[2:]):
         # The environments for other Python versions have only the core dependencies.
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
@@ -162,6 +165,7 @@ if __name__ == "__main__":
     # Freeze existing objects, so that the children keep sharing their memory pages.
     gc.collect()
     gc.freeze()
+    gc.enable()
     with socket.socket(fileno=int(sys.argv[1])) as waiting:
         next_job = serve(waiting)
     if starts_subprocesses(next_job["words"]):

@@ -15,6 +15,7 @@ import atexit
 import ctypes
 import json
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -28,21 +29,32 @@ from typing import Any
 
 __all__ = ["Popen", "prefork", "program"]
 
+#: Options for a pytest process that does not read pyproject.toml, which explains them.
+UNUSED_PLUGINS = "-pno:langsmith_plugin -pno:schemathesis -pno:valkey"
 #: The prctl option that reparents orphaned descendants to this process instead of to init.
 PR_SET_CHILD_SUBREAPER = 36
 _fork_lock = threading.Lock()
-#: The address of the fork server, once it has started.
-SERVER_ADDRESS: list[str | bytes] = []
+#: Libraries that take seconds to import get a separate fork server. A program uses the first matching pattern.
+PRELOADED = {
+    r"pydantic.ai|demo_agents": "pydantic_ai pydantic_ai.models.function pydantic_ai.models.test",
+    r"openai.(agents|support)": "agents",
+    r"tests\.sql\.shop": "psycopg_pool sqlalchemy.ext.asyncio sqlalchemy.orm sqlalchemy.dialects.postgresql asyncpg",
+    r"streammesh.* (serve|mcp) |tests\.gateway|mcp_stock": "uvicorn jsonschema mcp.server.mcpserver a2a.server.routes",
+    r"": "",
+}
+#: By pattern: the address of each fork server that has started.
+SERVER_ADDRESSES: dict[str, str | bytes] = {}
 
 
-def prefork() -> str | bytes:
-    """Start the fork server if it is not running, and return its socket address."""
-    if not SERVER_ADDRESS:
-        SERVER_ADDRESS.append(_start_fork_server())
-    return SERVER_ADDRESS[0]
+def prefork(program: str = "") -> str | bytes:
+    """Return the socket address of the fork server for a command line or source code. Starts the server if needed."""
+    pattern = next(pattern for pattern in PRELOADED if re.search(pattern, program))
+    if pattern not in SERVER_ADDRESSES:
+        SERVER_ADDRESSES[pattern] = _start_fork_server(PRELOADED[pattern].split())
+    return SERVER_ADDRESSES[pattern]
 
 
-def _start_fork_server() -> str:
+def _start_fork_server(modules: list[str]) -> str:
     folder, owner_pid = tempfile.mkdtemp(prefix="prefork-"), os.getpid()
     path = f"{folder}/socket"
     with socket.socket(socket.AF_UNIX) as listener:
@@ -50,7 +62,7 @@ def _start_fork_server() -> str:
         listener.listen(64)
         program = str(Path(__file__).with_name("prefork.py"))
         process = subprocess.Popen(
-            [sys.executable, "-P", program, str(listener.fileno())],
+            [sys.executable, "-P", program, str(listener.fileno()), *modules],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
@@ -78,6 +90,8 @@ def _can_fork(words: list[str]) -> bool:
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """The variables that Python reads at startup, except those that `prefork.execute` applies."""
     prefixes, applied = ("PYTHON", "LC_", "LANG", "LD_", "MALLOC"), ("PYTHONPATH", "PYTHONIOENCODING")
+    # A program that asks for no hash seed can have any.
+    environment = {"PYTHONHASHSEED": os.environ.get("PYTHONHASHSEED", ""), **environment}
     return {name: text for name, text in environment.items() if name.startswith(prefixes) and name not in applied}
 
 
@@ -135,8 +149,10 @@ class Popen(subprocess.Popen[Any]):
             "waits": False,
         }
         streams = [own if given == -1 else given for own, given in enumerate((p2cread, c2pwrite, errwrite))]
+        script = Path(job["cwd"], words[1])
+        source = script.read_text(errors="replace") if script.is_file() else ""
         with _fork_lock, socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(prefork())
+            connection.connect(prefork(f"{' '.join(words[1:])}\n{source}"))
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 text = json.dumps(job).encode() + b"\n"

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Generator
 
 import pytest
 
-from tests.support.ci import in_ci
 from tests.support.servers import find_binary
 
 #: The test does not apply to this platform, Python version or combination of parameters. Details follow the prefix.
@@ -16,6 +16,10 @@ NO_BENCHMARK_PEER = "the queue that this benchmark compares with is not installe
 ALLOWED_IN_CI = (NOT_APPLICABLE, NO_HISTORY, NO_BENCHMARK_PEER)
 
 Report = pytest.TestReport | pytest.CollectReport
+
+
+def in_ci() -> bool:
+    return os.environ.get("CI", "").lower() not in ("", "0", "false")
 
 
 def require_server(flavour: str) -> None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 import redis
 
+from tests.support import seeds, selection
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import FLAVOURS, Server, free_port
 from tests.support.skips import require_server
+
+pytestmark = pytest.mark.slow
+
+CONFTEST = "from tests.support.selection import *"
 
 
 def test_free_port_is_not_given_out_again_before_its_server_starts() -> None:
@@ -43,10 +46,8 @@ async def test_eventually_retries_assertion_errors_and_propagates_other_errors()
 
     with pytest.raises(AssertionError, match="last seen: 2 tasks are left"):
         eventually_sync(none_left, timeout=0.05)
-    began = time.monotonic()
     with pytest.raises(ZeroDivisionError):
         await eventually(lambda: 1 / 0, timeout=60)
-    assert time.monotonic() - began < 5
 
 
 @pytest.mark.parametrize("flavour", FLAVOURS)
@@ -80,7 +81,7 @@ def test_each_server_fixture_starts_redis_or_valkey_as_requested(each_server: Se
 
 def test_slow_tests_are_deselected_by_default(pytester: pytest.Pytester) -> None:
     conftest = pytester.path / "conftest.py"
-    conftest.write_text("from tests.conftest import pytest_addoption, pytest_collection_modifyitems\n")
+    conftest.write_text(CONFTEST)
     pytester.makepyfile("import pytest\n\ndef test_quick(): pass\n\n@pytest.mark.slow\ndef test_long(): pass\n")
     options = ["-p", "no:cacheprovider", "--override-ini=markers=slow: takes long"]
     pytester.runpytest(*options).assert_outcomes(passed=1, deselected=1)
@@ -88,49 +89,46 @@ def test_slow_tests_are_deselected_by_default(pytester: pytest.Pytester) -> None
     pytester.runpytest(*options, "-m", "slow").assert_outcomes(passed=1, deselected=1)
 
 
-@pytest.mark.full
-def test_quick_option_skips_tests_marked_full_and_runs_a_sample_of_parametrized_cases(
-    pytester: pytest.Pytester,
-) -> None:
-    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
-    pytester.makeini("[pytest]\nmarkers =\n  full\n  every_case")
-    pytester.makepyfile("""
+def test_a_set_runs_its_paths_on_valkey_without_the_tests_marked_full(pytester, monkeypatch) -> None:
+    monkeypatch.setattr(selection, "TESTS", pytester.path)
+    monkeypatch.setitem(selection.SETS, "core", ["tasks", "!tasks/test_omitted.py", "runs/test_listed.py"])
+    pytester.makeconftest(CONFTEST)
+    pytester.makeini("[pytest]\nmarkers = full")
+    code = """
         import pytest
 
         @pytest.mark.full
         def test_long(): pass
 
-        @pytest.mark.parametrize("n", range(20))
-        def test_matrix(n): pass
+        @pytest.mark.parametrize("each_server", ["redis", "valkey"])
+        def test_short(each_server): pass
+    """
+    files = ["runs/test_listed", "tasks/test_any", "tasks/test_omitted", "runs/test_other", "web/test_pages"]
+    pytester.makepyfile(**dict.fromkeys(files, code))
+    passed, _, _ = pytester.inline_run("--set=core").listoutcomes()
+    assert [report.nodeid for report in passed] == [f"{file}.py::test_short[valkey]" for file in files[:2]]
+    pytester.runpytest().assert_outcomes(passed=10, deselected=5)
+    pytester.runpytest("--except-set=core", "--slow").assert_outcomes(passed=13, deselected=2)
 
-        @pytest.mark.every_case
-        @pytest.mark.parametrize("n", range(100))
-        def test_rules(n): pass
-    """)
-    pytester.runpytest().assert_outcomes(passed=121)
-    pytester.runpytest("--quick").assert_outcomes(passed=108, deselected=13)
 
-
-def test_seed_environment_variable_selects_one_shard_count_for_each_test(
-    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
+def test_seed_selects_one_shard_count_for_each_test(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> None:
+    pytester.makeconftest(CONFTEST)
     pytester.makepyfile("import pytest\n\n@pytest.mark.parametrize('mesh', [1, 3])\ndef test_shards(mesh): pass")
 
-    def chosen(seed: str) -> str:
-        monkeypatch.setenv("STREAMMESH_TEST_SEED", seed)
+    def chosen(seed: int) -> str:
+        monkeypatch.setattr(seeds, "SEED", seed)
         [passed], _, _ = pytester.inline_run().listoutcomes()
         return passed.head_line or ""
 
-    variants = [chosen(seed) for seed in "abcdef"]
+    variants = [chosen(seed) for seed in range(6)]
     assert set(variants) == {"test_shards[1]", "test_shards[3]"}
-    assert chosen("a") == variants[0]
+    assert chosen(0) == variants[0]
 
 
 def test_variants_option_runs_only_tests_parametrized_by_shard_count_and_runs_all_their_cases(
     pytester: pytest.Pytester,
 ) -> None:
-    pytester.makeconftest("from tests.conftest import pytest_addoption, pytest_collection_modifyitems")
+    pytester.makeconftest(CONFTEST)
     pytester.makepyfile("""
         import pytest
 

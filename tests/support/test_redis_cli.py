@@ -15,6 +15,8 @@ from tests.support import markdown_session as markdown
 from tests.support import redis_cli
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[2]
 STREAM = "{mesh}:tasks:summarize"
 

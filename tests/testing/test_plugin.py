@@ -20,6 +20,7 @@ from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from streammesh.testing.until_idle import Report, run_until_idle, sync_working
 from tests.support.closed_port import CLOSED
+from tests.support.programs import UNUSED_PLUGINS
 
 ROOT = Path(__file__).parents[2]
 
@@ -35,6 +36,7 @@ def pytest_addoption(parser, pluginmanager):
 def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> pytest.Pytester:
     """An empty project whose tests see this checkout, as if it were installed."""
     monkeypatch.syspath_prepend(str(ROOT))
+    monkeypatch.setenv("PYTEST_ADDOPTS", UNUSED_PLUGINS)
     pytester.makeconftest(CONFTEST)
     return pytester
 

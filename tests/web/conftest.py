@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
 
+import jinja2
 import pytest
 
 from streammesh import Mesh
@@ -11,6 +13,14 @@ from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console
 from tests.web.browser import Browser
+
+
+@pytest.fixture(scope="package", autouse=True)
+def _compile_templates_once(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    cache = jinja2.FileSystemBytecodeCache(str(tmp_path_factory.mktemp("templates")))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("streammesh.web.console.Environment", partial(jinja2.Environment, bytecode_cache=cache))
+        yield
 
 
 @pytest.fixture

@@ -1,0 +1,118 @@
+"""A pytest plugin that selects tests: a named set of files, the slow tests, and one variant of each case."""
+
+from __future__ import annotations
+
+import hashlib
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.support import seeds
+
+TESTS = Path(__file__).parents[1]
+#: Folders and files below tests/. A set omits the paths that start with "!", and the tests marked `full`.
+SETS = {
+    # The tests of ./ops/test. They need only the `test` extra.
+    "core": """
+        declarations
+        docs/test_quickstart.py
+        handlers
+        limits  !limits/test_run_inspection.py
+        lua  !lua/test_atomicity.py  !lua/test_inspection_script.py
+        releases/test_stored_keys.py  releases/test_stored_meshes.py
+        runs/corpus  runs/test_corpus.py  runs/test_crashes.py  runs/test_retry.py  runs/test_sagas.py
+        runs/test_workflows.py
+        serialization  !serialization/test_numpy_results.py  !serialization/test_pydantic_models.py
+        !serialization/test_subclasses.py
+        tasks
+        wire
+    """.split(),  # noqa: SIM905
+    # The conventions, and the comparisons with recorded lists. They fail the same way every time.
+    "gate": """
+        cli/test_info.py  cli/test_root.py
+        conventions
+        docs/test_configuration.py  docs/test_pages.py  docs/test_reference.py
+        ops/test_budget.py
+        releases/test_public_surface.py
+    """.split(),  # noqa: SIM905
+}
+#: Fixtures whose parameter selects a variant of a test, which is its server or shard count.
+VARIANT_FIXTURES = ("each_server", "server", "mesh", "mesh_url")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--set", choices=list(SETS), help="run a set of files from tests/support/selection.py, on Valkey")
+    parser.addoption("--except-set", choices=list(SETS), help="omit the tests that this set runs")
+    for flag, text in {
+        "--slow": "also run the tests marked slow, and run every test on every server and shard count",
+        "--variants": "run only the tests that have a variant for each server or shard count, in all variants",
+        "--docker": "run the tests that need a Docker engine (DOCKER_HOST) as well",
+        "--cluster": "use a cluster of three primaries, with six shards; for tests/lua and tests marked sharded",
+    }.items():
+        parser.addoption(flag, action="store_true", help=text)
+
+
+@cache
+def _is_listed(name: str, path: Path) -> bool:
+    """Whether the set has this file, or a file in this folder."""
+    entries, path = SETS[name], path.relative_to(TESTS)
+    listed = any(path.is_relative_to(entry) or Path(entry).is_relative_to(path) for entry in entries)
+    return listed and f"!{path}" not in entries
+
+
+def _is_in_set(name: str, item: pytest.Item) -> bool:
+    on_valkey = _parameters(item).get("each_server", "valkey") == "valkey"
+    return on_valkey and _is_listed(name, item.path) and not item.get_closest_marker("full")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """The other files may import packages that are not installed."""
+    name = config.option.set
+    return True if name and collection_path.is_relative_to(TESTS) and not _is_listed(name, collection_path) else None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    option = config.option
+    if option.markexpr:
+        return
+    wanted = {"slow": option.slow, "docker": option.docker}
+    kept = [item for item in items if all(wanted.get(mark.name, True) for mark in item.iter_markers())]
+    if option.set:
+        kept = [item for item in kept if _is_in_set(option.set, item)]
+    if option.except_set:
+        kept = [item for item in kept if not _is_in_set(option.except_set, item)]
+    if option.variants:
+        kept = [item for item in kept if not _parameters(item).keys().isdisjoint(VARIANT_FIXTURES)]
+    elif not (option.slow or option.cluster):
+        others = _unselected_variants(kept)
+        kept = [item for item in kept if item not in others]
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = kept
+
+
+def _parameters(item: pytest.Item) -> dict[str, object]:
+    return dict(item.callspec.params) if isinstance(item, pytest.Function) and hasattr(item, "callspec") else {}
+
+
+def _unselected_variants(items: list[pytest.Item]) -> set[pytest.Item]:
+    """All but one variant of each test case. The seed picks the variant."""
+    functions: dict[str, dict[tuple[tuple[str, int], ...], list[pytest.Item]]] = {}
+    for item in items:
+        given = _parameters(item)
+        variant = [given.pop(name) for name in VARIANT_FIXTURES if name in given]
+        if variant and not item.get_closest_marker("everywhere"):
+            # Compare by identity, because some parameters are not hashable.
+            case = tuple((name, id(value)) for name, value in given.items())
+            functions.setdefault(item.nodeid.partition("[")[0], {}).setdefault(case, []).append(item)
+    return {
+        item
+        for name, cases in functions.items()
+        for index, variants in enumerate(cases.values(), _first_variant_index(name))
+        for item in variants
+        if item is not variants[index % len(variants)]
+    }
+
+
+def _first_variant_index(test: str) -> int:
+    return int.from_bytes(hashlib.sha256(f"{seeds.SEED} {test}".encode()).digest()[:4])
