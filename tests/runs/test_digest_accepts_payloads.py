@@ -1,5 +1,6 @@
 """The rule: computing a digest never rejects a valid payload."""
 
+import asyncio
 import re
 from collections import deque
 from dataclasses import dataclass, make_dataclass
@@ -137,3 +138,26 @@ async def test_call_accepts_an_integer_key_beyond_64_bits(mesh):
     run = await mesh.start("outer")
     await run_until_idle(mesh, agent)
     assert await run.result(0) == "recorded"
+
+
+@pytest.mark.parametrize("failing", range(3))
+async def test_retry_and_fork_send_a_model_again_between_recorded_concurrent_calls(mesh, failing):
+    agent, down = Agent("events"), {str(failing)}
+
+    @agent.capability("record", retries=0)
+    async def record(event: Request) -> str:
+        if event.user in down:
+            raise ConnectionError
+        return event.user
+
+    @agent.workflow("outer")
+    async def outer(run: Run) -> list[str]:
+        return await asyncio.gather(*(run.call(record, Request(user=user, body=b"hi")) for user in "012"))
+
+    run = await mesh.start("outer")
+    await run_until_idle(mesh, agent)
+    down.clear()
+    fork = await run.fork(f"{failing}:record.0")
+    assert await run.retry() == "ok"
+    await run_until_idle(mesh, agent, replay_every_step=True)
+    assert await mesh.results([run, fork], timeout=0) == [[*"012"]] * 2

@@ -55,6 +55,14 @@ _Description = tuple[str, str]
 Digest = dict[str, str]
 
 
+class OnceRejected(Digest):
+    """The digest of a call for which release 0.4 raised ``error``. Open runs may have caught that error."""
+
+    def __init__(self, digest: Digest, error: PayloadError) -> None:
+        super().__init__(digest)
+        self.error = error
+
+
 class Match(Enum):
     """The result of comparing two calls."""
 
@@ -99,26 +107,26 @@ def value_digest(value: Any, **options: Any) -> Digest:
 
 def payload_digest(values: Mapping[str, Any], **options: Any) -> Digest:
     """Digest the payload of a task or the input of a child. Accepts every payload that `codec.encode` accepts."""
-    if isinstance(key := options.get("key"), int) and not codec.is_json(key):
-        options["key"] = f"{key:d}"
-    args = full = _json_digest(values, **options)
+    try:
+        args = full = _json_digest(values, **options)
+    except PayloadError as error:
+        if not isinstance(key := options.get("key"), int):
+            raise
+        # A key may have more than 64 bits.
+        return OnceRejected(payload_digest(values, **options | {"key": f"{key:d}"}), error)
     if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
         with suppress(Exception):
             if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
                 args = f"{main} {full}"
-    return _with_parts(args, _payload_parts([*islice(values.values(), _MAX_PARTS)]))
-
-
-def _payload_parts(arguments: list[Any]) -> list[str]:
-    if len(parts := _split(arguments)) < 2:
-        return []
+    parts = _split(arguments := [*islice(values.values(), _MAX_PARTS)])
     try:
-        return [*map(_json_digest, parts)]
-    except PayloadError:
+        return _with_parts(args, [*map(_json_digest, parts)] if len(parts) > 1 else [])
+    except PayloadError as error:
         # Only its model can serialize a field such as bytes or an IP address. The other fields also keep the digests
         # that they have while that field is None.
         written = _split([codec.decode_own(codec.encode(arguments[0], limit=codec.MAX_VALUE_BYTES))])
-        return [*dict.fromkeys(map(_json_digest, [*filter(codec.is_json, parts), *written]))]
+        digests = dict.fromkeys(map(_json_digest, [*filter(codec.is_json, parts), *written]))
+        return OnceRejected(_with_parts(args, [*digests]), error)
 
 
 def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = None) -> Digest:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
-from streammesh.runs.engine.call_digest import OPAQUE, Digest, StepDigests, json_tables, main_part
+from streammesh.runs.engine.call_digest import OPAQUE, Digest, OnceRejected, StepDigests, json_tables, main_part
 from streammesh.runs.engine.call_matching import Ambiguous
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
@@ -118,7 +118,9 @@ class Commands:
             if cursor.retry and cursor.compares and known["name"] == name:
                 self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
             return
-        fields |= digest()
+        fields |= (found := digest())
+        if type(found) is OnceRejected and self._was_passed():
+            raise found.error
         if handling:
             fields["handling"] = handling
         if cursor.retry and cursor.compares:
@@ -130,6 +132,15 @@ class Commands:
                     f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
                     f"{doubt.earlier.path!r} before the retry. {doubt}"
                 )
+
+    def _was_passed(self) -> bool:
+        """Return whether an earlier execution went past this point without the command that is now issued."""
+        cursor = self.cursor
+        if cursor.retry or cursor.fork:
+            # These journals have gaps for the commands that run again.
+            reopened = cursor.retry and cursor.consumed in cursor.retry.reopened
+            return cursor.last_command_after > cursor.consumed and not reopened
+        return cursor.behind or cursor.passed or cursor.ended_after >= 0
 
     def _check_not_moved(self, what: str, name: str, path: str, recorded_at: str) -> None:
         if recorded_at:
