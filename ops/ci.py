@@ -17,9 +17,10 @@ REQUIRE_3_11 = "import sys; sys.exit(sys.version_info[:2] != (3, 11) and 'CI nee
 BOOTSTRAP = [f"PYTHON={PYTHON_3_11} ops/bootstrap test", shlex.join([".venv/bin/python", "-c", REQUIRE_3_11])]
 IN_VENV = "env STREAMMESH_TEST_VENV=.venv ops/test"
 
-#: Tests of code that 3.14 does not run: the backport of django.tasks, and a worker's event loop policy.
+#: Tests of code that 3.14 does not run: the backport of django.tasks, event loop policies and copies of frame locals.
 OLD_PYTHON_TESTS = (
-    "tests/integrations/test_django.py tests/sql/test_django_backend.py tests/isolation/test_libraries.py"
+    "tests/integrations/test_django.py tests/sql/test_django_backend.py tests/isolation/test_libraries.py "
+    "tests/runs/test_generators.py tests/runs/test_object_ownership.py"
 )
 OLD_PYTHON_PACKAGES = "django django-tasks psycopg[binary,pool] sqlalchemy[asyncio] uvloop"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.

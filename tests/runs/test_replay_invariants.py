@@ -17,23 +17,18 @@ from streammesh.runs.run import Run
 from tests.runs import pythons
 from tests.runs.shapes import SHAPES, double
 from tests.runs.world import World, commands, execute, notifications, replayed, whole
+from tests.support.seeds import seeds
 
 MINE = f"{sys.version_info.major}.{sys.version_info.minor}"
 EACH = pytest.mark.parametrize("name", SHAPES)
 SEEDS = range(12)
 
 
-def some(seeds: range, count: int) -> pytest.MarkDecorator:
-    """The first ones each time, all with --slow."""
-    later = (pytest.param(seed, marks=pytest.mark.slow) for seed in seeds[count:])
-    return pytest.mark.parametrize("seed", [*seeds[:count], *later])
-
-
 # -- (a), (b): what ran once runs again in the same way, from every place
 
 
 @EACH
-@some(SEEDS, 3)
+@pytest.mark.parametrize("seed", seeds(3, with_slow=12))
 def test_replay_of_a_journal_truncated_at_any_record_requests_the_same_steps_as_the_original_run(
     name: str, seed: int
 ) -> None:
@@ -63,7 +58,7 @@ def test_replay_of_a_journal_truncated_at_any_record_requests_the_same_steps_as_
 
 
 @EACH
-@some(range(4), 1)
+@pytest.mark.parametrize("seed", seeds(1, with_slow=4))
 def test_run_resumed_from_a_journal_truncated_at_any_record_has_the_same_outcome(name: str, seed: int) -> None:
     """With a world that answers in one order, whoever goes on from whatever was recorded comes to the same journal."""
     shape = SHAPES[name]

@@ -74,9 +74,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     option = config.option
-    if option.markexpr:
-        return
-    wanted = {"slow": option.slow, "docker": option.docker}
+    wanted = {} if option.markexpr else {"slow": option.slow, "docker": option.docker}
     kept = [item for item in items if all(wanted.get(mark.name, True) for mark in item.iter_markers())]
     if option.set:
         kept = [item for item in kept if _is_in_set(option.set, item)]
@@ -84,7 +82,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = [item for item in kept if not _is_in_set(option.except_set, item)]
     if option.variants:
         kept = [item for item in kept if not _parameters(item).keys().isdisjoint(VARIANT_FIXTURES)]
-    elif not (option.slow or option.cluster):
+    elif not (option.slow or option.cluster or option.markexpr):
         others = _unselected_variants(kept)
         kept = [item for item in kept if item not in others]
     config.hook.pytest_deselected(items=list(set(items) - set(kept)))
