@@ -38,6 +38,7 @@ _fork_lock = threading.Lock()
 PRELOADED = {
     r"pydantic.ai|demo_agents": "pydantic_ai pydantic_ai.models.function pydantic_ai.models.test",
     r"openai.(agents|support)": "agents",
+    r"langgraph": "langgraph.graph",
     r"tests\.sql\.shop": "psycopg_pool sqlalchemy.ext.asyncio sqlalchemy.orm sqlalchemy.dialects.postgresql asyncpg",
     r"streammesh.* (serve|mcp) |tests\.gateway|mcp_stock": "uvicorn jsonschema mcp.server.mcpserver a2a.server.routes",
     r"": "",
