@@ -16,7 +16,6 @@ from streammesh.errors import StepNotFound
 from streammesh.runs.engine.run_fork import taken_over
 from streammesh.runs.run import Run
 from tests.runs.shapes import SHAPES, Shape
-from tests.runs.test_replay_invariants import some
 from tests.runs.world import World, commands, execute, replayed
 from tests.support.seeds import seeds
 
@@ -34,7 +33,7 @@ def paths(journal: list[dict[str, Any]]) -> list[str]:
 
 
 @EACH
-@some(range(3), 1)
+@pytest.mark.parametrize("seed", seeds(1, with_slow=3))
 @pytest.mark.parametrize("crash", [0.0, 0.8])
 def test_fork_from_any_step_finishes_and_its_journal_replays(name: str, seed: int, crash: float) -> None:
     shape = SHAPES[name]
