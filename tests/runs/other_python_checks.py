@@ -37,7 +37,8 @@ def main(count: int, files: list[str]) -> int:
 
     print(test_replay_invariants.fingerprint(), programs.main(count), asyncio.run(replay_corpus()), flush=True)  # noqa: T201
     assert ballast
-    return pytest.main(["-q", "-x", "--noconftest", "-p", "no:cacheprovider", *files]) if files else 0
+    # Pytest cannot rewrite the assertions of an installed streammesh, which is already imported.
+    return pytest.main(["-q", "-x", "--assert=plain", "--noconftest", "-p", "no:cacheprovider", *files]) if files else 0
 
 
 if __name__ == "__main__":
