@@ -517,7 +517,7 @@ class BoundaryError(MeshError):
 
 
 class HopLimit(BoundaryError):
-    """A chain of tasks and messages, each caused by the previous one, is too long."""
+    """A chain of calls, runs and messages, each caused by the previous one, is too long."""
 
 
 class Cycle(BoundaryError):

@@ -6,7 +6,8 @@ are attached to the root, so a trace is always a single tree.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,6 +23,8 @@ from streammesh.wire.names import known_id
 EVENTS_SEARCHED = 10_000
 #: The size at which a trace stops following child runs.
 MAX_NODES = 20_000
+#: Deeper nodes become siblings, because a task that enqueues its next page makes a chain of thousands.
+MAX_DEPTH = 24
 
 
 @dataclass(slots=True)
@@ -216,13 +219,16 @@ def _line(text: str) -> dict[str, str]:
 def _tree(root: str, found: dict[str, Traced]) -> Traced:
     """Link the nodes into a tree. Nodes with an unknown or cyclic cause are attached to the root."""
     top = found.pop(root, None) or Traced("flow", root)
-    ordered: Sequence[Traced] = sorted(found.values(), key=lambda node: (node.at or "9", node.id))
-    known = {root: top, **found}
+    ordered = sorted(found.values(), key=lambda node: (node.at or "9", node.id))
+    caused: defaultdict[str, list[Traced]] = defaultdict(list)
     for node in ordered:
-        parent = known.get(node.causation, top)
-        ancestor: Traced | None = parent
-        steps = 0
-        while ancestor is not None and ancestor is not top and ancestor is not node and steps <= len(known):
-            ancestor, steps = known.get(ancestor.causation, top), steps + 1
-        (parent if ancestor is top else top).children.append(node)
+        caused[node.causation if node.causation in found else root].append(node)
+    parents: dict[str, Traced] = {}
+    stack = [(node, top, 1) for node in caused[root]]
+    while stack:
+        node, parent, depth = stack.pop()
+        parents[node.id] = parent
+        stack += ((child, node if depth < MAX_DEPTH else parent, depth + 1) for child in caused[node.id])
+    for node in ordered:
+        parents.get(node.id, top).children.append(node)
     return top

@@ -28,7 +28,7 @@ class Message:
     - ``deadline``: a Unix time in milliseconds, or None.
     - ``correlation``: the ID of the flow that the message belongs to.
     - ``causation``: the task or message that caused this message, or '' at the start of a flow.
-    - ``hops``: the number of tasks and messages in the chain before this message.
+    - ``hops``: the number of calls, runs and messages in the chain before this message.
     - ``path``: the agents that handled it earlier.
     - ``mesh``: the receiving agent's client.
     """

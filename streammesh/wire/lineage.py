@@ -16,7 +16,7 @@ class Lineage(NamedTuple):
     causation: str
     #: The traceparent as received, which may be empty. See `trace`.
     traceparent: str = ""
-    #: The number of tasks and messages between the start of the flow and this one.
+    #: The number of calls, runs and messages between the start of the flow and this one.
     hops: int = 0
     #: The previous agents and the current one, separated by spaces.
     via: str = ""
@@ -25,9 +25,10 @@ class Lineage(NamedTuple):
     #: The current agent.
     agent: str = ""
 
-    def pairs(self) -> tuple[Any, ...]:
-        """Return the name-value pairs for the stream entry of a child task or message."""
-        pairs: tuple[Any, ...] = ("correlation", self.correlation, "causation", self.causation, "hops", self.hops + 1)
+    def pairs(self, hops: int = 1) -> tuple[Any, ...]:
+        """Return the name-value pairs for the stream entry of a child task or message, which uses ``hops``."""
+        hops += self.hops
+        pairs: tuple[Any, ...] = ("correlation", self.correlation, "causation", self.causation, "hops", hops)
         if self.via:
             pairs += ("via", self.via)
         return (*pairs, "traceparent", self.trace)
@@ -82,7 +83,7 @@ def new_flow() -> Iterator[None]:
     """Start a new flow for each task or message that a handler sends inside this block.
 
     Each gets its own hop count, budget and correlation ID, and inherits no deadline. Use it for work that is meant to
-    continue indefinitely, such as a task that enqueues its successor.
+    continue indefinitely, such as a task that polls forever.
     """
     token = lineage.set(None)
     try:

@@ -13,24 +13,36 @@ from streammesh.errors import BoundaryError, BudgetExceeded, Cycle, DeadlinePass
 from streammesh.wire.lineage import Lineage
 
 
+class _Default(int):
+    """A limit that the program has not set."""
+
+
+_DEFAULT_HOPS = _Default(16)
+
+
 @dataclass(slots=True)
 class FlowLimits:
     """The limits that a client enforces on flows. Change them in ``mesh.boundaries``.
 
     The limits are:
 
-    - ``hops``: the length of a chain of tasks and messages, each caused by the previous one.
+    - ``hops``: the length of a chain of calls, runs and messages, each caused by the previous one. If you set it,
+      `Mesh.enqueue` and `Mesh.enqueue_many` use a hop too.
     - ``messages``: the messages in one flow, excluding the first. The count resets after an hour without messages.
     - ``fan_out``: the messages that one task or message may cause.
     - ``tasks``: the tasks that the handlers of one flow may enqueue, per shard. Tasks from clients do not count.
     - ``mail``: the messages that may wait for one agent. Sending more raises `Backpressure`.
     """
 
-    hops: int = 16
+    hops: int = _DEFAULT_HOPS
     messages: int = 1000
     fan_out: int = 256
     tasks: int = 100_000
     mail: int = 10_000
+
+    def hops_of_task(self, *, awaited: bool) -> int:
+        """Return the hops that a task uses. A task that no caller awaits may be one of thousands of pages."""
+        return int(awaited or type(self.hops) is not _Default)
 
     def for_message(self) -> str:
         return f"{self.hops} {self.messages} {self.fan_out}"

@@ -94,6 +94,7 @@ async def test_message_that_exceeds_the_hop_limit_is_dead_lettered_and_does_not_
     mesh: Mesh,
 ) -> None:
     done: list[str] = []
+    mesh.boundaries.hops = 16
     async with working(mesh, shop("a", done)):
         await eventually(lambda: _groups(mesh, 2))
     before = lineage.set(Lineage.of({"correlation": "loop", "hops": "15"}, "x", "me"))

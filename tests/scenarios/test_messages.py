@@ -263,6 +263,7 @@ async def test_tasks_that_enqueue_themselves_end_at_the_hop_limit(mesh: Mesh, se
     @agent.capability("again", retries=3)
     async def again(ctx: TaskContext) -> None:
         ran.append(ctx.id)
+        ctx.mesh.boundaries.hops = 16
         await ctx.mesh.enqueue("again")
 
     @agent.capability("for-ever")
