@@ -12,6 +12,7 @@ from typing import Any
 from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
+from streammesh.agent.claiming.outcome import log_inherited_expiry
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.shard_reader import ShardReader
 from streammesh.agent.claiming.slots import Slots
@@ -307,6 +308,9 @@ def _maintenance(
         if await mesh.bulk.go_on(name):
             wakeup.within(0)
 
+    async def report_expiry(note: str) -> None:
+        log_inherited_expiry(id, note)
+
     #: Handlers for the kinds of due item that a Lua script cannot process alone.
     due: dict[str, Callable[[str], Awaitable[object]]] = {
         "vote": partial(mesh.votes.close, by=id),
@@ -314,6 +318,7 @@ def _maintenance(
         "auction": bidder.tend,
         "forwarded": resume,
         "bulk": continue_bulk,
+        "expired": report_expiry,
     }
     return Maintenance(mesh, id, claimers, lease, detection.health, wakeup, counters, due, bidder.notify_deaths)
 

@@ -20,6 +20,7 @@ from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.gateway_calls import FINAL_CALL, end_is_final
 from streammesh.wire.keys import GROUP, LANES, Keys
+from streammesh.wire.lineage import inherited_deadline
 from streammesh.wire.names import known_id, raw_tag
 from streammesh.wire.times import duration
 
@@ -281,7 +282,15 @@ def _expires(record: TaskRecord, now: int) -> str:
     if record.state.final or not deadline:
         return ""
     left = (deadline - now) / 1000
-    return f"; it expires in {duration(left)}" if left > 0 else f"; its deadline passed {duration(-left)} ago"
+    text = f"; it expires in {duration(left)}" if left > 0 else f"; its deadline passed {duration(-left)} ago"
+    return text + _deadline_source(record)
+
+
+def _deadline_source(record: TaskRecord) -> str:
+    fields = record.fields
+    if "deadline" not in fields or fields["deadline"] != fields.get("inherited_deadline"):
+        return ""
+    return "; " + inherited_deadline(fields.get("causation", "-"), fields.get("correlation", "-"))
 
 
 def _finished(record: TaskRecord, now: int) -> tuple[str, str]:
@@ -298,7 +307,7 @@ def _finished(record: TaskRecord, now: int) -> tuple[str, str]:
         case TaskState.CANCELLED:
             return "cancelled", f"{record.error or 'cancelled'}, {ago}"
         case TaskState.EXPIRED:
-            return "expired", f"{record.error or 'its deadline passed'}, {ago}"
+            return "expired", f"{record.error or 'its deadline passed'}, {ago}{_deadline_source(record)}"
         case _:
             code = record.fields.get("reason", "dead")
             failures = whole(record.fields.get("failures"))

@@ -8,7 +8,8 @@
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
 --      must not fire early either
 -- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
---      are returned again after two seconds, until the script that handles them removes them.
+--      are returned again after two seconds, until the script that handles them removes them. The exception is
+--      'expired <note>', which only reports a result of `inherited_expiry`.
 -- Called by scheduling.timers.Timers.fire
 local type_error = check_types('due', 'zset')
 if type_error then return type_error end
@@ -53,6 +54,8 @@ local function expire(id, member)
   event('task.expired', 'task', id, 'capability', task.capability, 'msg', why, 'at', iso(now))
   count_tasks(task.capability, {'expired', 1}, now)
   notify_waiters(id, task, 'expired', why, now)
+  local note = inherited_expiry(id)
+  if note then others[#others + 1] = 'expired ' .. note end
   return true
 end
 

@@ -90,3 +90,12 @@ def new_flow() -> Iterator[None]:
         yield
     finally:
         lineage.reset(token)
+
+
+def inherited_deadline(sender: str, flow: str) -> str:
+    """Explain that a task has the deadline of the task or message ``sender``."""
+    origin = "" if flow == sender else f" in flow {flow}"
+    return (
+        f"it inherited its deadline from {sender}, which enqueued it{origin}; to let a task outlive its sender, "
+        "enqueue it inside `with streammesh.new_flow():`"
+    )

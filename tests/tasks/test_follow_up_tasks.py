@@ -1,4 +1,4 @@
-"""Tasks that a handler enqueues: their hops and their flow's budget."""
+"""Tasks that a handler enqueues: their hops, their flow's budget and their inherited deadline."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import asyncio
 
 import pytest
 
-from streammesh import Agent, TaskContext, sync
-from streammesh.errors import TaskDead
+from streammesh import Agent, TaskContext, new_flow, sync
+from streammesh.errors import TaskDead, TaskExpired
+from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.trace import MAX_DEPTH, Traces
 from streammesh.serialization import codec
-from streammesh.testing import run_until_idle, working
+from streammesh.testing import MeshClock, run_until_idle, working
+from streammesh.wire.lineage import Lineage, lineage
+from tests.support.eventually import eventually
 
 
 def pager(pages, last):
@@ -86,3 +89,61 @@ async def test_a_chain_of_calls_stops_after_16_hops(mesh, method):
         with pytest.raises(TaskDead, match="HopLimit"):
             await mesh.call(descend, 0)
     assert depths == list(range(17))
+
+
+def expiry_warnings(caplog):
+    return [record.getMessage() for record in caplog.records if "inherited its deadline" in record.getMessage()]
+
+
+async def explained(mesh, id):
+    return (await TaskExplainer(mesh.store, mesh.keys).explain(id)).text
+
+
+async def test_only_an_expiry_by_an_inherited_deadline_is_logged_and_explained_with_its_source(mesh, caplog):
+    agent, clock = Agent("shop"), await MeshClock.take(mesh)
+
+    @agent.capability("charge")
+    async def charge(ctx: TaskContext) -> None:
+        await ctx.mesh.enqueue("receipt", id="inherits")
+        await ctx.mesh.enqueue("receipt", id="capped", deadline=7200)
+        await ctx.mesh.enqueue("receipt", id="earlier", deadline=600)
+        with new_flow():
+            await ctx.mesh.enqueue("receipt", id="free")
+
+    async with working(mesh, agent):
+        await mesh.call("charge", id="charge-1", deadline=3600)
+        assert "inherited its deadline from charge-1" in await explained(mesh, "inherits")
+        await clock.jump(hours=3)
+        await eventually(lambda: len(expiry_warnings(caplog)) == 2)
+    assert sorted(line.split()[1] for line in expiry_warnings(caplog)) == ["task=capped", "task=inherits"]
+    for text in (*expiry_warnings(caplog), await explained(mesh, "inherits"), await explained(mesh, "capped")):
+        assert "from charge-1" in text
+        assert "new_flow()" in text
+    assert (await mesh.task("earlier").record()).state == "expired"
+    assert "inherited" not in await explained(mesh, "earlier")
+    assert (await mesh.task("free").record()).state == "queued"
+
+
+@pytest.mark.parametrize("moment", ["before it could start", "while it ran"])
+async def test_an_inherited_expiry_is_logged_if_a_claim_or_an_attempt_ends_the_task(mesh, caplog, moment):
+    agent, clock = Agent("shop"), await MeshClock.take(mesh)
+
+    @agent.capability("receipt")
+    async def receipt() -> None:
+        await clock.jump(hours=2)
+        await eventually(lambda: agent.serving.parts.clock.now() > deadline)
+        raise OSError("too late")
+
+    deadline = await mesh.status.now_ms() + 3_600_000
+    token = lineage.set(Lineage("order-1", "charge-1", deadline=deadline))
+    task = await mesh.enqueue("receipt")
+    lineage.reset(token)
+    # Without its timer, only a claim or an attempt can end the task.
+    await mesh.store.command("DEL", mesh.keys.due())
+    if moment == "before it could start":
+        await clock.jump(hours=2)
+    async with working(mesh, agent):
+        with pytest.raises(TaskExpired, match=moment):
+            await task.result(timeout=30)
+    (line,) = expiry_warnings(caplog)
+    assert "from charge-1, which enqueued it in flow order-1" in line

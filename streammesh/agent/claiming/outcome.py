@@ -6,6 +6,7 @@ import logging
 from typing import Any, NamedTuple
 
 from streammesh.wire.error_text import exc_info
+from streammesh.wire.lineage import inherited_deadline
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -136,3 +137,9 @@ def log_dead(
     """Log a dead letter at ERROR level, with the traceback of ``error``. Scripts return ``id`` to ``message``."""
     line = "agent=%s task=%s capability=%s attempt=%s dead (%s): %s"
     _log.error(line, agent, id, capability, attempt, reason, message, exc_info=exc_info(error))
+
+
+def log_inherited_expiry(agent: str, note: str) -> None:
+    """Log that a task has expired by its sender's deadline. ``note`` comes from lua/lib/deadlines.lua."""
+    id, capability, sender, flow = note.split(" ", 3)
+    _log.warning("agent=%s task=%s capability=%s expired: %s", agent, id, capability, inherited_deadline(sender, flow))

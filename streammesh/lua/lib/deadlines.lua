@@ -18,3 +18,12 @@ end
 local function unwatch_deadline(id, deadline)
   if deadline then soft('ZREM', TAG .. 'due', 'deadline ' .. id) end
 end
+
+-- Returns '<id> <capability> <sender> <flow>' if the task has its sender's deadline, and otherwise nil. No caller
+-- chose that deadline for this task, so an agent logs the expiry.
+local function inherited_expiry(id)
+  local task = redis.call('HMGET', TAG .. 'task:' .. id, 'inherited_deadline', 'deadline', 'capability', 'causation',
+    'correlation')
+  if not task[1] or task[1] ~= task[2] then return nil end
+  return table.concat({id, task[3] or 'inbox', task[4] or '-', task[5] or '-'}, ' ')
+end

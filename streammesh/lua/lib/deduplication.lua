@@ -63,7 +63,7 @@ local MAX_PAYLOAD_BYTES, MAX_JOINED_IDS_BYTES = 1048576, 24000
 
 -- Record fields that describe the call, apart from its headers.
 local CALL_FIELDS = {priority = true, to = true, chosen = true, key = true, cost = true, correlation = true,
-  causation = true, hops = true, via = true, traceparent = true, by = true}
+  causation = true, hops = true, via = true, traceparent = true, by = true, inherited_deadline = true}
 
 local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
 

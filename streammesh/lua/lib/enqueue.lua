@@ -12,7 +12,8 @@ end
 
 -- Enqueues one task: writes its record, plus a stream entry or a due time. `kind` is the result of `stream_kind`.
 -- `extra` is a flat list of record fields and values:
---   `waiters`, `priority`, `to`, `chosen` and `emit_to` are not copied to the entry, and `header.x` is copied as `x`.
+--   `waiters`, `priority`, `to`, `chosen`, `emit_to` and `inherited_deadline` are not copied to the entry, and
+--   `header.x` is copied as `x`.
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
 --   `identity` replaces the task's default identity (see task_identity.lua).
 -- Returns a status and the stream's new kind. Only 'ok' means that the task was enqueued. The other statuses are:
@@ -70,7 +71,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     end
     if name == 'to' or name == 'identity' then name, value = 'capability', capability end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
-      and name ~= 'place' then
+      and name ~= 'place' and name ~= 'inherited_deadline' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name
       entry[#entry + 1] = value
