@@ -137,6 +137,7 @@ class Agent:
         result: Callable[[list[Any]], Any] | None = None,
         limits: Iterable[str] = (),
         fair: bool = False,
+        on_failure: str | Callable[..., Any] | None = None,
     ) -> TaskDecorator:
         """Declare the decorated function as the handler for tasks of the capability ``name``.
 
@@ -161,19 +162,18 @@ class Agent:
         - ``retention``: how long the task record is kept after the task finishes.
         - ``limits``: names of limits declared with `limit`. A task starts only when all of them allow it.
         - ``fair``: if true, waiting tasks are served round-robin by key.
+        - ``on_failure``: a capability of this agent that gets the payload of each task that ends dead or expired.
         - ``version`` and ``metadata``: labels for selecting an agent with `Mesh.find` and `Mesh.request`. They do not
           route tasks: a capability has one queue, and any agent with a free slot claims from it.
-        - ``result``: for a generator, a function that combines the yielded chunks, such as ``"".join``.
-
-        A generator streams each value that it yields, as `TaskContext.emit` does. Without ``result``, the task's result
-        is the list of those values.
+        - ``result``: for a generator, a function that combines the yielded chunks, such as ``"".join``. The default
+          result is the list of chunks. A generator streams each value that it yields, as `TaskContext.emit` does.
 
         Raises `ConfigError` for an invalid option or function, a duplicate name, or an agent that is already running.
         """
         check_decorator("capability", name)
         name = check_name(name, "capability")
         make = partial(Handler.make, name, retries=retries, retry=retry, timeout=timeout, retention=retention)
-        make = partial(make, isolation=isolation, memory=memory, limits=limits, fair=fair)
+        make = partial(make, isolation=isolation, memory=memory, limits=limits, fair=fair, on_failure=on_failure)
         make = partial(make, version=version, metadata=metadata, result=result)
 
         def declared(function: Any) -> Any:
@@ -206,7 +206,8 @@ class Agent:
         - ``at_once``: the maximum number of concurrent calls.
         - ``by``: with ``"key"``, all tasks in a call have the same key.
         - ``timeout``: the time limit in seconds for one call.
-        - ``retries``, ``retry``, ``retention``, ``version``, ``metadata``, ``limits`` and ``fair``: as in `capability`.
+        - ``retries``, ``retry``, ``retention``, ``version``, ``metadata``, ``limits``, ``fair`` and ``on_failure``: as
+          in `capability`.
 
         Each task is retried, cancelled and taken over individually. A task that was running when an agent crashed is
         retried in a batch by itself. Raises `ConfigError` for an invalid option or function.

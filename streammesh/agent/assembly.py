@@ -41,7 +41,7 @@ from streammesh.agent.workflow_limits import check_unshared
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around
-from streammesh.handlers.handler import Handler
+from streammesh.handlers.handler import Handler, check_failure_hook
 from streammesh.handlers.lifespan import Lifespan, Resources
 from streammesh.handlers.thread_hooks import check_importable
 from streammesh.isolation.process_pool import Workers
@@ -107,6 +107,7 @@ class Declared:
             )
         for handler in self.handlers.values():
             gates_word(handler.capability, handler.limits, handler.fair, self.limits)
+            check_failure_hook(handler, self.handlers)
         for workflow in self.workflows.values():
             run_gates(workflow.name, workflow.limits, self.limits)
         check_unshared(self.workflows.values(), self.handlers.values())

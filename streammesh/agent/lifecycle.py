@@ -323,7 +323,7 @@ class AgentRuntime:
 
     async def _declare(self, parts: Parts) -> None:
         """Store the agent's limits, capability descriptions and schedules in the mesh."""
-        await parts.offered.limit(*self._declared.handlers.values())
+        await parts.offered.declare(*self._declared.handlers.values())
         await WorkflowLimits(self._mesh, self._declared.workflows, self._declared.limits).declare()
         await parts.offered.describe(self._declared.workflows.values())
         for schedule in self._declared.schedules.values():

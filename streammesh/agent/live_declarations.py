@@ -1,4 +1,4 @@
-"""Keeps the declared limits and schedules in Redis equal to what the live agents declare.
+"""Keeps the declared limits, failure hooks and schedules in Redis equal to what the live agents declare.
 
 Each agent writes its declarations when it starts. If that agent then leaves, as after a rollback, its declarations
 would stay. So whenever the membership changes, each agent rewrites whatever no newer live agent declares.
@@ -15,9 +15,11 @@ from streammesh.agent.assembly import Declared
 from streammesh.agent.workflow_limits import WorkflowLimits
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ScheduleNotFound
+from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.limits.limit_store import declared_as
 from streammesh.registry.agent_info import AgentInfo
+from streammesh.tasks.failure_hooks import FailureHooks
 from streammesh.text.printable import logger
 
 #: Seconds between checks of the in-memory roster, which cost no Redis command.
@@ -32,13 +34,14 @@ _log = logger("streammesh.agent")
 
 
 class LiveDeclarations:
-    """Restores the limits and schedules declared by the agent with the ID ``me``."""
+    """Restores the limits, failure hooks and schedules declared by the agent with the ID ``me``."""
 
     def __init__(self, mesh: Mesh, me: str, declared: Declared) -> None:
         self._mesh = mesh
         self._me = me
         self._declared = declared
         self._run_limits = WorkflowLimits(mesh, declared.workflows, declared.limits)
+        self._failure_hooks = FailureHooks(mesh.store, mesh.keys)
         #: Newer agents -> the schedules that they declare, which never change.
         self._schedules_of: dict[str, list[str]] = {}
         #: Schedules that no live agent declares -> when that was first seen (monotonic).
@@ -72,6 +75,11 @@ class LiveDeclarations:
                 _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
             for name in await self._own_schedules():
                 await self._restore_schedule(name)
+        if await self._changed_hooks():
+            await mesh.roster.look()
+            if hooks := await self._changed_hooks():
+                await self._failure_hooks.declare(hooks)
+                _log.info("agent=%s restored its declared on_failure for %s", self._me, ", ".join(hooks))
         if any(await self._run_limits.changed()):
             await mesh.roster.look()
             newer = self._newer()
@@ -93,14 +101,21 @@ class LiveDeclarations:
         newer = (peer for peer in peers.values() if peer.epoch > peers[self._me].epoch)
         return sorted(newer, key=lambda peer: -peer.epoch)
 
+    def _own_handlers(self) -> tuple[list[Handler], set[str]]:
+        """Return the handlers whose declarations this agent restores, and the capabilities of newer agents."""
+        newer = self._newer()
+        offered = {name for peer in newer or () for name in peer.capabilities}
+        own = [handler for name, handler in self._declared.handlers.items() if name not in offered]
+        return [] if newer is None else own, offered
+
+    async def _changed_hooks(self) -> dict[str, str]:
+        return await self._failure_hooks.changed({h.capability: h.on_failure for h in self._own_handlers()[0]})
+
     async def _changed_limits(self) -> tuple[list[Limit], dict[str, str]]:
         """Return the arguments for `Limits.declare`: whatever differs in Redis and no newer agent declares."""
-        mesh, limits, newer = self._mesh, self._declared.limits, self._newer()
-        offered_by_newer = {name for peer in newer or () for name in peer.capabilities}
-        handlers = [
-            handler for handler in self._declared.handlers.values() if handler.capability not in offered_by_newer
-        ]
-        if newer is None or not handlers:
+        mesh, limits = self._mesh, self._declared.limits
+        handlers, offered_by_newer = self._own_handlers()
+        if not handlers:
             return [], {}
         changed = []
         for name in sorted({name for handler in handlers for name in handler.limits}):

@@ -19,10 +19,11 @@ from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.input_schema import accepted_schema, input_schema, legacy_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
-from streammesh.handlers.handler import Handler
+from streammesh.handlers.handler import Handler, check_failure_hook
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.registry.interfaces import Interface, Kind, publish
 from streammesh.runs.workflow import Workflow
+from streammesh.tasks.failure_hooks import FailureHooks
 from streammesh.wire.keys import GROUP
 
 _log = logging.getLogger("streammesh.agent")
@@ -90,12 +91,13 @@ class OfferedCapabilities:
             await self._mesh.registry.describe({name: handler.card() for name, handler in self._handlers.items()})
             await publish(self._mesh.store, self._mesh.keys, interfaces)
 
-    async def limit(self, *handlers: Handler) -> None:
-        """Store the limits of these capabilities in the mesh. Raises ConfigError."""
+    async def declare(self, *handlers: Handler) -> None:
+        """Store the limits and failure hooks of these capabilities in the mesh. Raises ConfigError."""
         gates = {h.capability: gates_word(h.capability, h.limits, h.fair, self._limits) for h in handlers}
         names = {name for handler in handlers for name in handler.limits}
         if gates:
             await self._mesh.limits.declare([self._limits[name] for name in sorted(names)], gates)
+        await FailureHooks(self._mesh.store, self._mesh.keys).declare({h.capability: h.on_failure for h in handlers})
 
     async def announce(self, handler: Handler) -> None:
         """Add a capability and wait until it is in the registry. Raises ConfigError if it is already offered."""
@@ -104,7 +106,8 @@ class OfferedCapabilities:
             raise ConfigError(
                 f"agent {self._me} offers {name!r} already; call agent.withdraw({name!r}) before you announce it again"
             )
-        await self.limit(handler)
+        check_failure_hook(handler, self._handlers)
+        await self.declare(handler)
         for shard in range(self._mesh.keys.shards):
             await self._mesh.registry.open_streams(shard, self._lanes.of(name, shard), self._me)
         if name in self._handlers:

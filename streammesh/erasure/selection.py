@@ -185,6 +185,9 @@ class ErasedWork:
         call, is_push, _ = id.rpartition("~push/")
         if is_push and call in self._tasks:
             return True
+        failed, is_failure_task, _ = id.rpartition("~failure-")
+        if is_failure_task and failed in self._tasks:
+            return True
         if self._proxy_prefix and id.startswith(self._proxy_prefix):
             origin = id.removeprefix(self._proxy_prefix)
             if not self._tasks.isdisjoint((id, id.rpartition("/")[0])) or self.has_descendant(origin):

@@ -17,7 +17,7 @@ import tenacity
 from streammesh.declarations.declaration_checks import check_function, is_async, is_generator, signature_of
 from streammesh.declarations.declared import DeclaredFunction
 from streammesh.declarations.signature import Arguments, annotation_of, check_unions
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, InvalidName
 from streammesh.handlers.around import ThreadHook
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.retry_delay import DEFAULT_WAIT
@@ -42,6 +42,7 @@ class BatchOptions(TypedDict, total=False):
     metadata: Mapping[str, str] | None
     limits: Iterable[str]
     fair: bool
+    on_failure: str | Callable[..., Any] | None
 
 
 class CapabilityOptions(BatchOptions, total=False):
@@ -126,6 +127,8 @@ class Handler:
     agent: str = ""
     #: The `Agent.around_thread` hooks, set only for a call in another process.
     thread_hooks: tuple[ThreadHook, ...] = ()
+    #: The capability that gets a task when one of this capability ends as dead or expired, or ''.
+    on_failure: str = ""
 
     @staticmethod
     def make(
@@ -143,6 +146,7 @@ class Handler:
         result: Callable[[list[Any]], Any] | None = None,
         limits: Iterable[str] = (),
         fair: bool = False,
+        on_failure: str | Callable[..., Any] | None = None,
         gives: Collection[Any] = (),
     ) -> Handler:
         """Validate a declaration and build its handler. ``gives`` lists the lifespan types. Raises ConfigError."""
@@ -183,6 +187,7 @@ class Handler:
             result,
             tuple(option_checks.several(limits, f"{where}: limits")),
             option_checks.switch(fair, f"{where}: fair"),
+            on_failure="" if on_failure is None else _failure_hook(capability, on_failure),
         )
 
     def declared_by(self, agent: str) -> Handler:
@@ -214,6 +219,37 @@ class Handler:
         if self.timeout:
             fields["timeout"] = str(self.timeout)
         return fields
+
+
+def _failure_hook(capability: str, on_failure: object) -> str:
+    where = f"capability {capability!r}"
+    try:
+        hook = check_name(on_failure, "capability")
+    except InvalidName:
+        raise ConfigError(
+            f"{where}: invalid on_failure={on_failure!r:.160}; expected the name of a capability, or a function that "
+            "is declared with @agent.capability"
+        ) from None
+    if hook == capability:
+        raise ConfigError(f"{where}: on_failure names the capability itself; to run a task again, set retries=")
+    return hook
+
+
+def check_failure_hook(handler: Handler, handlers: Mapping[str, Handler]) -> None:
+    """Raise ConfigError unless ``handlers`` has an ``on_failure`` handler that accepts the payloads of ``handler``."""
+    if not handler.on_failure:
+        return
+    where = f"capability {handler.capability!r} has on_failure={handler.on_failure!r}"
+    if (hook := handlers.get(handler.on_failure)) is None:
+        raise ConfigError(f"{where}, but its agent has no such capability; declare it, or include the agent that does")
+    unknown = () if hook.takes.anything else handler.takes.allowed - hook.takes.allowed
+    missing = () if handler.takes.anything else hook.takes.required - handler.takes.allowed
+    if unknown or missing:
+        problem = f"does not take {', '.join(sorted(unknown))}" if unknown else f"needs {', '.join(sorted(missing))}"
+        raise ConfigError(
+            f"{where}, which gets the failed task's payload but {problem}; define it as "
+            "def failed(ctx: TaskContext, **payload), and read the error from ctx.headers['failure.error']"
+        )
 
 
 def _isolation(where: str, isolation: Isolation | None, *, asynchronous: bool) -> Isolation:

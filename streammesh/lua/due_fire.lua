@@ -2,7 +2,7 @@
 -- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
 -- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
--- Uses run_limits
+-- Uses run_limits, failure_tasks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
@@ -54,6 +54,7 @@ local function expire(id, member)
   event('task.expired', 'task', id, 'capability', task.capability, 'msg', why, 'at', iso(now))
   count_tasks(task.capability, {'expired', 1}, now)
   notify_waiters(id, task, 'expired', why, now)
+  enqueue_failure_task(id, task.capability or 'inbox', now)
   local note = inherited_expiry(id)
   if note then others[#others + 1] = 'expired ' .. note end
   return true

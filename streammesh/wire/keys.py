@@ -12,6 +12,7 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
     <run>~~<digest>                the copy of a replaced run, until it is archived
     <auction>/work                 the task that an auction awards
     <schedule>~<time>              the task or run of one occurrence
+    <task>~failure-<digest>        the task that `on_failure` starts for one end of a task
     work~<task>                    a task that does another task's work in shard 0, where all limits are
     r1f2e~1764322000123-0          a raw XADD without an ID: four hex digits of the stream key, (.shard), the entry ID
 
@@ -116,6 +117,7 @@ and build the same names.
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
     {mesh}:cap:<name>:<kind>       HASH    schemas and docstring of a `capability`, or of a `workflow` version
+    {mesh}:cap:~on_failure         HASH    capability -> the capability of its failure tasks; copied to all shards
     {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
@@ -343,6 +345,11 @@ class Keys:
 
     def cap_agents(self, capability: str) -> str:
         return f"{self.prefix()}cap:{capability}:agents"
+
+    @property
+    def failure_hooks(self) -> str:
+        """The key starts with `cap:` so that existing ACL rules let every script read it."""
+        return self.cap("~on_failure")
 
     def interface(self, kind: str, name: str) -> str:
         """The key starts with `cap:` for workflows too, so that existing ACL rules let clients read it."""

@@ -54,7 +54,8 @@ local BUDGET = 8388608
 -- Returns the entry's `id` field if it is valid, otherwise an ID made from `raw_prefix` and the entry ID.
 local function identity(values, entry, raw_prefix)
   local id = values.id
-  if id and #id <= 128 and string.find(id, '^[%w_.:~/%-]+$') then return id end
+  local fits = id and (#id <= 128 or #id <= 145 and string.find(id, '~failure%-%x+$'))
+  if fits and string.find(id, '^[%w_.:~/%-]+$') then return id end
   return raw_prefix .. '~' .. entry
 end
 

@@ -1,5 +1,5 @@
 -- The task lifecycle after enqueueing.
--- Uses streams, dead_letters, list_updates, replies, deadlines, progress_watchers, limits, statistics
+-- Uses streams, dead_letters, list_updates, replies, deadlines, progress_watchers, limits, statistics, failure_tasks
 
 -- Counts an agent death against a task. Returns the count, and whether the task is poison. A task is poison after
 -- `threshold` deaths if the agent died within a second of starting it, and after twice as many in any case, because a
@@ -51,6 +51,7 @@ local function bury_task(id, task, reason, why, now, detail)
   event('task.dead', 'task', id, 'capability', task.capability, 'reason', reason, 'msg', why, 'at', at)
   count_tasks(task.capability, {'dead', 1}, now)
   notify_waiters(id, task, 'dead', why, now)
+  enqueue_failure_task(id, task.capability, now)
 end
 
 -- Appends a task to its stream and marks it queued. Returns the entry ID. If the stream cannot be written, dead-letters
