@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any
@@ -27,7 +27,8 @@ class Work:
 
     ``kind`` is "task", "run" (one activation, with its replay) or "step". ``name`` is the capability, the workflow or
     the step's function, and ``id`` is the ID of the task or run. ``traceparent``, ``tracestate`` and ``baggage`` are
-    the W3C trace context that came with the work, or "". Only tasks have the last two.
+    the W3C trace context that came with the work, or "". Only tasks have the last two. ``headers`` are the headers
+    of the task or run.
     """
 
     kind: str
@@ -37,6 +38,7 @@ class Work:
     traceparent: str = ""
     tracestate: str = ""
     baggage: str = field(default="", repr=False)
+    headers: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
 
 
 class Around:

@@ -393,7 +393,7 @@ class _Call:
             if not self.items:
                 return []
             first = self.items[0].context
-            work = Work("task", first.capability, first.id, first.attempt)
+            work = Work("task", first.capability, first.id, first.attempt, headers=dict(first.headers))
             return call_with_hooks(first.thread_hooks, work, self._call_function)
         finally:
             self.over = True

@@ -412,7 +412,7 @@ class LocalSteps:
                     if attempt > 1:
                         await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt - 1, 10)))
                     if self._around:
-                        work = Work("step", start.name, run, attempt)
+                        work = Work("step", start.name, run, attempt, headers=self._claim.headers)
                         result = await self._around.call(work, partial(self._call, start, attempt))
                     else:
                         result = await self._call(start, attempt)
@@ -504,7 +504,7 @@ class LocalSteps:
         if not (plain.is_async if plain else inspect.iscoroutinefunction(function)):
             work = partial(function, *args, **kwargs)
             if self._around.thread_hooks:
-                step = Work("step", start.name, self._id, attempt)
+                step = Work("step", start.name, self._id, attempt, headers=self._claim.headers)
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)

@@ -322,7 +322,7 @@ class RunActivation:
 
         try:
             await self._services.around.outside(
-                Work("run", claim.capability, self._id, claim.attempt, claim.traceparent), inner
+                Work("run", claim.capability, self._id, claim.attempt, claim.traceparent, headers=claim.headers), inner
             )
         except BaseException as error:
             if (error.error if isinstance(error, Raised) else error) is not committed:

@@ -57,8 +57,8 @@ class HandlerCall:
     def describe(self) -> Work:
         """Return the description that middleware and thread hooks receive."""
         claim = self.claim
-        trace = (claim.fields.get(name, "") for name in ("traceparent", "tracestate", "baggage"))
-        return Work("task", claim.capability, claim.id, claim.attempt, *trace)
+        parent, state, baggage = (claim.fields.get(name, "") for name in ("traceparent", "tracestate", "baggage"))
+        return Work("task", claim.capability, claim.id, claim.attempt, parent, state, baggage, claim.headers)
 
     def start_timeout(self, extra_s: float = 0.0) -> None:
         """Start or restart the handler's timeout, extended by ``extra_s``."""
