@@ -15,6 +15,7 @@ import tenacity
 
 from streammesh.agent.declared_schedule import DeclaredSchedule, check_terms, interval
 from streammesh.agent.declared_topic import DeclaredTopic
+from streammesh.agent.inclusion import descendants, own_lifespans, search_orders
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.mesh import Mesh
 from streammesh.client.settings import wants_json_logs
@@ -23,7 +24,7 @@ from streammesh.declarations.declared import Declaration, declare
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around, ThreadHook, Work
 from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, TaskDecorator
-from streammesh.handlers.lifespan import Lifespan, given_by
+from streammesh.handlers.lifespan import Lifespan, Resources, given_by
 from streammesh.handlers.thread_hooks import check_hook
 from streammesh.limits.limit import Limit
 from streammesh.messaging.messages import check_type
@@ -119,6 +120,7 @@ class Agent:
         self.schedules: dict[str, DeclaredSchedule] = {}
         self.topics: list[DeclaredTopic] = []
         self.limits: dict[str, Limit] = {}
+        self._included: list[Agent] = []
         self._serving: AgentRuntime | None = None
         self._stop_pending = False
 
@@ -446,10 +448,10 @@ class Agent:
         Handlers receive the resource by type: ``async def fetch(url: str, client: Client = injected)``. You can omit
         ``= injected`` if the lifespan is declared before the handler and annotated ``-> AsyncIterator[Client]``.
 
-        Raises `ConfigError` if the function is not an async generator, or if another lifespan yields the same type.
+        Raises `ConfigError` if the function is not an async generator, or if the agent already yields the same type.
         """
-        lifespan = Lifespan.make(function)
-        if lifespan.gives is not None and any(lifespan.gives == other.gives for other in self.lifespans):
+        lifespan = Lifespan.make(function, self.name)
+        if lifespan.gives is not None and any(lifespan.gives == other.gives for other in own_lifespans(self)):
             raise ConfigError(
                 f"agent {self.name!r} already has a lifespan that yields a {name_of(lifespan.gives)}; resources are "
                 "injected by type, so yield a different class"
@@ -597,23 +599,26 @@ class Agent:
         return self._registering(self.voters, topic, where, partial(check_takes, where, count=1, takes=takes))
 
     def include(self, other: Agent) -> None:
-        """Add all declarations of another agent to this agent, so that one process serves both.
+        """Add all current declarations of another agent to this agent, so that one process serves both.
 
-        Raises `ConfigError` if both agents declare the same name.
+        Each handler gets the resources of the agent that declared it. If that agent has none of a type, the handler
+        gets the one of the agents that it includes, and then of the agents that include it. Middleware and thread
+        hooks wrap the work of all agents. An agent that is included several times counts once.
+
+        Raises `ConfigError` if both agents declare the same name, or if ``other`` already includes this agent.
         """
-        registries: tuple[tuple[Mapping[str, Any], dict[str, Any]], ...] = (
-            (other.handlers, self.handlers),
-            (other.listeners, self.listeners),
-            (other.workflows, self.workflows),
-            (other.bidders, self.bidders),
-            (other.voters, self.voters),
-            (other.predicates, self.predicates),
-            (other.schedules, self.schedules),
+        if self in (other, *descendants([other])):
+            raise ConfigError(
+                f"agent {self.name!r} cannot include {other.name!r}, because it would include itself; create a third "
+                "Agent that includes both"
+            )
+        registries: list[tuple[Mapping[str, Any], dict[str, Any]]] = [
+            *zip(other._registries(), self._registries(), strict=True),
             ({name: limit for name, limit in other.limits.items() if self.limits.get(name) != limit}, self.limits),
-        )
+        ]
         for theirs, mine in registries:
-            for name in theirs:
-                if name in mine:
+            for name, declaration in theirs.items():
+                if mine.get(name, declaration) is not declaration:
                     raise ConfigError(
                         f"cannot include agent {other.name!r}: agent {self.name!r} already has a handler for "
                         f"{name!r}; remove or rename one of the two handlers"
@@ -621,12 +626,30 @@ class Agent:
         for theirs, mine in registries:
             mine.update(theirs)
         # Prefix the keys, because included handlers hold their own bridges even for the same URL.
-        self.bridges.update({f"{other.name} {url}": bridge for url, bridge in other.bridges.items()})
-        self.watching += other.watching
-        self.topics += other.topics
-        self.lifespans += other.lifespans
-        self.surroundings += other.surroundings
-        self.thread_hooks += other.thread_hooks
+        bridges = {url: bridge for url, bridge in other.bridges.items() if bridge not in self.bridges.values()}
+        self.bridges.update({f"{other.name} {url}": bridge for url, bridge in bridges.items()})
+        self.watching += [one for one in other.watching if one not in self.watching]
+        self.topics += [one for one in other.topics if one not in self.topics]
+        self.lifespans += [one for one in other.lifespans if one not in self.lifespans]
+        self.surroundings += [one for one in other.surroundings if one not in self.surroundings]
+        self.thread_hooks += [one for one in other.thread_hooks if one not in self.thread_hooks]
+        if other not in self._included:
+            self._included.append(other)
+
+    def _registries(self) -> list[dict[str, Any]]:
+        return [
+            self.handlers,
+            self.listeners,
+            self.workflows,
+            self.bidders,
+            self.voters,
+            self.predicates,
+            self.schedules,
+        ]
+
+    def _declarations(self) -> list[object]:
+        named = (declaration for registry in self._registries() for declaration in registry.values())
+        return [*named, *self.lifespans, *self.surroundings]
 
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
         """Run the agent on an open `Mesh` in the current event loop, until `stop` is called.
@@ -684,6 +707,7 @@ class Agent:
             gossip=self.gossiping,
             ready_file=ready_file,
             lifespans=self.lifespans,
+            resources=Resources(search_orders(self)),
             around=Around([*tracing, *self.surroundings], self.thread_hooks),
             recycling=self.recycling,
             journal_budget=self.journal_budget,

@@ -148,7 +148,8 @@ class AgentRuntime:
         self._mesh.replies.serve(True)
         try:
             declared = self._declared
-            async with opened(declared.lifespans, self._mesh, self._stop, declared.grace) as resources:
+            resources = declared.resources
+            async with opened(declared.lifespans, resources, self._mesh, self._stop, declared.grace):
                 resources.check(declared.handlers.values())
                 listeners, voters, bids, predicates = (
                     {name: resources.inject(function) for name, function in functions.items()}
@@ -156,7 +157,6 @@ class AgentRuntime:
                 )
                 self._declared = replace(
                     declared,
-                    resources=resources,
                     listeners=listeners,
                     voters=voters,
                     bids=bids,

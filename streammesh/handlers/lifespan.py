@@ -32,15 +32,17 @@ _log = logger("streammesh.agent")
 SLOW_STARTUP_S = 10.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Lifespan:
     """A function declared with `Agent.lifespan`. ``gives`` is the type that it yields, or None if unannotated."""
 
     function: Callable[..., AsyncIterator[Any]]
     gives: Any
+    #: The name of the agent that declared it.
+    agent: str
 
     @staticmethod
-    def make(function: Any) -> Lifespan:
+    def make(function: Any, agent: str) -> Lifespan:
         """Validate and wrap a lifespan function. Raises ConfigError."""
         name = getattr(function, "__name__", repr(function))
         if getattr(function, "__globals__", {}).get("__name__") == "contextlib":
@@ -50,22 +52,21 @@ class Lifespan:
             raise ConfigError(f"lifespan {name}: expected an async def with one yield, such as `yield pool`")
         written = annotation_of(function, signature_of(function).return_annotation)
         args = typing.get_args(written)
-        return Lifespan(function, args[0] if args and args[0] is not type(None) else None)
+        return Lifespan(function, args[0] if args and args[0] is not type(None) else None, agent)
 
     def arguments(self, earlier: Resources, mesh: Mesh) -> Callable[..., AsyncIterator[Any]]:
         """Bind the mesh and the resources of earlier lifespans to the function. Raises ConfigError."""
-        given = {}
+        given, where = {}, f"lifespan {getattr(self.function, '__name__', self.function)}"
         for parameter in signature_of(self.function).parameters.values():
             kind = annotation_of(self.function, parameter.annotation)
             if parameter.default is injected or (
                 isinstance(kind, type) and kind not in (parameter.empty, Any) and not _is_instance(mesh, kind)
             ):
                 try:
-                    given[parameter.name] = earlier.of(kind)
+                    given[parameter.name] = earlier.of(kind, self, where)
                 except LookupError:
-                    where = f"lifespan {getattr(self.function, '__name__', self.function)}"
                     if kind in (Any, parameter.empty):
-                        raise _missing(where, {parameter.name: kind}) from None
+                        raise _missing(where, parameter.name, kind) from None
                     raise ConfigError(
                         f"{where} needs {parameter.name} (a {getattr(kind, '__name__', kind)}), which no earlier "
                         "@agent.lifespan yields; declare the lifespan that yields the resource first"
@@ -93,28 +94,53 @@ def _is_json(kind: Any) -> bool:
     return True
 
 
+#: The lifespans that may serve a declaration: tiers, nearest first, each with the own lifespans of one or more agents.
+SearchOrder = Sequence[Sequence[Sequence[Lifespan]]]
+
+
 class Resources:
-    """The values yielded by a running agent's lifespans, indexed by type."""
+    """The values yielded by a running agent's lifespans. Each declaration gets those of its nearest agent.
 
-    def __init__(self, found: Sequence[tuple[Any, Any]] = ()) -> None:
-        self._found = found
+    ``search_order`` takes a declaration, such as a handler, a workflow, a lifespan or a middleware function.
+    """
 
-    def of(self, kind: Any) -> Any:
-        """Return the resource annotated as ``kind``, or else the first instance of ``kind``. Raises LookupError."""
-        for gives, value in self._found:
-            if gives == kind:
-                return value
-        for _, value in self._found:
-            if _is_instance(value, kind):
-                return value
+    def __init__(self, search_order: Callable[[object], SearchOrder] = lambda _: ()) -> None:
+        self._search_order = search_order
+        self.values: dict[Lifespan, Any] = {}
+
+    def of(self, kind: Any, declaration: object, where: str) -> Any:
+        """Return the resource for a parameter of type ``kind``. Raises LookupError, or ConfigError if several fit."""
+        for tier in self._search_order(declaration):
+            found = [lifespan for own in tier if (lifespan := self._match(own, kind))]
+            if not found:
+                continue
+            first, *others = [lifespan for lifespan in found if lifespan.gives == kind] or found
+            for other in others:
+                if other.function != first.function and self.values[other] is not self.values[first]:
+                    raise ConfigError(
+                        f"{where} needs a {getattr(kind, '__name__', kind)}, but the agents {first.agent!r} and "
+                        f"{other.agent!r} each have one, and neither is nearer; let its agent include the right one, "
+                        "or yield a different class from each lifespan"
+                    )
+            return self.values[first]
         raise LookupError(kind)
 
-    def arguments(self, handler: Handler) -> Mapping[str, Any]:
-        """Return the resources that a handler takes, by parameter name."""
-        return {name: self.of(kind) for name, kind in handler.takes.injected}
+    def _match(self, lifespans: Sequence[Lifespan], kind: Any) -> Lifespan | None:
+        """Return the open lifespan that is annotated as ``kind``, or else the first that has yielded an instance."""
+        for lifespan in lifespans:
+            if lifespan.gives == kind and lifespan in self.values:
+                return lifespan
+        return next((one for one in lifespans if one in self.values and _is_instance(self.values[one], kind)), None)
 
-    def inject(self, function: Callable[..., Any]) -> Callable[..., Any]:
-        """Bind resources to the parameters that default to `injected`. Raises ConfigError if one is missing."""
+    def arguments(self, handler: Handler) -> Mapping[str, Any]:
+        """Return the resources that a handler takes, by parameter name. Raises ConfigError."""
+        return self._bind(handler.takes.injected, handler, f"capability {handler.capability!r}")
+
+    def inject(self, function: Callable[..., Any], workflow: object = None) -> Callable[..., Any]:
+        """Bind resources to the parameters that default to `injected`. A step gets those of its ``workflow``.
+
+        Raises ConfigError if a resource is missing.
+        """
         if _has_no_defaults(function):
             return function
         try:
@@ -122,26 +148,29 @@ class Resources:
         except (TypeError, ValueError):
             # C functions may have no signature.
             return function
-        wanted = {
-            parameter.name: annotation_of(function, parameter.annotation)
+        wanted = [
+            (parameter.name, annotation_of(function, parameter.annotation))
             for parameter in parameters
             if parameter.default is injected
-        }
+        ]
         if not wanted:
             return function
-        try:
-            return wraps(function)(partial(function, **{name: self.of(kind) for name, kind in wanted.items()}))
-        except LookupError:
-            raise _missing(f"{getattr(function, '__qualname__', function)}", wanted) from None
+        where = f"{getattr(function, '__qualname__', function)}"
+        return wraps(function)(partial(function, **self._bind(wanted, workflow or function, where)))
+
+    def _bind(self, wanted: Iterable[tuple[str, Any]], declaration: object, where: str) -> dict[str, Any]:
+        bound = {}
+        for name, kind in wanted:
+            try:
+                bound[name] = self.of(kind, declaration, where)
+            except LookupError:
+                raise _missing(where, name, kind) from None
+        return bound
 
     def check(self, handlers: Iterable[Handler]) -> None:
-        """Raise ConfigError if a handler needs a resource that no lifespan yielded."""
+        """Raise ConfigError if a handler needs a resource that no lifespan yielded, or that several did."""
         for handler in handlers:
-            for name, kind in handler.takes.injected:
-                try:
-                    self.of(kind)
-                except LookupError:
-                    raise _missing(f"capability {handler.capability!r}", {name: kind}) from None
+            self.arguments(handler)
 
 
 def _is_instance(value: Any, kind: Any) -> bool:
@@ -162,14 +191,13 @@ def _has_no_defaults(function: Callable[..., Any]) -> bool:
     )
 
 
-def _missing(where: str, wanted: Mapping[str, Any]) -> ConfigError:
-    if unknown := [name for name, kind in wanted.items() if kind in (Any, inspect.Parameter.empty)]:
+def _missing(where: str, name: str, kind: Any) -> ConfigError:
+    if kind in (Any, inspect.Parameter.empty):
         return ConfigError(
-            f"{where} needs {unknown[0]}, whose type is unknown; annotate it with the class that a lifespan yields, "
+            f"{where} needs {name}, whose type is unknown; annotate it with the class that a lifespan yields, "
             "and import that class at run time, not only under TYPE_CHECKING"
         )
-    listed = ", ".join(f"{name} (a {getattr(kind, '__name__', kind)})" for name, kind in wanted.items())
-    return ConfigError(f"{where} needs {listed}, which no @agent.lifespan yields")
+    return ConfigError(f"{where} needs {name} (a {getattr(kind, '__name__', kind)}), which no @agent.lifespan yields")
 
 
 class StoppedOpening(Exception):
@@ -178,23 +206,22 @@ class StoppedOpening(Exception):
 
 @asynccontextmanager
 async def opened(
-    lifespans: Sequence[Lifespan], mesh: Mesh, stopping: asyncio.Event, grace: float
-) -> AsyncIterator[Resources]:
-    """Open the lifespans in order, and close them in reverse order, even after an error.
+    lifespans: Sequence[Lifespan], resources: Resources, mesh: Mesh, stopping: asyncio.Event, grace: float
+) -> AsyncIterator[None]:
+    """Open the lifespans in order into ``resources``, and close them in reverse order, even after an error.
 
     If ``stopping`` is set during startup, the opening lifespan is cancelled and StoppedOpening is raised. Closing is
     limited to ``grace`` seconds in total, with a minimum of one second.
     """
-    found: list[tuple[Any, Any]] = []
     stack = AsyncExitStack()
     cause: BaseException | None = None
     try:
         async with _cancel_on_stop(stopping):
             for lifespan in lifespans:
-                function = lifespan.arguments(Resources(found), mesh)
+                function = lifespan.arguments(resources, mesh)
                 with _warn_if_slow(getattr(lifespan.function, "__name__", repr(lifespan.function))):
-                    found.append((lifespan.gives, await stack.enter_async_context(asynccontextmanager(function)())))
-        yield Resources(found)
+                    resources.values[lifespan] = await stack.enter_async_context(asynccontextmanager(function)())
+        yield
     except BaseException as error:
         cause = error
         raise

@@ -78,7 +78,7 @@ _log = logging.getLogger("streammesh.agent")
 class ActivationServices:
     """The services that all activations of the agent ``me`` share.
 
-    ``around`` is the middleware, and ``inject`` injects dependencies into a function.
+    ``around`` is the middleware, and ``inject`` injects dependencies into a workflow's step.
     """
 
     mesh: Mesh
@@ -89,7 +89,7 @@ class ActivationServices:
     wakeup: MaintenanceWakeup
     threads: Threads
     around: Around
-    inject: Callable[[Callable[..., Any]], Callable[..., Any]]
+    inject: Callable[[Callable[..., Any], Workflow], Callable[..., Any]]
     #: How long, in seconds, an activation waits for the next answer before it parks its run.
     linger: float
     #: Limits on the long journals that are replayed concurrently and held in memory.
@@ -216,6 +216,7 @@ class RunActivation:
         execution.cursor.headers = claim.fields or execution.cursor.headers
         # Handing over the run would restart its running steps, which an invalid value must not cause.
         execution.commands.defers_invalid_values = lambda: not claim.final and not self._steps.busy
+        workflow = self._workflow
         self._steps = LocalSteps(
             services.me,
             execution,
@@ -226,9 +227,9 @@ class RunActivation:
             on_outcome=self._wakeup.set,
             agent_cancelled=services.slots.agent_cancelled,
             around=services.around,
-            inject=services.inject,
+            inject=lambda function: services.inject(function, workflow),
             chunks=services.chunks,
-            limited=bool(self._workflow.limits),
+            limited=bool(workflow.limits),
         )
 
     async def execute(self) -> bool:

@@ -68,7 +68,7 @@ class RunExecutor:
         clock: ServerClock,
         wakeup: MaintenanceWakeup,
         around: Around,
-        inject: Callable[[Callable[..., Any]], Callable[..., Any]],
+        inject: Callable[[Callable[..., Any], Workflow], Callable[..., Any]],
         memory: RunMemory,
     ) -> None:
         self._me = me

@@ -1,0 +1,60 @@
+"""Finds the agent that made a declaration after `Agent.include`, and the agents whose resources it may use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
+
+from streammesh.handlers.lifespan import Lifespan, SearchOrder
+
+
+class Declaring(Protocol):
+    """An agent. Its declarations include those that it has copied from the agents in ``_included``."""
+
+    @property
+    def lifespans(self) -> Sequence[Lifespan]: ...
+
+    @property
+    def _included(self) -> Sequence[Declaring]: ...
+
+    def _declarations(self) -> Iterable[object]: ...
+
+
+def descendants(agents: Iterable[Declaring]) -> list[Declaring]:
+    """Return the agents that ``agents`` include, directly or indirectly."""
+    found = list(dict.fromkeys(child for agent in agents for child in agent._included))
+    for agent in found:
+        found += [child for child in agent._included if child not in found]
+    return found
+
+
+def own_lifespans(agent: Declaring) -> list[Lifespan]:
+    """Return the lifespans that were declared on the agent itself."""
+    return [one for one in agent.lifespans if not any(one in other.lifespans for other in agent._included)]
+
+
+def search_orders(root: Declaring) -> Callable[[object], SearchOrder]:
+    """Return the function that gives the `SearchOrder` of each declaration that ``root`` serves.
+
+    The search starts at the declaring agent, continues with the agents that it includes, and then repeats this for the
+    agents that include it.
+    """
+    agents = [root, *descendants([root])]
+    own = {agent: own_lifespans(agent) for agent in agents}
+    # Handlers are not hashable, and equal declarations of two agents must stay apart.
+    held = {agent: {id(declaration) for declaration in agent._declarations()} for agent in agents}
+    owners: dict[int, list[Declaring]] = {}
+    for agent in agents:
+        for key in held[agent].difference(*(held[child] for child in agent._included)) & held[root]:
+            owners.setdefault(key, []).append(agent)
+
+    def order_from(level: Sequence[Declaring]) -> SearchOrder:
+        tiers = []
+        while level:
+            tiers += [[own[agent] for agent in tier if own[agent]] for tier in (level, descendants(level))]
+            level = [agent for agent in agents if any(child in level for child in agent._included)]
+        return [tier for tier in tiers if tier]
+
+    by_owners = {group: order_from(group) for group in {(root,), *map(tuple, owners.values())}}
+    orders = {key: by_owners[tuple(group)] for key, group in owners.items()}
+    return lambda declaration: orders.get(id(declaration), by_owners[root,])
