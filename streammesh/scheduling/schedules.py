@@ -284,7 +284,7 @@ class Schedules:
     async def run_now(self, name: str, by: str) -> str:
         """Start an occurrence now and return its ID. Raises ScheduleNotFound."""
         now, record = await self.read(name)
-        id = f"{name}~{_stamp(now)}.{new_id()[-6:]}"
+        id = f"{self._keys.id_stem(name)}~{_stamp(now)}.{new_id()[-6:]}"
         reply: str = await self._store.run("schedule_act", self._shard_keys(name), [name, "run", by, "", id, _iso(now)])
         if reply == "unusable":
             raise self._unusable(record)
@@ -323,7 +323,7 @@ class Schedules:
             missed_count = len(due) - len(wanted)
             if wanted and record.last and "changed_at" in fields and fields.get("overlap") == "skip":
                 stranded = await self._stranded(record)
-            starts = [reply for at in wanted for reply in (f"{name}~{_stamp(at)}", _iso(at))]
+            starts = [reply for at in wanted for reply in (f"{self._keys.id_stem(name)}~{_stamp(at)}", _iso(at))]
         reply: str = await self._store.run(
             "schedule_fire",
             self._shard_keys(name),

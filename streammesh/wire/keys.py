@@ -11,7 +11,7 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
     <run>:<id>, <run>/<id>         a child with an explicit ID; the second form is for IDs that contain a colon
     <run>~~<digest>                the copy of a replaced run, until it is archived
     <auction>/work                 the task that an auction awards
-    <schedule>~<time>              the task or run of one occurrence
+    <schedule>~<time>              the task or run of one occurrence; a name over 80 characters is shortened
     <task>~failure-<digest>        the task that `on_failure` starts for one end of a task
     work~<task>                    a task that does another task's work in shard 0, where all limits are
     r1f2e~1764322000123-0          a raw XADD without an ID: four hex digits of the stream key, (.shard), the entry ID
@@ -138,7 +138,7 @@ from hashlib import sha1
 from itertools import count
 
 from streammesh.wire.hash_slots import shard_tags
-from streammesh.wire.names import check_name, new_id
+from streammesh.wire.names import LONGEST_RUN, check_name, new_id
 
 GROUP = "agents"
 LANES = ("high", "normal", "low")
@@ -170,6 +170,13 @@ class Keys:
         while self.shard_of(id) != shard:
             id = new_id()
         return id
+
+    def id_stem(self, name: str) -> str:
+        """Return the start of the IDs that derive from ``name``. A long name is shortened, but keeps its shard."""
+        if len(name) <= LONGEST_RUN:
+            return name
+        stems = (f"{name[:60]}.{sha1(f'{name} {n}'.encode()).hexdigest()[:16]}" for n in count())
+        return next(stem for stem in stems if self.shard_of(stem) == self.shard_of(name))
 
     def work_of(self, id: str, retried: str = "") -> str:
         """Return the ID of the task that does the work of task ``id`` in shard 0.

@@ -210,7 +210,7 @@ REFUSED: dict[str, tuple[dict[str, Any], type[Exception], str]] = {
     "a name with a blank": ({"capability": "Take It"}, InvalidName, "invalid capability 'Take It': expected"),
     "a name with braces": ({"capability": "{x}"}, InvalidName, "invalid capability"),
     "an empty name": ({"capability": ""}, InvalidName, "invalid capability"),
-    "an endless name": ({"capability": "x" * 65}, InvalidName, "1 to 64 characters"),
+    "an endless name": ({"capability": "x" * 129}, InvalidName, "1 to 128 characters"),
     "no name": ({"capability": None}, InvalidName, "invalid capability None"),
     "an id with a newline": ({"id": "a\n"}, InvalidName, "task id"),
     "an empty id": ({"id": ""}, InvalidName, "invalid task id ''"),

@@ -22,7 +22,7 @@ from tests.support.eventually import eventually
 BAD_SECONDS = ["5m", "5", math.nan, math.inf, -math.inf, 1e12, True, object(), int, lambda: 5, [5], {}]
 BAD_WHOLE = ["2", 1.5, 0, -1, None, True, math.nan, int, object()]
 BAD_WORDS = ["fial", "", None, 5, int, ["attach"]]
-BAD_NAMES = ["Bad Name", "", "a" * 65, None, 5, "a/b", "\udce9", object()]
+BAD_NAMES = ["Bad Name", "", "a" * 129, None, 5, "a/b", "\udce9", object()]
 BAD_IDS = ["a b", "", "a" * 129, 5, "a/b", "{a}", "\udce9", object()]
 BAD_HEADERS: list[Any] = [
     ["user"],
