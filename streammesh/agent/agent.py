@@ -117,6 +117,8 @@ class Agent:
         self.thread_hooks: list[ThreadHook] = []
         #: Set by ``streammesh agent``, which replaces the process after the drain.
         self.recycling = Recycling()
+        #: Set by ``streammesh agent`` to the capabilities and workflows that `--only` and `--except` select.
+        self._pool: set[str] | None = None
         self.schedules: dict[str, DeclaredSchedule] = {}
         self.topics: list[DeclaredTopic] = []
         self.limits: dict[str, Limit] = {}
@@ -677,6 +679,8 @@ class Agent:
             )
         declared = self._declared(mesh, ready_file)
         declared.check()
+        if self._pool is not None:
+            declared = declared.serving_only(self._pool)
         serving = self._serving = AgentRuntime(mesh, declared)
         if self._stop_pending:
             serving.stop()

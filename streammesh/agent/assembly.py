@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -111,6 +111,19 @@ class Declared:
         for workflow in self.workflows.values():
             run_gates(workflow.name, workflow.limits, self.limits)
         check_unshared(self.workflows.values(), self.handlers.values())
+
+    def serving_only(self, names: Collection[str]) -> Declared:
+        """Return the declarations of a worker pool that serves the capabilities and workflows in ``names``.
+
+        Every pool keeps all schedules and topics. They only start work, which must go on while another pool is down.
+        """
+        return replace(
+            self,
+            handlers={name: handler for name, handler in self.handlers.items() if name in names},
+            workflows={stream: workflow for stream, workflow in self.workflows.items() if workflow.name in names},
+            bids={name: bid for name, bid in self.bids.items() if name in names},
+            predicates={name: predicate for name, predicate in self.predicates.items() if name in names},
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,11 +46,13 @@ class Child:
     reloading: asyncio.Event = field(default_factory=asyncio.Event)
 
 
-def child_of(session: Session, app: str, url: str, namespace: str, options: dict[str, Any]) -> Child:
+def child_of(
+    session: Session, app: str, url: str, namespace: str, options: dict[str, Any], pool: Sequence[str] = ()
+) -> Child:
     """Return a child that serves ``app``. The URL goes in the environment, because any user can read a command line."""
     from streammesh.store.connections import URLInFile
 
-    command = [sys.executable, "-m", "streammesh", "-N", namespace, "agent", "--app", app, "--supervised"]
+    command = [sys.executable, "-m", "streammesh", "-N", namespace, "agent", "--app", app, "--supervised", *pool]
     for name in ("name", "slots", "lease", "grace", "max_tasks", "max_memory"):
         if options.get(name) is not None:
             command += [

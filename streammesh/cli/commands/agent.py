@@ -14,6 +14,7 @@ import click
 from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED
 from streammesh.cli.param_types import DURATION, SIZE
 from streammesh.cli.session import Session, command
+from streammesh.cli.worker_pools import WorkerPool, names_of
 from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
@@ -65,6 +66,19 @@ def agent_options(function: Any) -> Any:
     "signal stops it immediately."
 )
 @agent_options
+@click.option(
+    "--only",
+    multiple=True,
+    metavar="PATTERN",
+    help="Serve only the capabilities and workflows whose names match, such as 'search.*'. Repeatable.",
+)
+@click.option(
+    "--except",
+    "excepted",
+    multiple=True,
+    metavar="PATTERN",
+    help="Do not serve the capabilities and workflows whose names match. Repeatable, and applied after --only.",
+)
 @click.option("--name", metavar="NAME", help="Override the agent's name.")
 @click.option(
     "--processes",
@@ -108,6 +122,8 @@ def agent(
     reload: bool,
     supervised: bool,
     log_format: str,
+    only: tuple[str, ...],
+    excepted: tuple[str, ...],
     **options: Any,
 ) -> int:
     """Run an agent (worker) until it is stopped."""
@@ -115,22 +131,24 @@ def agent(
     os.environ["STREAMMESH_LOG_FORMAT"] = log_format
     if supervised:
         _drain_when_parent_exits()
+    pool = WorkerPool.parse(only, excepted)
     needs_restarts = reload or options["max_tasks"] or options["max_memory"]
     if supervised or (processes == 1 and len(apps) == 1 and not needs_restarts):
-        return _serve(session, apps[0], success_code=CLEAN_EXIT if supervised else 0, **options)
+        return _serve(session, apps[0], pool, success_code=CLEAN_EXIT if supervised else 0, **options)
     from streammesh.cli.supervisor import Supervisor, child_of
 
     session.log("WARNING" if session.quiet else "INFO", LINE)
-    for app in apps:
-        load_agent(session, app, **options)
+    names = {app: names_of(load_agent(session, app, **options)) for app in apps}
+    pool.check(set().union(*names.values()))
     url, namespace = session.settings()
     ready = options.pop("ready_file")
-    supervisor = Supervisor(
-        [child_of(session, app, url, namespace, options) for app in apps for _ in range(processes)],
-        ready_file=ready,
-        reload=reload,
-    )
-    return supervisor.run()
+    children = [
+        child_of(session, app, url, namespace, options, pool.arguments(names[app]))
+        for app in apps
+        for _ in range(processes)
+        if pool.select(names[app]) or not (pool.only or names[app])
+    ]
+    return Supervisor(children, ready_file=ready, reload=reload).run()
 
 
 def load_agent(
@@ -165,7 +183,15 @@ def load_agent(
 
 
 def _serve(
-    session: Session, app: str, *, success_code: int, burst: bool, ready_file: Path | None, unsafe: bool, **options: Any
+    session: Session,
+    app: str,
+    pool: WorkerPool,
+    *,
+    success_code: int,
+    burst: bool,
+    ready_file: Path | None,
+    unsafe: bool,
+    **options: Any,
 ) -> int:
     import logging
 
@@ -173,6 +199,8 @@ def _serve(
     from streammesh.runtime.recycling import Recycling
 
     loaded = load_agent(session, app, **options)
+    pool.check(names_of(loaded))
+    loaded._pool = pool.select(names_of(loaded)) if pool else None
     loaded.recycling = Recycling(options["max_tasks"], options["max_memory"])
     # Configure logging after the import, so that the app's own `logging.basicConfig` takes effect.
     session.log("WARNING" if session.quiet else "INFO", LINE)
