@@ -6,18 +6,22 @@ import logging
 import os
 import sys
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, cast
+
+#: The module that `streammesh agent --app` has imported, or ''.
+app_module: ContextVar[str] = ContextVar("streammesh_app_module", default="")
 
 
 class AgentProgram:
-    """A snapshot of the main module, arguments and working directory.
+    """A snapshot of the main module, the application's module, arguments and working directory.
 
     It is taken at startup, because handlers may change them temporarily, for example with `contextlib.chdir`.
     """
 
     def __init__(self) -> None:
         # Applications sometimes put a Path in sys.argv.
-        self._fixed = {"main": _main(), "argv": [*map(str, sys.argv)] or [""]}
+        self._fixed = {"main": _main() | {"app": app_module.get()}, "argv": [*map(str, sys.argv)] or [""]}
         self._folder = ""
         with suppress(OSError):
             self._folder = os.getcwd()

@@ -57,10 +57,10 @@ def test_handler_import_that_needs_django_setup_fails_the_task_with_a_hint(url: 
         "import django, django.conf, streammesh\n"
         "django.conf.settings.configure(INSTALLED_APPS=['django.contrib.contenttypes']); django.setup()\n"
         "import rows\nagent = streammesh.Agent('shop')\n"
-        "agent.capability('count', isolation='process', retries=0)(rows.count)\n"
+        "agent.capability('count', isolation='process', retries=0)(rows.count)\nagent.run()\n"
     )
     with (
-        at_work(url, tmp_path, "-m", "streammesh", "agent", "--app", "shop:agent") as agent,
+        at_work(url, tmp_path, "shop.py") as agent,
         pytest.raises(TaskDead, match=r"cannot load rows.count: ImproperlyConfigured.*such as django.setup"),
     ):
         agent.mesh.call("count", timeout=30)

@@ -195,6 +195,7 @@ def _serve(
 ) -> int:
     import logging
 
+    from streammesh.isolation.agent_program import app_module
     from streammesh.runtime import forced_exit
     from streammesh.runtime.recycling import Recycling
 
@@ -211,7 +212,11 @@ def _serve(
     if session.verbose < 2:
         logging.getLogger("asyncio").setLevel(logging.WARNING)
     url, namespace = session.settings()
-    code = loaded.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe)
+    token = app_module.set(app.partition(":")[0])
+    try:
+        code = loaded.run(url, namespace=namespace, burst=burst, ready_file=ready_file, unsafe=unsafe)
+    finally:
+        app_module.reset(token)
     code = code or (RECYCLED if loaded.recycling.reason else success_code)
     # Exit even if the app has left threads or tasks running.
     forced_exit.end_with(code, loaded.grace)
