@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from functools import cached_property
+from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+from streammesh.client.default_clients import default_clients
 from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, MeshMismatch
@@ -196,7 +197,16 @@ class Services:
             storage=storage or settings.storage_for(settings.server(url)),
         )
         mesh._implied = settings.implied and not url
+        if not (url or namespace):  # Under test, the options that describe the application's servers are dropped.
+            default_clients[mesh] = partial(cls.connect, patience=patience, name=name, unsafe=unsafe, tracing=tracing)
         return mesh
+
+    def _is_held_open(self) -> bool:
+        guard = self.store.process_guard
+        return self._opened and not (guard and guard.gone)
+
+    def _drop_connection(self) -> None:
+        """Do nothing, because an async client never connects by itself."""
 
     __reduce__ = uncopied
 

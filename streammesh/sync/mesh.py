@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, cast, overload
 
+from streammesh.client.default_clients import default_clients
 from streammesh.client.many_tasks import ManyOptions, MapOptions, Payloads
 from streammesh.client.mesh import Mesh as AsyncMesh
 from streammesh.declarations.declared import Callee, RemoteFunction
@@ -73,7 +74,7 @@ class Mesh:
 
         The arguments are those of `streammesh.Mesh.connect`.
         """
-        return cls(
+        client = cls(
             AsyncMesh.connect(
                 url,
                 namespace=namespace,
@@ -87,6 +88,15 @@ class Mesh:
                 storage=storage,
             )
         )
+        if connect := default_clients.pop(client._mesh, None):
+            default_clients[client] = lambda: Mesh(cast(AsyncMesh, connect()))
+        return client
+
+    def _is_held_open(self) -> bool:
+        return self._portal.held_open
+
+    def _drop_connection(self) -> None:
+        self._portal.close()
 
     def open(self) -> Self:
         """Start the background thread and connect.

@@ -199,6 +199,8 @@ class Portal:
         self._loop: _Loop | None = None
         self._finalizer: weakref.finalize[..., Portal] | None = None
         self._closed = False
+        #: Whether `open` was called, and `close` was not.
+        self.held_open = False
 
     def open(self) -> None:
         """Start the loop thread and connect. Raises the errors of `streammesh.Mesh.open`."""
@@ -206,10 +208,11 @@ class Portal:
             raise ConfigError("the mesh is already open; use one `with` per Mesh")
         self._closed = False
         self.opened()
+        self.held_open = True
 
     def close(self) -> None:
         """Close the connections and stop the thread. Calls pending in other threads raise MeshError."""
-        self._closed = True
+        self._closed, self.held_open = True, False
         loop = self._loop
         if loop is not None:
             self._end(loop)

@@ -55,8 +55,9 @@ For Flask, Django and other synchronous code, `sync_mesh` provides a `streammesh
         assert sync_run_until_idle(agent).succeeded == 1
         assert task.result(timeout=1) == "sent to eve"
 
-In the application under test, `Mesh.connect()` without arguments connects to the test's mesh. A module-level client has
-already read the environment, so replace it with ``monkeypatch.setattr(signup, "mesh", sync_mesh)``.
+In the application under test, `Mesh.connect()` without arguments connects to the test's mesh. This includes a
+module-level client, unless ``with`` or ``open()`` has already opened it. In a Django test that runs inside a
+transaction, the handlers of `sync_run_until_idle` and `sync_working` see the test's rows.
 
 The plugin provides these fixtures:
 
@@ -163,13 +164,16 @@ async def mesh(mesh_url: str) -> AsyncIterator[Mesh]:
 
 @contextmanager
 def _isolated_environment(url: str) -> Iterator[None]:
-    """Point the environment variables at a new namespace on ``url``."""
+    """Point the environment variables, and the clients that have read them, at a new namespace on ``url``."""
+    from streammesh.client.default_clients import following_the_environment
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("STREAMMESH_REDIS_URL", url)
         patch.setenv("STREAMMESH_NAMESPACE", f"test-{secrets.token_hex(5)}")
         # Otherwise test runs would be archived in the application's real storage.
         patch.delenv("STREAMMESH_STORAGE_URL", raising=False)
-        yield
+        with following_the_environment():
+            yield
 
 
 @pytest.fixture

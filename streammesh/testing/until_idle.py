@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -55,7 +62,7 @@ async def run_until_idle(
 
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
-    with _replaying(mesh, replay_every_step):
+    with _replaying(mesh, replay_every_step), await _django_transaction():
         return await _run_until_idle(mesh, agents, timeout, timers)
 
 
@@ -67,6 +74,17 @@ def _replaying(mesh: Mesh, every_step: bool) -> Iterator[None]:
         yield
     finally:
         mesh.store.replays_every_step = before
+
+
+async def _django_transaction() -> AbstractContextManager[None]:
+    """Return a context in which agents see the rows of a Django test that runs inside a transaction."""
+    if "django.db" not in sys.modules:
+        return nullcontext()
+    from streammesh.runtime.callers_thread import draw
+    from streammesh.testing.django_transaction import open_transactions, shared_with_agents
+
+    opened = await draw(open_transactions)
+    return shared_with_agents(opened) if opened else nullcontext()
 
 
 async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float, timers: bool) -> Report:
@@ -153,7 +171,7 @@ async def working(
     The agents are ready when the block starts and are drained when it exits. Raises `TimeoutError` if an agent is not
     ready after ``timeout`` seconds. Agent startup errors propagate. ``replay_every_step`` is as in `run_until_idle`.
     """
-    with _replaying(mesh, replay_every_step):
+    with _replaying(mesh, replay_every_step), await _django_transaction():
         async with _working(mesh, agents, timeout):
             yield
 
