@@ -131,7 +131,8 @@ def environment(folder: Path, code: str = "") -> dict[str, str]:
 def save(found: list[Block], folder: Path) -> None:
     for block in found:
         if block.kind == "python":
-            assert re.fullmatch(r"\w+\.py", block.name), f"line {block.number}: the block must begin with `# name.py`"
+            assert re.fullmatch(r"(\w+/)?\w+\.py", block.name), f"line {block.number}: it must begin with `# name.py`"
+            (folder / block.name).parent.mkdir(exist_ok=True)
             (folder / block.name).write_text(block.text, encoding="utf-8")
 
 
