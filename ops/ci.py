@@ -2,41 +2,63 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import shutil
 import sys
+import tomllib
 
-from ops.lanes import TOOLS, Lane, install_in, main, run_tests_in
+from ops.lanes import ROOT, TOOLS, Lane, install_in, main, run_tests_in
 
 REDIS_8 = shlex.quote(str(TOOLS / "redis8" / "bin" / "redis-server"))
-PYTHON_3_11 = shlex.quote(shutil.which("python3.11", path=TOOLS / "bin") or "python3.11")
+PYTHON_3_11 = shutil.which("python3.11", path=TOOLS / "bin") or "python3.11"
 PYTHON_3_14 = str(TOOLS / "bin" / "python3.14")
 PINNED = "--constraint ops/constraints.txt"
 #: An existing .venv keeps its interpreter.
 REQUIRE_3_11 = "import sys; sys.exit(sys.version_info[:2] != (3, 11) and 'CI needs Python 3.11 in .venv; delete .venv')"
-BOOTSTRAP = [f"PYTHON={PYTHON_3_11} ops/bootstrap test", shlex.join([".venv/bin/python", "-c", REQUIRE_3_11])]
-IN_VENV = "env STREAMMESH_TEST_VENV=.venv ops/test"
+BOOTSTRAP = [
+    f"PYTHON={shlex.quote(PYTHON_3_11)} ops/bootstrap test",
+    shlex.join([".venv/bin/python", "-c", REQUIRE_3_11]),
+]
 
-#: Tests of code that 3.14 does not run: the backport of django.tasks, event loop policies and copies of frame locals.
-OLD_PYTHON_TESTS = (
-    "tests/integrations/test_django.py tests/sql/test_django_backend.py tests/isolation/test_libraries.py "
-    "tests/runs/test_generators.py tests/runs/test_object_ownership.py"
-)
-OLD_PYTHON_PACKAGES = "django django-tasks psycopg[binary,pool] sqlalchemy[asyncio] uvloop"
+#: The extras whose lower bounds are tested. The others bring libraries that set higher bounds themselves.
+LOWEST_EXTRAS = ("cli", "memory", "fast", "reload", "pydantic", "rq", "otel", "web", "django")
+#: Tests of these extras, of redis-py's connections, and of code that 3.14 does not run: the backport of django.tasks,
+#: event loop policies and copies of frame locals.
+LOWEST_TESTS = """
+    agent/test_tracing.py  cli/test_parameters.py  integrations/test_django.py  isolation/test_libraries.py
+    rq/test_queues.py  runs/test_generators.py  runs/test_object_ownership.py  scheduling/test_recurrence.py
+    serialization/test_pydantic_models.py  sql/test_django_backend.py  store/test_direct_socket.py
+    store/test_redis_internals.py  store/test_redis_py_versions.py  store/test_tls.py  testing/test_until_idle.py
+    web/test_server.py
+""".split()  # noqa: SIM905
+LOWEST_TEST_PACKAGES = "httpx opentelemetry-sdk psycopg[binary,pool] sqlalchemy[asyncio]"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.
 REDIS_8_TESTS = "--parallel -n 3 -m 'not slow' -k redis8 tests/lua"
 
+
+def lower_bounds() -> list[str]:
+    """Return a pin at the lower bound of each dependency, and of each package in LOWEST_EXTRAS."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    extras = (requirement for extra in LOWEST_EXTRAS for requirement in project["optional-dependencies"][extra])
+    bounds = (re.match(r"([\w-]+)(?:\[.*\])?>=([\d.]+)", line) for line in (*project["dependencies"], *extras))
+    return [f"{bound[1]}=={bound[2]}" for bound in bounds if bound]
+
+
+INSTALL_LOWEST = install_in(
+    "lowest", PYTHON_3_11, shlex.join([*lower_bounds(), *LOWEST_TEST_PACKAGES.split()]), ["test", *LOWEST_EXTRAS]
+)
 INSTALL_3_14 = install_in("3.14", PYTHON_3_14, PINNED)
 LANES = [
     Lane("gate", [run_tests_in("3.14", "--gate")], setup=INSTALL_3_14, is_gate=True),
     Lane("core", ["./ops/test"], setup=BOOTSTRAP),
     Lane(
-        "python3.11",
+        "lowest",
         [
-            f".venv/bin/python -m pip install -qq --no-input --no-compile {PINNED} {OLD_PYTHON_PACKAGES}",
-            f"{IN_VENV} --parallel -n 3 {OLD_PYTHON_TESTS}",
+            run_tests_in("lowest", "--parallel -n 3 --set core"),
+            run_tests_in("lowest", "--parallel -n 3 " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
         ],
-        setup=BOOTSTRAP,
+        setup=INSTALL_LOWEST,
     ),
     Lane("python3.14", [run_tests_in("3.14", "--parallel --durations=50 --except-set gate")], setup=INSTALL_3_14),
     Lane(

@@ -39,12 +39,12 @@ class Lane:
         return name in (self.name, self.name.partition("/")[0])
 
 
-def install_in(environment: str, python: str, pip_options: str) -> list[str]:
+def install_in(environment: str, python: str, pip_options: str, extras: Sequence[str] = ("dev",)) -> list[str]:
     """Return the commands that install the checkout in a separate virtual environment."""
     venv = f".environments/{environment}"
     return [
         shlex.join([python, "-m", "venv", venv]),
-        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} --editable '.[dev]'",
+        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} -e '.[{','.join(extras)}]'",
     ]
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -19,8 +19,14 @@ _FIELD = re.compile(r"([^=:@\s]+)(:=|=)(.*)", re.DOTALL)
 #: The payload fields that `payload_of` parses.
 fields_argument = click.argument("fields", nargs=-1, metavar="[name=text | name:=json | name=@file]...")
 
+if TYPE_CHECKING:
+    ParamType = click.ParamType[Any]
+else:
+    # The class is not generic in older versions of click.
+    ParamType = click.ParamType
 
-class _Duration(click.ParamType[Any]):
+
+class _Duration(ParamType):
     """Seconds, from ``90``, ``1.5s``, ``5m``, ``1h30m``, ``2d``."""
 
     name = "duration"
@@ -36,7 +42,7 @@ class _Duration(click.ParamType[Any]):
         return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
 
 
-class _Moment(click.ParamType[Any]):
+class _Moment(ParamType):
     """An ISO 8601 timestamp, in local time if it has no time zone."""
 
     name = "time"
@@ -65,7 +71,7 @@ class _Until(_Duration):
         return super().convert(value, param, ctx)
 
 
-class _Size(click.ParamType[Any]):
+class _Size(ParamType):
     """Bytes, from a number with a unit such as 500MB or 2GiB."""
 
     name = "size"

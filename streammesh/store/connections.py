@@ -22,8 +22,10 @@ from streammesh.errors import (
 )
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_for, without_option
-from streammesh.store.redis_internals import ThreadResolver, transport_of
+from streammesh.store.redis_internals import SharedContext, ThreadResolver, transport_of
+from streammesh.store.redis_py_versions import LOG_IN, WITHOUT_SETINFO, socket_defaults
 from streammesh.store.server_errors import is_transient
+from streammesh.store.tls_contexts import shared_context
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.text.text_files import read_text_file
 
@@ -79,13 +81,15 @@ class _Handshake:
     async def on_connect_check_health(self: Any, check_health: bool = True) -> None:
         if self._credentials is not None:
             _set_auth(self, await in_own_thread(partial(self._credentials.fetch, CALL_TIMEOUT - 1)))
-        await super().on_connect_check_health(check_health=False)  # type: ignore[misc]
+        await getattr(super(), LOG_IN)()
         await self.send_command("CLIENT", "SETNAME", self._name, check_health=False)
         try:
             await self.read_response()
         except ResponseError as error:
             if is_transient(error):
                 raise
+
+    on_connect = on_connect_check_health
 
 
 class _UnixConnection(_Handshake, aconn.UnixDomainSocketConnection):
@@ -99,12 +103,24 @@ class _TCPConnection(_Handshake, ThreadResolver, aconn.Connection):
 class _TLSConnection(_Handshake, ThreadResolver, aconn.SSLConnection):
     """A ``rediss://`` connection."""
 
+    def __init__(self, name: str, credentials: Credentials | None, **options: Any) -> None:
+        super().__init__(name, credentials, **options)
+        self.ssl_context = shared_context(options)
+
     async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
         transport = transport_of(self)
         await super().disconnect(nowait, *args, **more)
         if nowait and transport is not None:
             # Otherwise the socket stays open until the server completes the TLS shutdown, which a dead one never does.
             transport.abort()
+
+
+class _BlockingTLSConnection(SharedContext, sconn.SSLConnection):
+    """A blocking ``rediss://`` connection."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.ssl_context = shared_context(options)
 
 
 class _Sockets:
@@ -167,12 +183,12 @@ class _Sockets:
     def _options(self, parsed: dict[str, Any], default: Any, retry: Any) -> Any:
         options = dict(parsed) | self._credentials_from_file()
         kind = options.pop("connection_class", default)
+        options |= socket_defaults(options, tls=kind in (aconn.SSLConnection, sconn.SSLConnection))
         options.update(
+            WITHOUT_SETINFO,
             protocol=2,
             decode_responses=True,
             encoding_errors="surrogateescape",
-            # Saves the round trip of CLIENT SETINFO.
-            driver_info=None,
             retry=retry,
             socket_timeout=None,
             socket_connect_timeout=CALL_TIMEOUT,
@@ -187,6 +203,7 @@ class _Sockets:
 
     def synchronous(self, name: str, to: Address | None = None, timeout: float = CALL_TIMEOUT) -> Any:
         kind, options = self._options(self._sync, sconn.Connection, SyncRetry(NoBackoff(), 0))
+        kind = _BlockingTLSConnection if kind is sconn.SSLConnection else kind
         options["redis_connect_func"] = partial(self._handshake_sync, name, timeout)
         return kind(**options | _address_options(to) | {"socket_timeout": timeout, "socket_connect_timeout": timeout})
 
@@ -194,7 +211,7 @@ class _Sockets:
         """Do the same as `_Handshake` on a blocking connection."""
         if self.credentials is not None:
             _set_auth(connection, self.credentials.fetch(timeout))
-        connection.on_connect_check_health(check_health=False)
+        connection.on_connect()
         connection.send_command("CLIENT", "SETNAME", name, check_health=False)
         try:
             connection.read_response()

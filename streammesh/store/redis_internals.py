@@ -64,3 +64,14 @@ class ThreadResolver:
             # Verify the certificate against the hostname, not the resolved address.
             arguments["server_hostname"] = self.host
         return {**arguments, "host": self._address or self.host}
+
+
+class SharedContext:
+    """A mixin for blocking TLS connections that uses ``ssl_context``, as async connections do."""
+
+    host: str
+    ssl_context: Any
+
+    def _wrap_socket_with_ssl(self, plain: socket.socket) -> socket.socket:
+        secured: socket.socket = self.ssl_context.get().wrap_socket(plain, server_hostname=self.host)
+        return secured

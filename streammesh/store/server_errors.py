@@ -19,6 +19,7 @@ from streammesh.errors import (
     StoreUnavailable,
 )
 from streammesh.store.credentials import ProviderFailed
+from streammesh.store.redis_py_versions import server_message
 from streammesh.store.server_fitness import script_incompatibility
 
 
@@ -65,15 +66,9 @@ _TLS_HINTS = {
 }
 
 
-def _server_message(error: BaseException) -> str:
-    """Return the server's message, restoring the error code that redis-py strips for some exception classes."""
-    code, text = getattr(error, "status_code", None), str(error)
-    return f"{code} {text}" if code and not text.startswith(code) else text
-
-
 def translate_error(error: BaseException, where: str) -> MeshError:
     """Translate a redis-py error to a MeshError that gives the cause and the fix."""
-    message = _server_message(error)
+    message = server_message(error)
     if isinstance(error, DataError):
         # redis-py rejected it before sending anything.
         return InvalidPayload(f"an argument is not a valid ID, name, string or number: {message} Nothing was sent")
@@ -158,7 +153,7 @@ def _out_of_descriptors(error: BaseException | None) -> bool:
 
 def forbidden(error: BaseException) -> bool:
     """Return True for a permission error, including one raised inside a script."""
-    message = _server_message(error)
+    message = server_message(error)
     return message.startswith("NOPERM") or any(text in message for text in _FORBIDDEN)
 
 
@@ -169,7 +164,7 @@ def unknown_command(error: BaseException) -> bool:
 
 def is_wrong_server(error: BaseException) -> bool:
     """Return True if the connection leads to a server that cannot serve the key."""
-    return isinstance(error, ResponseError) and _server_message(error).startswith(_WRONG_SERVER_PREFIXES)
+    return isinstance(error, ResponseError) and server_message(error).startswith(_WRONG_SERVER_PREFIXES)
 
 
 def is_transient(error: BaseException) -> bool:
@@ -178,4 +173,4 @@ def is_transient(error: BaseException) -> bool:
         return False
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
         return True
-    return isinstance(error, ResponseError) and _server_message(error).startswith(_TRANSIENT_PREFIXES)
+    return isinstance(error, ResponseError) and server_message(error).startswith(_TRANSIENT_PREFIXES)

@@ -17,6 +17,7 @@ from redis.sentinel import Sentinel
 from streammesh.errors import Forbidden, InvalidURL
 from streammesh.store.connections import CALL_TIMEOUT, URLInFile, for_redis_py, redacted
 from streammesh.store.credentials import Credentials, URLWithProvider, credentials_for
+from streammesh.store.redis_py_versions import socket_defaults
 from streammesh.store.topology.topology_url import topology_url
 
 #: The server is unreachable, out of memory or no longer a primary.
@@ -90,7 +91,7 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
             '(without map=). If you use agent.rq(…), pass a supported URL as url=. If you use isolation="rq", switch '
             'to isolation="process"'
         )
-    return Redis.from_url(plain, **options)
+    return Redis.from_url(plain, **options, **_socket_defaults(plain))
 
 
 def is_passing(error: BaseException) -> bool:
@@ -102,7 +103,11 @@ def _options(url: str) -> dict[str, Any]:
     """Return the connection options in ``url``, without its placeholder host."""
     parsed: dict[str, Any] = parse_url(url)  # type: ignore[no-untyped-call]
     options = {name: value for name, value in parsed.items() if name not in ("host", "port", "connection_class")}
-    return options | {"ssl": True} if url.startswith("rediss") else options
+    return options | _socket_defaults(url) | ({"ssl": True} if url.startswith("rediss") else {})
+
+
+def _socket_defaults(url: str) -> dict[str, Any]:
+    return socket_defaults(parse_url(url), tls=url.startswith("rediss"))  # type: ignore[no-untyped-call]
 
 
 def check_for_rq(url: str, *, workers: bool) -> None:

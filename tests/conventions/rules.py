@@ -47,7 +47,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
-        "store.direct_socket store.store store.thread_link",
+        "store.direct_socket store.store store.thread_link store.redis_py_versions store.tls_contexts",
         "hiredis": "store.direct_socket store.link",
         "obstore": "store.s3_storage",
         "orjson": "serialization.codec",
@@ -71,7 +71,8 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
-        **{name: f"sql.drivers.{name}" for name in ("sqlalchemy", "psycopg", "django")},
+        **{name: f"sql.drivers.{name}" for name in ("sqlalchemy", "psycopg")},
+        "django": "sql.drivers.django testing.django_transaction",
         "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()
 }

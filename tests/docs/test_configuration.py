@@ -49,7 +49,7 @@ def test_documented_environment_variable_defaults_match_the_code() -> None:
 
 def test_every_url_option_is_listed_and_accepted() -> None:
     code = source("streammesh/store/**/*.py")
-    own = {*re.findall(r'without_option\(\w+, "(\w+)"\)', code), *re.findall(r"\bssl_[a-z_]+", code)}
+    own = {*re.findall(r'without_option\(\w+, "(\w+)"\)', code), *re.findall(r"\bssl_(?!context)[a-z_]+", code)}
     listed = table("URL options").keys()
     assert listed == {*own, *topology_url._SENTINEL_OPTIONS, "map", "port", "db"}
     assert {"durability", "credential_provider"} <= own

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import ssl
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from redis.exceptions import ConnectionError as RedisConnectionError
 
 from streammesh import Mesh
 from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, InvalidURL
+from streammesh.store.connections import connections_for
+from streammesh.store.sync_redis_client import blocking_client
 from tests.support.closed_port import CLOSED
 from tests.support.servers import Server, find_binary, free_port
 from tests.support.steady_work import working
@@ -137,6 +141,43 @@ async def test_missing_or_mismatched_client_certificate_raises_config_error(
         await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "server.key")), namespace)
     finally:
         server.kill()
+
+
+@pytest.mark.full
+def test_blocking_connections_and_the_client_for_rq_verify_the_hostname(secured, certificates):
+    certificates.sign("DNS:redis.test")
+    secured.kill()
+    secured.start()
+    url = at(secured, ssl_ca_certs=str(certificates.folder / "ca.crt"))
+    with pytest.raises(RedisConnectionError, match="not valid for"):
+        connections_for(url).synchronous("test").connect()
+    with blocking_client(url) as client, pytest.raises(RedisConnectionError, match="not valid for"):
+        client.ping()
+    for lenient in (f"{url}&ssl_check_hostname=false", at(secured, ssl_cert_reqs="none")):
+        connection = connections_for(lenient).synchronous("test")
+        connection.connect()
+        connection.disconnect()
+        with blocking_client(lenient) as client:
+            assert client.ping()
+
+
+@pytest.mark.full
+async def test_connections_share_a_context_until_a_certificate_file_changes(
+    secured, certificates, tmp_path, monkeypatch
+):
+    built, create = [], ssl.create_default_context
+    monkeypatch.setattr(ssl, "create_default_context", lambda: built.append(1) or create())
+    authority = shutil.copy(certificates.folder / "ca.crt", tmp_path / "ca.crt")
+    for count in (1, 2):
+        for _ in range(3):
+            connections = connections_for(at(secured, ssl_ca_certs=str(authority)))
+            waiting, blocking = connections.asynchronous("test"), connections.synchronous("test")
+            await waiting.connect()
+            await waiting.disconnect()
+            blocking.connect()
+            blocking.disconnect()
+        assert len(built) == count
+        authority.write_text(authority.read_text() + "\n")
 
 
 async def test_missing_certificate_file_is_named_even_if_the_url_has_a_password():

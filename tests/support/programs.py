@@ -30,7 +30,7 @@ from typing import Any
 __all__ = ["Popen", "prefork", "program"]
 
 #: Options for a pytest process that does not read pyproject.toml, which explains them.
-UNUSED_PLUGINS = "-pno:langsmith_plugin -pno:schemathesis -pno:valkey"
+UNUSED_PLUGINS = "-pno:django -pno:langsmith_plugin -pno:schemathesis -pno:valkey"
 #: The prctl option that reparents orphaned descendants to this process instead of to init.
 PR_SET_CHILD_SUBREAPER = 36
 _fork_lock = threading.Lock()

@@ -10,6 +10,7 @@ import click
 
 from streammesh.cli.exit_codes import Missing
 from streammesh.cli.output import Output
+from streammesh.cli.param_types import ParamType
 from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ _SECONDS = {"s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
 COLUMNS = ("LIMIT", "IN USE", "OF", "RATE", "WAITING", "CAPABILITIES", "")
 
 
-class _Rate(click.ParamType[Any]):
+class _Rate(ParamType):
     """A (count, seconds) pair, from ``500/min``, ``10/s`` or ``100/10s``."""
 
     name = "rate"
