@@ -13,6 +13,7 @@ import redis.asyncio.connection as aconn
 import redis.connection as sconn
 from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
+from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ResponseError
 from redis.retry import Retry as SyncRetry
 
@@ -25,6 +26,7 @@ from streammesh.store.credentials import RECHECK_WAIT, Credentials, credentials_
 from streammesh.store.redis_internals import SharedContext, ThreadResolver, transport_of
 from streammesh.store.redis_py_versions import LOG_IN, WITHOUT_SETINFO, socket_defaults
 from streammesh.store.server_errors import is_transient
+from streammesh.store.tls_alerts import read_alert, was_reset
 from streammesh.store.tls_contexts import shared_context
 from streammesh.store.topology.topology_url import KINDS, Address, TopologyURL, topology_url
 from streammesh.text.text_files import read_text_file
@@ -78,7 +80,12 @@ class _Handshake:
         super().__init__(**options)
         self._name, self._credentials = name, credentials
 
-    async def on_connect_check_health(self: Any, check_health: bool = True) -> None:
+    async def on_connect_check_health(self, check_health: bool = True) -> None:
+        await self._log_in()
+
+    on_connect = on_connect_check_health
+
+    async def _log_in(self: Any) -> None:
         if self._credentials is not None:
             _set_auth(self, await in_own_thread(partial(self._credentials.fetch, CALL_TIMEOUT - 1)))
         await getattr(super(), LOG_IN)()
@@ -88,8 +95,6 @@ class _Handshake:
         except ResponseError as error:
             if is_transient(error):
                 raise
-
-    on_connect = on_connect_check_health
 
 
 class _UnixConnection(_Handshake, aconn.UnixDomainSocketConnection):
@@ -106,6 +111,15 @@ class _TLSConnection(_Handshake, ThreadResolver, aconn.SSLConnection):
     def __init__(self, name: str, credentials: Credentials | None, **options: Any) -> None:
         super().__init__(name, credentials, **options)
         self.ssl_context = shared_context(options)
+
+    async def _log_in(self) -> None:
+        try:
+            await super()._log_in()
+        except RedisConnectionError as error:
+            read = partial(read_alert, self.host, self.port, self.ssl_context.get())
+            if was_reset(error) and (alert := await in_own_thread(read)):
+                raise RedisConnectionError(str(alert)) from alert
+            raise
 
     async def disconnect(self, nowait: bool = False, *args: Any, **more: Any) -> None:
         transport = transport_of(self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 import shutil
 import ssl
 import subprocess
@@ -10,12 +11,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from redis.asyncio.connection import Connection, SSLConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from streammesh import Mesh
 from streammesh.client.settings import from_env
 from streammesh.errors import ConfigError, InvalidURL
 from streammesh.store.connections import connections_for
+from streammesh.store.redis_internals import transport_of
 from streammesh.store.sync_redis_client import blocking_client
 from tests.support.closed_port import CLOSED
 from tests.support.servers import Server, find_binary, free_port
@@ -139,6 +142,28 @@ async def test_missing_or_mismatched_client_certificate_raises_config_error(
         with pytest.raises(ConfigError, match="do not match"):
             await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "ca.key")), namespace)
         await opened(at(server, **files, **own, ssl_keyfile=str(certificates.folder / "server.key")), namespace)
+    finally:
+        server.kill()
+
+
+@pytest.mark.full
+async def test_a_missing_client_certificate_is_reported_although_a_reset_hides_the_alert(certificates, monkeypatch):
+    certificates.sign("IP:127.0.0.1")
+    server = certificates.server(**{"tls-auth-clients": "yes"})
+    server.start()
+    send = Connection.send_packed_command
+
+    async def send_after_the_reset(self, *args, **options):
+        # The loop stays blocked, so it cannot read the alert first.
+        watcher = select.poll()
+        watcher.register(transport_of(self).get_extra_info("socket"), select.POLLHUP)
+        assert watcher.poll(30_000)
+        await send(self, *args, **options)
+
+    monkeypatch.setattr(SSLConnection, "send_packed_command", send_after_the_reset)
+    try:
+        with pytest.raises(ConfigError, match="requires a client certificate"):
+            await Mesh.connect(at(server, ssl_ca_certs=str(certificates.folder / "ca.crt")), patience=0).open()
     finally:
         server.kill()
 
