@@ -681,6 +681,8 @@ class Agent:
         declared.check()
         if self._pool is not None:
             declared = declared.serving_only(self._pool)
+        if mesh.store.skips_isolation:
+            declared = replace(declared, handlers={name: one.unisolated() for name, one in declared.handlers.items()})
         serving = self._serving = AgentRuntime(mesh, declared)
         if self._stop_pending:
             serving.stop()

@@ -197,6 +197,12 @@ class Handler:
             loading.append(handler)
         return handler
 
+    def unisolated(self) -> Handler:
+        """Return this handler as it would be without ``isolation="process"``."""
+        if self.isolation != "process":
+            return self
+        return replace(self, isolation="inline" if self.asynchronous else "thread", memory=None, thread_hooks=())
+
     def bind(self, payload: dict[str, Any]) -> dict[str, Any]:
         """Convert ``payload`` to keyword arguments. Raises InvalidPayload."""
         return self.takes.bind(payload, "payload", self.capability)

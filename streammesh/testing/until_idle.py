@@ -141,6 +141,8 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
 
 def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
     mesh.store.in_test = True
+    # Django's test runners create this outbox. A worker process would use the real database instead of the test's.
+    mesh.store.skips_isolation = hasattr(sys.modules.get("django.core.mail"), "outbox")
     token = in_test_worker.set(True)
     try:
         return [asyncio.create_task(agent.serve(mesh)) for agent in agents]

@@ -44,6 +44,12 @@ def create(name: str) -> None:
     Order.objects.create(name=name)
 
 
+@agent.capability("isolated", isolation="process", timeout=60)
+def isolated(name: str) -> list[str]:
+    Order.objects.create(name=name)
+    return names()
+
+
 @agent.capability("transact")
 def transact(name: str, fails: bool) -> None:
     with transaction.atomic(durable=True):
@@ -134,3 +140,17 @@ def test_earlier_rows_are_gone_and_a_test_without_a_transaction_keeps_separate_c
     ((rows, own),) = seen
     assert rows == 0
     assert own is not connection.connection
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.django_db(transaction=name == "committed"))
+        for name in ("open", "committed")
+    ],
+)
+def test_an_isolated_handler_uses_the_database_of_the_test(name, sync_run_until_idle):
+    Order.objects.create(name=name)
+    task = mesh.enqueue(isolated, "written")
+    sync_run_until_idle(agent)
+    assert task.result() == names() == [name, "written"]
