@@ -190,7 +190,8 @@ def crons(file: Path) -> list[Cron]:
         raise ConfigError(f"{file} cannot be read as an RQ cron file: {error}") from error
     found: list[Cron] = []
     for job in scheduler.get_jobs():
-        name = base = capability_of(job.name)
+        # Older versions of RQ do not name their cron jobs.
+        name = base = capability_of(getattr(job, "name", job.func_name))
         number = 1
         while name in {cron.name for cron in found}:
             number += 1

@@ -193,17 +193,18 @@ class PrivateWorker(Worker):
         end_tree(horse, self.mark)
         return super().wait_for_horse()
 
-    def monitor_work_horse(self, job: Job, queue: Queue, execution: Any) -> None:
+    def monitor_work_horse(self, job: Job, queue: Queue, execution: Any = None) -> None:
+        current = {} if execution is None else {"execution": execution}  # RQ 2 does not pass one.
         self._watched = job.id
         if self._stopped_job_id == job.id:
             # The stop command arrived before the fork.
             self.kill_horse()
-        super().monitor_work_horse(job, queue, execution)
+        super().monitor_work_horse(job, queue, **current)
         # RQ treats exit code 0 as success, even if the job never finished.
         with contextlib.suppress(Exception):
             if job.get_status() in ("started", "queued"):
                 message = "Work-horse terminated unexpectedly; waitpid returned 0; "
-                self.handle_job_failure(job, queue=queue, exc_string=message, execution=execution)
+                self.handle_job_failure(job, queue=queue, exc_string=message, **current)
 
 
 def _clear_inherited_exit_hooks() -> None:

@@ -9,8 +9,9 @@ from threading import Thread
 from typing import Any
 
 import pytest
+import rq
 from redis import Redis
-from rq import Callback, Queue, Webhook
+from rq import Callback, Queue
 from rq.job import Job
 
 from tests.isolation.conftest import AtWork
@@ -106,7 +107,8 @@ def test_callbacks_that_another_client_attaches_to_an_rq_job_are_never_called(
 
     with HTTPServer(("127.0.0.1", 0), Listener) as listener:
         Thread(target=listener.serve_forever, daemon=True).start()
-        job.webhooks = [Webhook(f"http://127.0.0.1:{listener.server_port}/", "finished")]
+        if hasattr(rq, "Webhook"):
+            job.webhooks = [rq.Webhook(f"http://127.0.0.1:{listener.server_port}/", "finished")]
         job._success_callback_name = MARKS
         job.description = str(tmp_path / "mark")
         job.save()
