@@ -10,6 +10,7 @@ from importlib import metadata
 from typing import Literal
 
 from streammesh.errors import ConfigError, Forbidden
+from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
 from streammesh.wire.durability import Durability
@@ -46,8 +47,8 @@ def examine_client() -> list[Finding]:
     major = int(client.split(".")[0])
     found.append(
         Finding("redis-py", "ok", client)
-        if major == 8
-        else Finding("redis-py", "fault", f"{client} is not tested", "pip install 'redis[hiredis]>=8.1,<9'")
+        if major in MAJOR_VERSIONS
+        else Finding("redis-py", "fault", f"{client} is not tested", "pip install 'redis[hiredis]>=5.2.1,<9'")
     )
     for name, verdict, if_missing, cure in (
         ("hiredis", "note", "not installed: replies are parsed in Python, several times slower", "pip install hiredis"),

@@ -10,6 +10,8 @@ from typing import Any
 from redis import exceptions
 from redis.connection import AbstractConnection
 
+MAJOR_VERSIONS = range(5, 9)
+
 #: Saves the round trip of CLIENT SETINFO. The option was renamed during version 7.
 WITHOUT_SETINFO: Mapping[str, None] = dict.fromkeys(
     ["driver_info"]
@@ -18,6 +20,8 @@ WITHOUT_SETINFO: Mapping[str, None] = dict.fromkeys(
 )
 #: The method that `connect` calls to log in. Version 5 has only the second.
 LOG_IN = "on_connect_check_health" if hasattr(AbstractConnection, "on_connect_check_health") else "on_connect"
+#: A retry policy sees this error when a connection fails. Version 8 converts it to its own ConnectionError first.
+CONNECT_ERROR = OSError
 
 #: The seconds until the first probe, the seconds between probes, and their number. macOS has the second name.
 _KEEPALIVE = {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}

@@ -17,7 +17,7 @@ from redis.sentinel import Sentinel
 from streammesh.errors import Forbidden, InvalidURL
 from streammesh.store.connections import CALL_TIMEOUT, URLInFile, for_redis_py, redacted
 from streammesh.store.credentials import Credentials, URLWithProvider, credentials_for
-from streammesh.store.redis_py_versions import socket_defaults
+from streammesh.store.redis_py_versions import CONNECT_ERROR, socket_defaults
 from streammesh.store.topology.topology_url import topology_url
 
 #: The server is unreachable, out of memory or no longer a primary.
@@ -71,7 +71,8 @@ def blocking_client(url: str, *, patient: bool = False) -> Any:
     plain = for_redis_py(url)
     options: dict[str, Any] = {"socket_connect_timeout": CALL_TIMEOUT}
     if patient:
-        options |= {"retry": Retry(ConstantBackoff(0.25), -1), "retry_on_error": _TRANSIENT_ERRORS}
+        retry = Retry(ConstantBackoff(0.25), -1, (*_TRANSIENT_ERRORS, CONNECT_ERROR))
+        options |= {"retry": retry, "retry_on_error": _TRANSIENT_ERRORS}
     if (credentials := credentials_for(url, unquote(urlsplit(url).username or ""))) is not None:
         options["credential_provider"] = _ProviderCredentials(credentials)
     elif isinstance(url, URLInFile) and urlsplit(url).password:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import socket
 
 import pytest
+from redis.connection import Connection
 
+from streammesh.inspection import server_checks
 from streammesh.store.connections import connections_for
 from streammesh.store.redis_internals import error_parser_of, transport_of
 from streammesh.store.redis_py_versions import as_moved, server_message
 from streammesh.store.server_errors import is_transient, is_wrong_server
+from streammesh.store.sync_redis_client import blocking_client
+from tests.support.closed_port import CLOSED
 
 
 @pytest.mark.parametrize(
@@ -51,3 +55,23 @@ async def test_a_connection_is_named_uses_keepalive_and_sends_no_library_name(se
     finally:
         blocking.disconnect()
         await waiting.disconnect()
+
+
+@pytest.mark.parametrize(
+    ("version", "verdict"), [("4.6.0", "fault"), ("5.2.1", "ok"), ("8.2.1", "ok"), ("9.0", "fault")]
+)
+def test_doctor_accepts_the_supported_versions(version, verdict, monkeypatch):
+    monkeypatch.setattr(server_checks.metadata, "version", lambda name: version)
+    assert [found.verdict for found in server_checks.examine_client() if found.subject == "redis-py"] == [verdict]
+
+
+def test_a_patient_blocking_client_retries_a_refused_connection(monkeypatch):
+    refusals = []
+
+    def refuse(self):
+        refusals.append(1)
+        raise ConnectionRefusedError if len(refusals) < 3 else LookupError("the third attempt")
+
+    monkeypatch.setattr(Connection, "_connect", refuse)
+    with blocking_client(f"redis://{CLOSED}", patient=True) as client, pytest.raises(LookupError, match="third"):
+        client.ping()
