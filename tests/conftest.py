@@ -64,6 +64,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     terminalreporter.line(f"variants and generated cases were chosen with {seeds.VARIABLE}={seeds.SEED}")
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makemodule() -> Generator[None, pytest.Module, pytest.Module]:
+    """Let anyio run every async test. Its own setting for that, ``anyio_mode``, is newer than our lower bound."""
+    module = yield
+    module.add_marker("anyio")
+    return module
+
+
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     chosen = any(mark.args[0] == "mesh" for mark in metafunc.definition.iter_markers("parametrize"))
     if metafunc.definition.get_closest_marker("sharded") and "mesh" in metafunc.fixturenames and not chosen:

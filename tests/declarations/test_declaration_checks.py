@@ -214,10 +214,11 @@ ASYNC_POLICIES = {
             tenacity.retry_if_exception(asked),  # type: ignore[arg-type]
         )
     ),
-    "an async condition": tenacity.AsyncRetrying(retry=tenacity.asyncio.retry_if_exception(asked)),
     "a stop": tenacity.AsyncRetrying(stop=asked),  # type: ignore[arg-type]
     "a wait": tenacity.AsyncRetrying(wait=asked),  # type: ignore[arg-type]
 }
+if hasattr(tenacity, "asyncio"):  # since 8.4
+    ASYNC_POLICIES["an async condition"] = tenacity.AsyncRetrying(retry=tenacity.asyncio.retry_if_exception(asked))
 
 
 @pytest.mark.parametrize("policy", ASYNC_POLICIES)

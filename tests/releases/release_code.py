@@ -8,8 +8,9 @@ import sys
 from pathlib import Path
 
 import pytest
+import redis
 
-from tests.support.skips import NO_HISTORY
+from tests.support.skips import NO_HISTORY, NOT_APPLICABLE
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -38,4 +39,6 @@ def unpack_release(commit: str, folder: Path) -> dict[str, str]:
 
 def release_python(*arguments: str) -> list[str]:
     """A command line for a fresh interpreter. With an option, the tests do not fork one that has imported main."""
+    if redis.VERSION < (8,):
+        pytest.skip(f"{NOT_APPLICABLE}the releases up to 0.4 need redis-py 8")
     return [sys.executable, "-P", *arguments]
