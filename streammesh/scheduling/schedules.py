@@ -22,7 +22,7 @@ from streammesh.registry.registry import Registry
 from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.recurrence import Recurrence, zone_of
 from streammesh.serialization import codec
-from streammesh.store.lenient_replies import fields_of, number, whole
+from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire import option_checks
@@ -39,6 +39,8 @@ MISSED_AFTER_S = 60.0
 MAX_MISSED_COUNTED = 1000
 #: The maximum number of occurrences that `missed="all"` starts.
 MAX_CATCH_UP = 100
+#: How many schedules one call reads.
+PAGE = 500
 
 OVERLAPS = ("skip", "allow", "replace")
 MISSED = ("latest", "skip", "all")
@@ -220,14 +222,25 @@ class Schedules:
         """Return all schedules, sorted by name. A schedule that is removed concurrently may be omitted."""
         found = []
         for shard in range(self._keys.shards):
-            index = ("SMEMBERS", self._keys.schedules(shard))
-            names, flats = await self._store.each(index, ("HGETALL", f"{self._keys.prefix(shard)}schedule:*"))
             found += [
                 ScheduleRecord(str(name), {"state": "unreadable"} if isinstance(flat, Exception) else fields_of(flat))
-                for name, (flat,) in zip(names, flats, strict=True)
+                for name, flat in await self._read_shard(shard)
                 if flat
             ]
         return sorted(found, key=lambda record: record.name)
+
+    async def _read_shard(self, shard: int) -> list[tuple[str, Any]]:
+        """Return each schedule's name and the reply to HGETALL. A long script blocks Redis, so this reads in pages."""
+        index, prefix = self._keys.schedules(shard), f"{self._keys.prefix(shard)}schedule:"
+        names, flats = await self._store.each(("SRANDMEMBER", index, PAGE), ("HGETALL", f"{prefix}*"))
+        found = {name: flat for name, (flat,) in zip(names, flats, strict=True)}
+        if len(found) == PAGE:
+            rest = [name for name in list_of(await self._store.look("SMEMBERS", index)) if name not in found]
+            for start in range(0, len(rest), PAGE):
+                page = rest[start : start + PAGE]
+                replies = await self._store.commands([("HGETALL", prefix + name) for name in page], strict=False)
+                found.update(zip(page, replies, strict=True))
+        return list(found.items())
 
     async def unserved(self, agents: Iterable[AgentInfo]) -> list[ScheduleRecord]:
         """Return the active schedules whose capability or workflow version none of ``agents`` offers."""
