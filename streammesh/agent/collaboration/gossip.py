@@ -19,7 +19,7 @@ from typing import Any
 
 from streammesh.agent.liveness.suspicion import DetectionLoop
 from streammesh.client.mesh import Mesh
-from streammesh.errors import InvalidName, PayloadError
+from streammesh.errors import InvalidName, PayloadError, PayloadTooLarge
 from streammesh.gossip.protocol import Frame, Gossip
 from streammesh.messaging.message import Message
 from streammesh.registry.registry import Card
@@ -59,6 +59,8 @@ class GossipLoop:
         self._wanted = wanted
         self._detecting = detecting
         self._card = card
+        #: False once the names of the capabilities and workflows have not fit in a frame.
+        self._lists_names = True
         self.hurry = hurry
         self._interval = GOSSIP_INTERVAL_S
         self._cursors = {mesh.keys.gossip(me): "0-0"}
@@ -95,7 +97,10 @@ class GossipLoop:
         return self.state.get(key, owner)
 
     def cards(self) -> dict[str, dict[str, Any]]:
-        """Return the locally known card of each agent, without reading from Redis."""
+        """Return the locally known card of each agent, without reading from Redis.
+
+        If an agent has too many capabilities and workflows for a gossip frame, its card omits them. Use `Mesh.agents`.
+        """
         known = ((owner, self.state.get("mesh.card", owner)) for owner in self.state.owners())
         return {owner: card for owner, card in known if isinstance(card, dict)}
 
@@ -127,14 +132,27 @@ class GossipLoop:
                     await asyncio.wait_for(self._changed.wait(), pause - self._interval)
 
     def _publish_builtin_keys(self, now: float) -> None:
+        try:
+            self._publish_card()
+            self.state.set("mesh.edges", self._mesh.edges.facts(now))
+            self.state.set("mesh.suspects", list(self._detecting.suspicion.firsthand())[:64])
+        except PayloadTooLarge:
+            if not self._lists_names:
+                raise
+            self._lists_names = False
+            self._publish_builtin_keys(now)
+
+    def _publish_card(self) -> None:
         card = self._card()
-        static_fields = {name: card.fields.get(name) for name in ("types", "workflows", "slots", "skills")}
-        self.state.set(
-            "mesh.card",
-            {"name": card.name, "lease": card.lease, "capabilities": list(card.capabilities), **static_fields},
-        )
-        self.state.set("mesh.edges", self._mesh.edges.facts(now))
-        self.state.set("mesh.suspects", list(self._detecting.suspicion.firsthand())[:64])
+        shared: dict[str, object] = {
+            "name": card.name,
+            "lease": card.lease,
+            **{name: card.fields.get(name) for name in ("types", "slots")},
+        }
+        if self._lists_names:
+            shared |= {name: card.fields.get(name) for name in ("workflows", "skills")}
+            shared["capabilities"] = list(card.capabilities)
+        self.state.set("mesh.card", shared)
 
     async def hear(self) -> None:
         """Wait until gossip is on, then answer incoming frames until cancelled."""
