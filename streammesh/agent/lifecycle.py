@@ -20,6 +20,7 @@ from streammesh.agent.agent_card import AgentCard
 from streammesh.agent.assembly import Declared, Parts, assemble
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason, TaskClaim
 from streammesh.agent.claiming.claimer import Claimer
+from streammesh.agent.claiming.quiet_streams import FEW_NAMES, QuietStreams
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.collaboration.builtin_messages import BUILTIN
@@ -236,7 +237,8 @@ class AgentRuntime:
             ]
             for claimer in parts.claimers
         }
-        others = [unlisted(self._supervised(name, loop)) for name, loop in self._loops(parts).items()]
+        loops = self._loops(parts) | ({} if burst else self._watches(parts))
+        others = [unlisted(self._supervised(name, loop)) for name, loop in loops.items()]
         others.append(unlisted(self._stop_when_mesh_closes()))
         try:
             await (self._until_idle(parts) if burst else self._stop.wait())
@@ -367,6 +369,14 @@ class AgentRuntime:
             },
         }
 
+    def _watches(self, parts: Parts) -> dict[str, Callable[[], Awaitable[None]]]:
+        """Return the loops that keep idle capabilities and workflows out of this agent's calls."""
+        mesh, declared = self._mesh, self._declared
+        if len(declared.handlers) + len(declared.workflows) <= FEW_NAMES or not mesh.store.is_real_server:
+            return {}
+        claimers = [parts.tasks, *([parts.runs] if parts.runs else [])]
+        return {f"watch {n}": QuietStreams(mesh, parts.id, claimers, n).loop for n in range(mesh.keys.shards)}
+
     async def _supervised(self, name: str, loop: Callable[[], Awaitable[None]]) -> None:
         await run_supervised(self.id, name, loop)
 
@@ -427,7 +437,7 @@ class AgentRuntime:
     async def _find_waiting(self, claimers: Iterable[Claimer]) -> bool:
         """Return whether unclaimed work exists, such as a parked run that was woken by a finished task."""
         shards = range(self._mesh.keys.shards)
-        keys = [key for claimer in claimers for shard in shards for key in claimer.lanes.order(shard).streams]
+        keys = [key for claimer in claimers for shard in shards for key in claimer.lanes.peek(shard).streams]
         asked = [command for key in keys for command in (("XLEN", key), ("XPENDING", key, "agents"))]
         found = await self._mesh.store.commands(asked)
         # An error reply means that the stream no longer exists.
@@ -491,7 +501,8 @@ class AgentRuntime:
         if beat.word == "back":
             _log.warning("agent=%s was missing from the registry and has rejoined", parts.id)
             self._was_unregistered.set()
-        parts.offered.pauses.update(beat.paused, beat.asked_at)
+        if beat.paused is not None:
+            parts.offered.pauses.update(beat.paused, beat.asked_at)
         parts.offered.on_heartbeat()
 
     def _cancel(self, id: str) -> None:

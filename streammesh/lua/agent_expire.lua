@@ -17,11 +17,15 @@ if type_error then return type_error end
 local now, limit = clock(), tonumber(ARGV[1])
 local gone, live, dead = {}, {}, {}
 local scored = redis.call('ZRANGE', TAG .. 'agents', 0, -1, 'WITHSCORES')
+-- Usually every card exists, and one command shows that.
+local cards = {}
+for i = 1, math.min(#scored, 4000), 2 do cards[#cards + 1] = TAG .. 'agent:' .. scored[i] end
+local all_exist = #cards > 1 and redis.call('EXISTS', unpack(cards)) == #scored / 2
 for i = 1, #scored, 2 do
   if not string.find(scored[i], '^[%w._%-]+$') then
     redis.call('ZREM', TAG .. 'agents', scored[i])
     event('agent.set_aside', 'msg', 'removed an invalid agent ID from the registry', 'at', iso(now))
-  elseif redis.call('EXISTS', TAG .. 'agent:' .. scored[i]) == 1 then
+  elseif all_exist or redis.call('EXISTS', TAG .. 'agent:' .. scored[i]) == 1 then
     live[#live + 1] = scored[i]
     if (finite(scored[i + 1]) or 0) > now + 1000 then
       -- The last heartbeat was sent while the clock was ahead, so the card expires too late. Restart its lease.

@@ -1,5 +1,6 @@
 #!lua flags=allow-oom
--- Finds the entries and inboxes that dead agents left in one shard. Deletes their consumers once nothing is pending.
+-- Finds the entries and inboxes that dead agents left in one shard. Deletes their consumers from the first served
+-- stream once nothing is pending. Leftover consumers are harmless, so the caller rotates that stream.
 -- Uses deadlines
 -- KEYS 1 prefix of the shard  2.. streams that the calling agent serves, then those that it would serve if they existed
 -- ARGV 1 lease ms  2 longest gap between sweeps, in ms, that is not a stall  3 number of served streams
@@ -73,7 +74,8 @@ for s = 2, served do
       orphans[#orphans + 1] = consumer[1]
     end
   end
-  for _, flat in ipairs(has_extra_consumers(KEYS[s]) and redis.call('XINFO', 'CONSUMERS', KEYS[s], 'agents') or {}) do
+  local tidies = s == 2 and has_extra_consumers(KEYS[s])
+  for _, flat in ipairs(tidies and redis.call('XINFO', 'CONSUMERS', KEYS[s], 'agents') or {}) do
     local consumer = fields(flat)
     if orphaned(consumer.name) and tonumber(consumer.pending) == 0 and tonumber(consumer.idle) > 10 * lease then
       redis.call('XGROUP', 'DELCONSUMER', KEYS[s], 'agents', consumer.name)

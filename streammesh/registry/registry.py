@@ -45,13 +45,14 @@ class Beat:
 
     word: str
     now_ms: int
-    paused: frozenset[str]
+    #: None if no pause can have changed since an earlier heartbeat.
+    paused: frozenset[str] | None
     #: The monotonic time just before the heartbeat's card was made.
     asked_at: float
 
     @classmethod
     def of(cls, reply: Sequence[Any], asked_at: float) -> Beat:
-        return cls(str(reply[0]), int(reply[1]), frozenset(reply[2:]), asked_at)
+        return cls(str(reply[0]), int(reply[1]), None if "?" in reply[2:] else frozenset(reply[2:]), asked_at)
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ class Worker:
             return []
         claimed = shard.claim(self.id, free, streams=streams, given=given)
         if claimed:
-            self.lanes.order(0)
+            self.lanes.advance(0, [shard.key(task.stream) for task in claimed])
         self.awake = len(claimed) + shard.skipped >= free
         self.held += claimed
         return claimed

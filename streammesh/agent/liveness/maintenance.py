@@ -86,7 +86,6 @@ class Maintenance:
 
     async def loop(self) -> None:
         """Sweep about once a second and fire timers when they are due, until cancelled."""
-        interval = min(1.0, self._lease / 8)
         shards = range(self._mesh.keys.shards)
         wakeup = self._wakeup
         wakeup.sweep_at = 0.0
@@ -102,9 +101,7 @@ class Maintenance:
                     await self._on_each_shard("find dead agents", [0], self._find_dead)
                     await self._on_each_shard("sweep", shards, self._sweep)
                     self._counters.sweeps += 1
-                    # In a large mesh, spread the sweeps. About twenty per interval across all shards are enough.
-                    pause = min(interval * max(1.0, self._counters.live * len(shards) / 20), self._lease)
-                    wakeup.sweep_at = min(wakeup.sweep_at, time.monotonic() + pause * random.uniform(0.9, 1.0))
+                    wakeup.sweep_at = min(wakeup.sweep_at, time.monotonic() + self._until_next_sweep(now))
                 if self._storage_watch and self._storage_watch.due:
                     await self._on_each_shard("check the storage", [0], self._check_storage)
                 if now >= self._next_audit:
@@ -121,6 +118,18 @@ class Maintenance:
                 await wakeup.wait()
         finally:
             await ended(self._in_progress.values())
+
+    def _until_next_sweep(self, began: float) -> float:
+        """Return the seconds until this agent sweeps again. Its last sweep ``began`` at that monotonic time."""
+        interval, expired = min(1.0, self._lease / 8), self._sweeper.expired
+        # In a large mesh, about twenty sweeps per interval across all shards are enough.
+        period = min(interval * max(1.0, self._counters.live * self._mesh.keys.shards / 20), self._lease)
+        if period == interval or self._me not in expired.live:
+            return period * random.uniform(0.9, 1.0)
+        # Only a sweep finds a client's new timer, so the agents take evenly spaced turns by the server's clock.
+        turn = period * sorted(expired.live).index(self._me) / len(expired.live)
+        now = expired.at_ms / 1000 + time.monotonic() - began
+        return (turn - now - interval / 2) % period + interval / 2
 
     async def _on_each_shard(self, job: str, shards: Iterable[int], action: Callable[[int], Awaitable[None]]) -> None:
         """Run a job on all shards concurrently. A slow shard continues in the background and is skipped until done."""
@@ -169,6 +178,9 @@ class Maintenance:
         """Sweep one shard."""
         vanished = self._sweeper.expired.vanished
         served = [stream for claimer in self._claimers for stream in claimer.lanes.streams(shard)[0]]
+        # The script deletes old consumers from the first stream.
+        opened = [stream for claimer in self._claimers for stream in claimer.lanes.opened(shard)]
+        served = list(dict.fromkeys([random.choice(opened), *served]))
         missing = [stream for claimer in self._claimers for stream in claimer.missing(shard)]
         report = await self._sweeper.shard(shard, served, missing)
         if report.orphans:
