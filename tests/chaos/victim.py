@@ -26,6 +26,7 @@ from streammesh import Agent, Reject, Retry, TaskContext
 from streammesh.errors import ServerFull
 from tests.chaos import instrumentation
 from tests.chaos.history import Recorder
+from tests.chaos.idle_types import declare_idle_types
 from tests.chaos.instrumentation import Ledger
 
 #: Every capability that the victims offer; `flaky` and `doomed` have a budget of RETRIES more attempts.
@@ -44,6 +45,7 @@ def policy(capability: str) -> tenacity.Retrying:
 
 def make_agent(name: str, *, slots: int, lease: float, grace: float, recorder: Recorder, ledger: Ledger) -> Agent:
     agent = Agent(name, slots=slots, lease=lease, grace=grace)
+    declare_idle_types(agent)
 
     @contextmanager
     def attempt(ctx: TaskContext) -> Iterator[Callable[[], dict[str, Any]]]:

@@ -27,6 +27,7 @@ from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.errors import StepFailed, StepInDoubt
 from streammesh.runs.workflow import Workflow
 from tests.chaos import limited_runs
+from tests.chaos.idle_types import declare_idle_types
 
 __all__ = ["WORKFLOWS", "Deed", "Notebook", "deeds", "make_tale"]
 
@@ -184,6 +185,7 @@ WORKFLOWS = {name: Workflow.make(name, 1, function) for name, function in (("tal
 
 def make_agent(name: str, *, slots: int, lease: float, grace: float, notebook: Notebook) -> Agent:
     agent = Agent(name, slots=slots, lease=lease, grace=grace)
+    declare_idle_types(agent)
     process = f"{name}-{os.getpid()}"
     for workflow in WORKFLOWS.values():
         agent.workflow(workflow.name)(workflow.function)  # type: ignore[arg-type]
