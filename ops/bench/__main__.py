@@ -34,6 +34,7 @@ from ops.bench import (
     room,
     runs,
     streams,
+    task_types,
     votes,
 )
 from ops.bench.commits import has_commit
@@ -51,6 +52,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "steady": call_latency.steady,
     "memory": room.memory,
     "idle": room.idle,
+    "types": task_types.measure,
     "crash": crash.measure,
     "runs": runs.measure,
     "parked": runs.parked,

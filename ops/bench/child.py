@@ -60,6 +60,10 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import llm_agents
 
         roles = llm_agents.ROLES
+    elif role == "many-types":
+        from ops.bench import task_types
+
+        roles = task_types.ROLES
     elif role in ("voter", "ask"):
         from ops.bench import votes
 
