@@ -32,7 +32,7 @@ LOWEST_TESTS = """
     store/test_redis_internals.py  store/test_redis_py_versions.py  store/test_tls.py  testing/test_until_idle.py
     web/test_server.py
 """.split()  # noqa: SIM905
-LOWEST_TEST_PACKAGES = "httpx opentelemetry-sdk psycopg[binary,pool] sqlalchemy[asyncio]"
+LOWEST_TEST_PACKAGES = "httpx numpy opentelemetry-sdk psycopg[binary,pool] sqlalchemy[asyncio]"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.
 REDIS_8_TESTS = "--parallel -n 3 -m 'not slow' -k redis8 tests/lua"
 
