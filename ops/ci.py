@@ -33,8 +33,10 @@ LOWEST_TESTS = """
     web/test_server.py
 """.split()  # noqa: SIM905
 LOWEST_TEST_PACKAGES = "httpx numpy opentelemetry-sdk psycopg[binary,pool] sqlalchemy[asyncio]"
+#: Many tests wait for servers and child processes, so four processes leave two cores partly idle.
+PARALLEL = "--parallel -n 6"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.
-REDIS_8_TESTS = "--parallel -n 3 -m 'not slow' -k redis8 tests/lua"
+REDIS_8_TESTS = f"{PARALLEL} -m 'not slow' -k redis8 tests/lua"
 
 
 def lower_bounds() -> list[str]:
@@ -55,12 +57,12 @@ LANES = [
     Lane(
         "lowest",
         [
-            run_tests_in("lowest", "--parallel -n 3 --set core"),
-            run_tests_in("lowest", "--parallel -n 3 " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
+            run_tests_in("lowest", f"{PARALLEL} --set core"),
+            run_tests_in("lowest", f"{PARALLEL} " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
         ],
         setup=INSTALL_LOWEST,
     ),
-    Lane("python3.14", [run_tests_in("3.14", "--parallel --durations=50 --except-set gate")], setup=INSTALL_3_14),
+    Lane("python3.14", [run_tests_in("3.14", f"{PARALLEL} --durations=50 --except-set gate")], setup=INSTALL_3_14),
     Lane(
         "redis8", [f"env STREAMMESH_TEST_SERVERS={REDIS_8} {run_tests_in('3.14', REDIS_8_TESTS)}"], setup=INSTALL_3_14
     ),
