@@ -29,6 +29,11 @@ _run_on_caller: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]] | None]
 )
 
 
+def forget_caller() -> None:
+    """Detach the current context from the calling thread, for a task that outlives the call."""
+    _run_on_caller.set(None)
+
+
 async def draw(step: Callable[[], _Item]) -> _Item:
     """Call ``step`` on the caller's thread if there is one, and otherwise directly."""
     run_on_caller = _run_on_caller.get()

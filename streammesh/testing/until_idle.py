@@ -13,6 +13,7 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
+from contextvars import copy_context
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -140,14 +141,15 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
 
 
 def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
+    from streammesh.runtime.callers_thread import forget_caller
+
     mesh.store.in_test = True
     # Django's test runners create this outbox. A worker process would use the real database instead of the test's.
     mesh.store.skips_isolation = hasattr(sys.modules.get("django.core.mail"), "outbox")
-    token = in_test_worker.set(True)
-    try:
-        return [asyncio.create_task(agent.serve(mesh)) for agent in agents]
-    finally:
-        in_test_worker.reset(token)
+    context = copy_context()
+    context.run(in_test_worker.set, True)
+    context.run(forget_caller)
+    return [asyncio.create_task(agent.serve(mesh), context=context.copy()) for agent in agents]
 
 
 async def _check_sleep() -> None:

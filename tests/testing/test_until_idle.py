@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Agent, Mesh, Run, TaskContext
 from streammesh.errors import ConfigError
-from streammesh.testing import run_until_idle, until_idle
+from streammesh.testing import run_until_idle, sync_working, until_idle
 
 pytestmark = pytest.mark.anyio
 
@@ -63,3 +63,18 @@ async def test_patched_asyncio_sleep_raises_config_error(mesh: Mesh, monkeypatch
     monkeypatch.setattr(asyncio, "sleep", AsyncMock())
     with pytest.raises(ConfigError, match=r"asyncio\.sleep is replaced"):
         await run_until_idle(mesh, agent)
+
+
+def test_an_async_handler_can_enqueue_many_under_sync_working(sync_mesh) -> None:
+    agent = Agent("fan", grace=0)
+
+    @agent.capability("leaf")
+    async def leaf(n: int) -> int:
+        return n
+
+    @agent.capability("fan")
+    async def fan(ctx: TaskContext) -> list[int]:
+        return await ctx.mesh.results(await ctx.mesh.enqueue_many("leaf", ({"n": n} for n in range(3))))
+
+    with sync_working(sync_mesh, agent):
+        assert sync_mesh.call("fan", timeout=30) == [0, 1, 2]
