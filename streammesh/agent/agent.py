@@ -630,11 +630,11 @@ class Agent:
         # Prefix the keys, because included handlers hold their own bridges even for the same URL.
         bridges = {url: bridge for url, bridge in other.bridges.items() if bridge not in self.bridges.values()}
         self.bridges.update({f"{other.name} {url}": bridge for url, bridge in bridges.items()})
-        self.watching += [one for one in other.watching if one not in self.watching]
-        self.topics += [one for one in other.topics if one not in self.topics]
-        self.lifespans += [one for one in other.lifespans if one not in self.lifespans]
-        self.surroundings += [one for one in other.surroundings if one not in self.surroundings]
-        self.thread_hooks += [one for one in other.thread_hooks if one not in self.thread_hooks]
+        self.watching += [item for item in other.watching if item not in self.watching]
+        self.topics += [item for item in other.topics if item not in self.topics]
+        self.lifespans += [item for item in other.lifespans if item not in self.lifespans]
+        self.surroundings += [item for item in other.surroundings if item not in self.surroundings]
+        self.thread_hooks += [item for item in other.thread_hooks if item not in self.thread_hooks]
         if other not in self._included:
             self._included.append(other)
 
@@ -682,7 +682,7 @@ class Agent:
         if self._pool is not None:
             declared = declared.serving_only(self._pool)
         if mesh.store.skips_isolation:
-            declared = replace(declared, handlers={name: one.unisolated() for name, one in declared.handlers.items()})
+            declared = replace(declared, handlers={name: item.unisolated() for name, item in declared.handlers.items()})
         serving = self._serving = AgentRuntime(mesh, declared)
         if self._stop_pending:
             serving.stop()

@@ -115,7 +115,7 @@ class Declared:
     def serving_only(self, names: Collection[str]) -> Declared:
         """Return the declarations of a worker pool that serves the capabilities and workflows in ``names``.
 
-        Every pool keeps all schedules and topics. They only start work, which must go on while another pool is down.
+        Every pool keeps all schedules and topics. They only start work, which must continue while another pool is down.
         """
         return replace(
             self,

@@ -30,7 +30,7 @@ def descendants(agents: Iterable[Declaring]) -> list[Declaring]:
 
 def own_lifespans(agent: Declaring) -> list[Lifespan]:
     """Return the lifespans that were declared on the agent itself."""
-    return [one for one in agent.lifespans if not any(one in other.lifespans for other in agent._included)]
+    return [item for item in agent.lifespans if not any(item in other.lifespans for other in agent._included)]
 
 
 def search_orders(root: Declaring) -> Callable[[object], SearchOrder]:

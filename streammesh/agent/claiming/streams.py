@@ -56,9 +56,9 @@ class Streams(ABC):
 
     def _update(self, *shards: _Shard) -> None:
         for state in shards:
-            active = [one for one in state.sources if one.lane in state.lanes and one.stream not in state.quiet]
+            active = [item for item in state.sources if item.lane in state.lanes and item.stream not in state.quiet]
             state.active = [*active, *state.own]
-            state.order.use(one for one in active if one.name not in self.paused and one.name not in self.closed)
+            state.order.use(item for item in active if item.name not in self.paused and item.name not in self.closed)
 
     def own(self, shard: int) -> str:
         """Return the agent's private stream, whose entries are never handed back."""
@@ -112,7 +112,7 @@ class Streams(ABC):
 
     def of(self, name: str, shard: int) -> list[tuple[str, str]]:
         """Return a name's (stream, name) pairs for the priority levels in use."""
-        return [(one.stream, name) for one in self._sources(name, shard) if one.lane in self._shards[shard].lanes]
+        return [(item.stream, name) for item in self._sources(name, shard) if item.lane in self._shards[shard].lanes]
 
     def missing(self, shard: int) -> list[tuple[str, list[tuple[str, str]]]]:
         """Return the priority levels not in use yet, each with its (stream, capability) pairs."""
