@@ -8,7 +8,8 @@
 --      8 number of card pairs, then the pairs, then the capabilities
 -- Returns {status, now in ms, paused capabilities...}. The status is 'ok' | 'back' (registered again) | 'taken'
 --      (nothing changed: another process has the ID) | 'evicted' (nothing changed: an operator removed the agent)
---      With many capabilities, '?' replaces the paused ones until the control stream, which records pauses, changes.
+--      With many capabilities, '@<mark>' precedes the paused ones. The mark changes with the control stream, which
+--      records pauses. While the card's `pauses_read` is the current mark, '?' replaces all of them.
 -- Called by registry.registry.Registry.beat
 local id, boot = ARGV[1], ARGV[4]
 local key = TAG .. 'agent:' .. id
@@ -44,13 +45,13 @@ if not known or changes.capabilities then
   withdraw_offers(id)
   offer(id, {unpack(ARGV, last + 1)})
 end
--- The time is part of the mark, so that an agent recovers from a lost reply within six leases.
+-- The time is part of the mark, so that a pause that was set without an event takes effect within six leases.
 local function pauses_may_have_changed()
   if #ARGV - last <= 16 then return true end
   local newest = (soft('XREVRANGE', TAG .. 'control', '+', '-', 'COUNT', 1) or {})[1]
   local mark = (newest and newest[1] or '') .. ' ' .. text(math.floor(now / (6 * tonumber(ARGV[5]))))
-  if redis.call('HGET', key, 'pauses_read') == mark then return false end
-  redis.call('HSET', key, 'pauses_read', mark)
+  if known and not changes.capabilities and fields(card).pauses_read == mark then return false end
+  reply[3] = '@' .. mark
   return true
 end
 if pauses_may_have_changed() then

@@ -49,10 +49,14 @@ class Beat:
     paused: frozenset[str] | None
     #: The monotonic time just before the heartbeat's card was made.
     asked_at: float
+    #: If the next card has this as its ``pauses_read``, unchanged pauses are not read again.
+    pauses_mark: str = ""
 
     @classmethod
     def of(cls, reply: Sequence[Any], asked_at: float) -> Beat:
-        return cls(str(reply[0]), int(reply[1]), None if "?" in reply[2:] else frozenset(reply[2:]), asked_at)
+        word, now, *paused = reply
+        mark = paused.pop(0)[1:] if paused and paused[0].startswith("@") else ""
+        return cls(str(word), int(now), None if paused == ["?"] else frozenset(paused), asked_at, mark)
 
 
 @dataclass(frozen=True, slots=True)

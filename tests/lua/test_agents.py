@@ -47,6 +47,22 @@ def test_heartbeat_returns_the_paused_capabilities(shard: Shard) -> None:
     assert (reply[0], reply[2:]) == ("ok", ["y"])
 
 
+def test_heartbeat_repeats_many_pauses_until_the_agent_shows_that_it_has_them(shard: Shard) -> None:
+    names, lease = [f"c{n}" for n in range(20)], 10**11
+    id = shard.join("ann", *names)
+    shard.redis.hset(shard.key("cap:c3"), "paused", "joe")
+
+    def beat(mark: str) -> list[str]:
+        return list(shard.run("agent_beat", id, "ann", 1, "boot", lease, 0, "", 1, "pauses_read", mark, *names)[2:])
+
+    mark, *paused = beat("")
+    assert paused == ["c3"]
+    assert beat("") == [mark, "c3"], "the first reply was lost"
+    assert beat(mark[1:]) == ["?"]
+    shard.redis.xadd(shard.key("control"), {"type": "pause"})
+    assert beat(mark[1:])[1:] == ["c3"]
+
+
 def test_heartbeat_and_leave_are_rejected_if_another_process_owns_the_agent_id(shard: Shard) -> None:
     shard.join("ann", "x", boot="theirs")
     before = shard.dump()

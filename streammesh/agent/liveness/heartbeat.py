@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +96,7 @@ class Heartbeat(threading.Thread):
         self._loop = asyncio.get_running_loop()
         #: Starts at the epoch until the first heartbeat sets it.
         self._clock = ServerClock(0)
+        self._pauses_mark = ""
         self._ended = False
         self._link: ThreadLink | None = None
 
@@ -180,11 +181,14 @@ class Heartbeat(threading.Thread):
         """Send the heartbeat and all shards' renewals together, so that an unavailable server delays no other."""
         link = self._link = self._link or self._connect(card)
         renewals = [self._renewal(shard, card) for shard in range(self._keys.shards)]
+        if self._pauses_mark:
+            card = replace(card, fields={**card.fields, "pauses_read": self._pauses_mark})
         reply, *renewed = link.run_all([self._registry.beat(self._id, card, *self._counted.report()), *renewals])
         beat = None if isinstance(reply, MeshError) else Beat.of(reply, asked_at)
         if beat is not None:
             self._clock.set(beat.now_ms)
             self._counted.confirmed()
+            self._pauses_mark = beat.pauses_mark or self._pauses_mark
         self._deliver(beat, [Renewal.of(renewal) for renewal in renewed if not isinstance(renewal, MeshError)])
         for result in (reply, *renewed):
             if isinstance(result, MeshError):
