@@ -9,6 +9,8 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, cast
 
+from streammesh.isolation.django_test_databases import test_databases
+
 #: The module that `streammesh agent --app` has imported, or ''.
 app_module: ContextVar[str] = ContextVar("streammesh_app_module", default="")
 
@@ -20,8 +22,9 @@ class AgentProgram:
     """
 
     def __init__(self) -> None:
+        main = {**_main(), "app": app_module.get(), "databases": test_databases.get()}
         # Applications sometimes put a Path in sys.argv.
-        self._fixed = {"main": _main() | {"app": app_module.get()}, "argv": [*map(str, sys.argv)] or [""]}
+        self._fixed = {"main": main, "argv": [*map(str, sys.argv)] or [""]}
         self._folder = ""
         with suppress(OSError):
             self._folder = os.getcwd()

@@ -189,9 +189,15 @@ def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
     """Provide `run_until_idle` bound to the `mesh` fixture: ``report = await run_until_idle(agent)``."""
 
     async def run(
-        *agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False
+        *agents: Agent,
+        timeout: float = 30.0,
+        timers: bool = True,
+        replay_every_step: bool = False,
+        isolation: bool = True,
     ) -> Report:
-        return await run_until_idle(mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step)
+        return await run_until_idle(
+            mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step, isolation=isolation
+        )
 
     return run
 
@@ -215,10 +221,16 @@ async def _clear(mesh: Mesh) -> None:
 def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
     """Provide `run_until_idle` bound to the `sync_mesh` fixture: ``report = sync_run_until_idle(agent)``."""
 
-    def run(*agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False) -> Report:
+    def run(
+        *agents: Agent,
+        timeout: float = 30.0,
+        timers: bool = True,
+        replay_every_step: bool = False,
+        isolation: bool = True,
+    ) -> Report:
         return sync_mesh.wait(
             lambda mesh: run_until_idle(
-                mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step
+                mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step, isolation=isolation
             )
         )
 

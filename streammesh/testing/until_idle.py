@@ -48,7 +48,12 @@ class Report:
 
 
 async def run_until_idle(
-    mesh: Mesh, *agents: Agent, timeout: float = 30.0, timers: bool = True, replay_every_step: bool = False
+    mesh: Mesh,
+    *agents: Agent,
+    timeout: float = 30.0,
+    timers: bool = True,
+    replay_every_step: bool = False,
+    isolation: bool = True,
 ) -> Report:
     """Run agents in this process until they have no queued, running or delayed work and their runs cannot progress.
 
@@ -61,20 +66,25 @@ async def run_until_idle(
     With ``replay_every_step=True``, each run is dropped from memory and replayed after every step, as if it had lost
     its agent. Concurrent local steps finish first. A correct workflow gives the same result either way.
 
+    With ``isolation=False``, handlers with ``isolation="process"`` run in this process, where they see the test's
+    mocks and uncommitted rows.
+
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
-    with _replaying(mesh, replay_every_step), await _django_transaction():
+    with _switched(mesh, replay_every_step, isolation), await _django_transaction():
         return await _run_until_idle(mesh, agents, timeout, timers)
 
 
 @contextmanager
-def _replaying(mesh: Mesh, every_step: bool) -> Iterator[None]:
-    before = mesh.store.replays_every_step
-    mesh.store.replays_every_step |= every_step
+def _switched(mesh: Mesh, replay_every_step: bool, isolation: bool) -> Iterator[None]:
+    store = mesh.store
+    before = store.replays_every_step, store.skips_isolation
+    store.replays_every_step |= replay_every_step
+    store.skips_isolation = not isolation
     try:
         yield
     finally:
-        mesh.store.replays_every_step = before
+        store.replays_every_step, store.skips_isolation = before
 
 
 async def _django_transaction() -> AbstractContextManager[None]:
@@ -90,7 +100,7 @@ async def _django_transaction() -> AbstractContextManager[None]:
 
 async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float, timers: bool) -> Report:
     await _check_sleep()
-    serving = _start(mesh, agents)
+    serving = await _start(mesh, agents)
     attempts = fired = 0
     # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
     clock = asyncio.get_running_loop().time
@@ -140,13 +150,15 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
     )
 
 
-def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
-    from streammesh.runtime.callers_thread import forget_caller
+async def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[None]]:
+    from streammesh.isolation.django_test_databases import describe_databases, test_databases
+    from streammesh.runtime.callers_thread import draw, forget_caller
 
     mesh.store.in_test = True
-    # Django's test runners create this outbox. A worker process would use the real database instead of the test's.
-    mesh.store.skips_isolation = hasattr(sys.modules.get("django.core.mail"), "outbox")
     context = copy_context()
+    # Django's test runners create this outbox.
+    if hasattr(sys.modules.get("django.core.mail"), "outbox"):
+        context.run(test_databases.set, await draw(describe_databases))
     context.run(in_test_worker.set, True)
     context.run(forget_caller)
     return [asyncio.create_task(agent.serve(mesh), context=context.copy()) for agent in agents]
@@ -168,14 +180,14 @@ async def _check_sleep() -> None:
 
 @asynccontextmanager
 async def working(
-    mesh: Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False
+    mesh: Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False, isolation: bool = True
 ) -> AsyncIterator[None]:
     """Run agents in this process for the duration of ``async with working(mesh, agent):``.
 
     The agents are ready when the block starts and are drained when it exits. Raises `TimeoutError` if an agent is not
-    ready after ``timeout`` seconds. Agent startup errors propagate. ``replay_every_step`` is as in `run_until_idle`.
+    ready after ``timeout`` seconds. Agent startup errors propagate. The other options are as in `run_until_idle`.
     """
-    with _replaying(mesh, replay_every_step), await _django_transaction():
+    with _switched(mesh, replay_every_step, isolation), await _django_transaction():
         async with _working(mesh, agents, timeout):
             yield
 
@@ -183,7 +195,7 @@ async def working(
 @asynccontextmanager
 async def _working(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> AsyncIterator[None]:
     await _check_sleep()
-    serving = _start(mesh, agents)
+    serving = await _start(mesh, agents)
     try:
         async with asyncio.timeout(timeout):
             while not {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh):
@@ -200,11 +212,13 @@ async def _working(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> Asy
 
 @contextmanager
 def sync_working(
-    mesh: plain.Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False
+    mesh: plain.Mesh, *agents: Agent, timeout: float = 30.0, replay_every_step: bool = False, isolation: bool = True
 ) -> Iterator[None]:
     """Run agents on a synchronous client's thread, like `working`: ``with sync_working(sync_mesh, agent):``."""
     context = mesh.wait(
-        lambda async_mesh: _entered(working(async_mesh, *agents, timeout=timeout, replay_every_step=replay_every_step))
+        lambda async_mesh: _entered(
+            working(async_mesh, *agents, timeout=timeout, replay_every_step=replay_every_step, isolation=isolation)
+        )
     )
     try:
         yield

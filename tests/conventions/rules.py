@@ -72,7 +72,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "jinja2": "web.console",
         "rq": "rq",
         **{name: f"sql.drivers.{name}" for name in ("sqlalchemy", "psycopg")},
-        "django": "sql.drivers.django testing.django_transaction",
+        "django": "isolation.django_test_databases sql.drivers.django testing.django_transaction",
         "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()
 }

@@ -29,4 +29,4 @@ def test_the_tests_of_a_django_application_pass(database, tmp_path, url):
         command = [sys.executable, "-m", "pytest", *PLUGINS, "--ds=settings", f"--mesh-url={url}", "cases.py"]
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert " 8 passed" in done.stdout
+    assert " 9 passed" in done.stdout

@@ -1,16 +1,20 @@
 """Tests that a Django application would have. Its client is created at import, before any fixture."""
 
 import asyncio
+import os
 import threading
 
+import django
 import pytest
 from django.db import close_old_connections, connection, transaction
 from django.test import TestCase
-from orders.models import Order
 
 from streammesh import Agent, Run, Work
 from streammesh.sync import Mesh
 from streammesh.testing import django_transaction, sync_working
+
+django.setup()  # for worker processes
+from orders.models import Order  # noqa: E402
 
 agent, mesh, barrier = Agent("orders"), Mesh.connect(), threading.Barrier(3)
 
@@ -48,6 +52,17 @@ def create(name: str) -> None:
 def isolated(name: str) -> list[str]:
     Order.objects.create(name=name)
     return names()
+
+
+@agent.capability("crash", isolation="process", timeout=60)
+def crash() -> None:
+    os._exit(3)
+
+
+@agent.capability("database", isolation="process", timeout=60)
+def database() -> str:
+    connection.ensure_connection()
+    return connection.settings_dict["NAME"]
 
 
 @agent.capability("transact")
@@ -149,8 +164,17 @@ def test_earlier_rows_are_gone_and_a_test_without_a_transaction_keeps_separate_c
         for name in ("open", "committed")
     ],
 )
-def test_an_isolated_handler_uses_the_database_of_the_test(name, sync_run_until_idle):
+def test_without_isolation_an_isolated_handler_sees_the_rows(name, sync_run_until_idle):
     Order.objects.create(name=name)
     task = mesh.enqueue(isolated, "written")
-    sync_run_until_idle(agent)
+    sync_run_until_idle(agent, isolation=False)
     assert task.result() == names() == [name, "written"]
+
+
+@pytest.mark.django_db
+def test_a_worker_process_can_crash_and_never_uses_the_real_database(sync_run_until_idle, capfd):
+    crashed, asked = mesh.enqueue(crash), mesh.enqueue(database)
+    assert sync_run_until_idle(agent, timeout=120).dead == 1
+    assert "3" in crashed.record().error
+    assert asked.result() == connection.settings_dict["NAME"] not in ("orders.db", "postgres")
+    assert "pass isolation=False" in capfd.readouterr().err
