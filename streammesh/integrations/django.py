@@ -47,7 +47,7 @@ else:
     from django_tasks.exceptions import TaskResultDoesNotExist
     from django_tasks.utils import normalize_json
 
-__all__ = ["Backend", "create_agent"]
+__all__ = ["Backend", "close_connections", "create_agent"]
 
 _log = logging.getLogger("streammesh.agent")
 _OPTIONS = (
@@ -205,7 +205,7 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
             f"invalid queues={queues!r}; pass a list of queue names from settings.TASKS, which has: {known}"
         )
     agent = Agent(name, **{"slots": _default_slots(), **options})
-    agent.around_thread(_close_connections)
+    agent.around_thread(close_connections)
     served = [backend for backend in backends if queues is None or backend.queues & set(queues)]
     for backend in served:
         _import_tasks(backend)
@@ -296,7 +296,11 @@ def _database_address(url: str) -> tuple[str, list[str]]:
     return location.removesuffix("/").removesuffix("/0"), parse_qs(query).get("db", ["0"])
 
 
-def _close_connections(work: Work) -> Iterator[None]:
+def close_connections(work: Work) -> Iterator[None]:
+    """Close old database connections around each ``def`` handler and step, as Django does around a request.
+
+    Register it with ``agent.around_thread(close_connections)``. The agent of `create_agent` already has it.
+    """
     reset_queries()
     close_old_connections()
     try:
