@@ -332,14 +332,19 @@ def _largest(counts: Mapping[str, int]) -> str:
 async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
     """Find schedules that no live agent can serve or that their agent no longer declares."""
     schedules = Schedules(store, keys)
+    # An application may have a schedule for each of its customers.
+    unserved: dict[tuple[str, str], list[str]] = {}
+    for schedule in await schedules.unserved(overview.agents):
+        unserved.setdefault((schedule.kind, schedule.target), []).append(schedule.name)
     found = [
         Finding(
             "nobody",
             "fault",
-            f"schedule {schedule.name} starts the {schedule.kind} {schedule.target}, which no live agent has",
-            f"start an agent with {schedule.target}, or streammesh schedule pause {schedule.name}",
+            f"schedule {name} {f'and {len(others):,} more start' if others else 'starts'} the {kind} {target}, which "
+            "no live agent has",
+            f"start an agent with {target}, or streammesh schedule pause {name}",
         )
-        for schedule in await schedules.unserved(overview.agents)
+        for (kind, target), (name, *others) in unserved.items()
     ]
     found += [
         Finding(

@@ -86,5 +86,8 @@ def test_info_and_doctor_report_a_schedule_that_no_agent_serves(cli: Cli) -> Non
         "schedules: 1 active (! morning starts digest, which no live agent has)" in cli.ok("info", "--sample", "0").out
     )
     assert "schedule morning starts the workflow digest, which no live agent has" in cli("doctor").out
-    cli.ok("schedule", "pause", "morning")
-    assert "1 paused" in cli("doctor").out
+    cli.ok("schedule", "add", "noon", "-w", "digest", "--every", "1h")
+    assert "schedule morning and 1 more start the workflow digest" in cli("doctor").out
+    for name in ("morning", "noon"):
+        cli.ok("schedule", "pause", name)
+    assert "2 paused" in cli("doctor").out
