@@ -47,6 +47,7 @@ _PRODUCER_SCRIPTS = (
     "task_cancel",
     "task_wait",
     "run_start",
+    "run_release",
     "run_deliver",
     "value_put",
     "value_release",

@@ -3,7 +3,7 @@
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- Uses record_index, child_retention, reopened_children
--- Uses gateway_calls, run_statistics, run_limits
+-- Uses gateway_calls, run_statistics, run_limits, deferred_releases
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      the header, the suffix of the last seen record, the value of the next state (for park: the awaited signal names
@@ -48,7 +48,8 @@
 --          number is 2^20 times the notifications received, plus the chunks emitted since then.
 -- Returns {status, records appended since `seen`...} per item. The status is 'ok' | 'ok <reason>' (a detached child was
 --      not started) | 'more' (nothing changed: read the new records and commit again) | 'fenced' (nothing changed: this
---      attempt no longer owns the run)
+--      attempt no longer owns the run) | 'releasing' (nothing changed: call run_release and commit again). 'deferred'
+--      replaces 'ok' if run_release has work to do.
 -- Fence: the run must be running, and owned by this agent and attempt. Idempotent: repeating a commit returns 'ok'.
 -- Called by runs.run_store.Journal.commit
 local agent = ARGV[1]
@@ -364,10 +365,10 @@ local function commit_item()
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local run = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability',
-    'version', 'paused', 'wedged', 'deaths', 'reread') or {}
+    'version', 'paused', 'wedged', 'deaths', 'reread', 'releasing') or {}
   local state, owner, current_attempt, last_commit, committed_at = run[1], run[2], run[3], run[4], run[5]
   local entry, workflow, version = run[6], run[7], run[8]
-  local paused, wedged, deaths, stored_reread = run[9], run[10], run[11], run[12]
+  local paused, wedged, deaths, stored_reread, releasing = run[9], run[10], run[11], run[12], run[13]
   if owner ~= agent or current_attempt ~= attempt then
     reply = {'fenced'}
   elseif last_commit == attempt .. '.' .. commit then
@@ -377,7 +378,11 @@ local function commit_item()
     reply = tail
   elseif state ~= 'running' then
     reply = {'fenced'}
+  elseif releasing and redis.call('EXISTS', releases_key()) == 1 then
+    reply = {'releasing'}
   else
+    if releasing then redis.call('HDEL', key, 'releasing') end
+    RELEASES.deferred = false
     local tail = read_journal(id, seen - 1, '-1')
     local last = tail and table.remove(tail, 1)
     if not tail then
@@ -454,9 +459,9 @@ local function commit_item()
           local head = fields(redis.call('HGETALL', key))
           keep_children(id, head, text(tonumber(head.generation) or 0))
           retain_children(id, head, 0, now)
-          for name in pairs(head) do
-            if string.sub(name, 1, 6) == 'keeps ' then redis.call('HDEL', key, name) end
-          end
+          local kept = {}
+          for name in pairs(head) do kept[#kept + 1] = string.match(name, '^keeps .*') end
+          call_in_batches('HDEL', key, kept)
           release_all(id, head, now)
           local unread = {}
           for j = first_record_at, last_record_at do
@@ -476,7 +481,8 @@ local function commit_item()
           finish_run(id, next_state, value, retention_ms, now)
         end
       end
-      table.insert(tail, 1, unstarted and 'ok ' .. unstarted or 'ok')
+      local status = RELEASES.deferred and 'deferred' or 'ok'
+      table.insert(tail, 1, unstarted and status .. ' ' .. unstarted or status)
       reply = tail
     end
   end

@@ -1,14 +1,14 @@
 #!lua flags=allow-oom
 -- Finds the entries and inboxes that dead agents left in one shard. Deletes their consumers from the first served
 -- stream once nothing is pending. Leftover consumers are harmless, so the caller rotates that stream.
--- Uses deadlines
+-- Uses deadlines, deferred_releases
 -- KEYS 1 prefix of the shard  2.. streams that the calling agent serves, then those that it would serve if they existed
 -- ARGV 1 lease ms  2 longest gap between sweeps, in ms, that is not a stall  3 number of served streams
 --      4 server time in ms at which the live agents were listed
 --      5.. IDs of the live agents, and 'gone <id>' for each agent that is known to be gone
 -- Returns {(index into KEYS, consumer) pairs of orphans, up to 50 dead agents that still have an inbox, ms until the
---      next due item (or ''), indexes into KEYS of missing streams that now exist, now in ms}. If the clock has jumped
---      since due_correct last finished, now and the size of the jump follow.
+--      next due item (or ''), indexes into KEYS of missing streams that now exist, now in ms, 1 if run_release has
+--      work or else 0}. If the clock has jumped since due_correct last finished, now and the size of the jump follow.
 -- A long gap between sweeps means that Redis was blocked or unavailable, so live agents could not send heartbeats
 -- either. For one lease afterwards, work is only taken from agents that are known to be gone.
 -- A caller that stalled after listing the live agents gets no orphans, because newly joined agents would look dead.
@@ -41,8 +41,9 @@ for s = served + 1, #KEYS do
 end
 local due = until_due(now)
 local function reply(orphans, inboxes)
-  if due ~= '' and leap then return {orphans, inboxes, due, appeared, text(now), text(now), leap} end
-  return {orphans, inboxes, due, appeared, text(now)}
+  local releases = redis.call('EXISTS', releases_key())
+  if due ~= '' and leap then return {orphans, inboxes, due, appeared, text(now), releases, text(now), leap} end
+  return {orphans, inboxes, due, appeared, text(now), releases}
 end
 if now - tonumber(ARGV[4]) > stall then return reply({}, {}) end
 

@@ -104,6 +104,8 @@ async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record
     """Plan the retry of a finished run and its descendants. Raises RunConflict."""
     if not records or records[-1]["what"] != "end":
         raise _Stopping(f"run {head.id}")  # It was retried or replaced after its record was read.
+    if "releasing" in head.fields and await journal.has_releases(head.id):
+        raise _Stopping(f"the cancellation of the tasks and children of run {head.id}")
     plan = plan_retry(head.id, records, codec.decode(head.fields["ending"]) if "ending" in head.fields else None)
     calls, ids = read_calls(records), StartedIds(head.id, records)
     failed = [call for call in calls if call.retried and call.is_available and not call.succeeded]

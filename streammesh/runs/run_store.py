@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from operator import attrgetter
 from typing import Any, TypeVar
 
 from streammesh.errors import (
@@ -59,6 +58,8 @@ _LARGE_RECORD_SUFFIX = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
 PAGE_RECORDS, PAGE_BYTES = 500, 4 * 1024 * 1024
 #: The memory that a parsed record uses in addition to its text.
 RECORD_OVERHEAD_BYTES = 1000
+#: An effect is small but takes many commands. This weight keeps a batch of commits to about 500 effects.
+EFFECT_WEIGHT_BYTES = 8 * 1024
 
 _T = TypeVar("_T")
 
@@ -191,6 +192,8 @@ class Journal:
         if reply != "ok":
             await self.values.release(body, *records)
             _check_started(reply, id, workflow, origin)
+        if on_conflict == "replace":
+            await self.try_to_finish_releases(id)
         return reply == "ok", not isinstance(reply, UnconfirmedReply)
 
     async def deliver(
@@ -254,7 +257,24 @@ class Journal:
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
             [id, action, by, int(RUN_RETENTION * 1000)],
         )
+        if action == "terminate":
+            await self.try_to_finish_releases(id)
         return await self._closed_if_archived(id, reply)
+
+    async def has_releases(self, id: str) -> bool:
+        """Return whether ended runs in the shard of the run ``id`` have tasks or children left to cancel."""
+        return bool(await self._store.command("EXISTS", self._keys.releases(self._keys.shard_of(id))))
+
+    async def finish_releases(self, shard: int) -> None:
+        """Cancel the tasks and children that were too many for the scripts that ended their runs."""
+        while await self._store.run("run_release", [self._keys.prefix(shard)], []):
+            pass
+
+    async def try_to_finish_releases(self, id: str) -> None:
+        """Call `finish_releases` after the run ``id`` has ended. After an error, the next sweep does the rest."""
+        with suppress(MeshError):
+            if await self.has_releases(id):
+                await self.finish_releases(self._keys.shard_of(id))
 
     async def id_for_fork(self, of: str, id: str | None) -> str:
         """Like `id_for_key`, for a fork, which keeps the key of the run ``of``. Raises RunNotFound.
@@ -573,7 +593,7 @@ class Journal:
     def commit(self, agent: str, commit: Commit) -> Awaitable[list[str]]:
         """Write a commit, batched with those of other runs.
 
-        Returns the outcome ('ok', 'more' or 'fenced'), followed by the records that others appended meanwhile.
+        Returns the status (see `run_commit.lua`), followed by the records that others appended meanwhile.
         """
         batches = self._commits.get(agent)
         if batches is None:
@@ -648,7 +668,11 @@ class Journal:
 
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.
         halves = self._store.confirmations.default.name == "primary"
-        return Batch(send, limit=200, weight=attrgetter("weight"), halves=halves)
+        return Batch(send, limit=200, weight=_weight_in_batch, halves=halves)
+
+
+def _weight_in_batch(commit: Commit) -> int:
+    return commit.weight + EFFECT_WEIGHT_BYTES * len(commit.effects)
 
 
 def value_bytes(texts: Iterable[str]) -> int:

@@ -40,7 +40,8 @@ async def write(commands: Commands, prefix: str, writes: Sequence[Sequence[Any]]
     portable = [word.replace(prefix, "") for word in words]
     given = digested(portable)
     commands.identify(path, "step", "redis", given, partial(value_digest, portable))
-    effect = Effect("redis", path, (commands.cursor.consumed, codec.encode(given)[1:-1], *words))
+    after = commands.cursor.consumed
+    effect = Effect("redis", path, (after, codec.encode(given)[1:-1], *words), after)
     if commands.issue("step", "redis", given, effect, path):
         # The commit writes the record itself, with the replies.
         commands.outbox.records.pop()

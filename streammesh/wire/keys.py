@@ -58,6 +58,7 @@ and build the same names.
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~outboxes       HASH    the counts and errors that the relays of each SQL outbox last reported
+    {mesh}:started:~releases       LIST    tasks and children that ended runs have yet to cancel or update
     {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
     {mesh}:started:~limit:workflows HASH   workflow -> the names of its limits, in the order in which a run joins them
     {mesh}:started:~limit:line:<bucket> ZSET  run -> arrival number, negative if it holds a slot of `<limit>[:<key>]`
@@ -331,6 +332,9 @@ class Keys:
 
     def auction(self, id: str) -> str:
         return f"{self.prefix(self.shard_of(id))}auction:{id}"
+
+    def releases(self, shard: int = 0) -> str:
+        return f"{self.prefix(shard)}started:~releases"
 
     def due(self, shard: int = 0) -> str:
         return f"{self.prefix(shard)}due"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import Mock
@@ -36,3 +37,19 @@ async def test_timer_loop_limits_the_time_spent_firing_the_timers_of_one_shard(
     mesh.store.external, mesh.keys.shards = None, 3
     await Maintenance(mesh, "ann.1", [], 10.0, Mock(), Mock(), counters, {}, Mock())._fire(2)
     assert (shards, counters.fired) == ([2] * calls, calls)
+
+
+async def test_schedules_that_are_due_together_start_concurrently() -> None:
+    names, together, started = ["a", "b", "c"], asyncio.Barrier(3), list[str]()
+
+    async def fire(shard: int) -> Any:
+        return SimpleNamespace(count=0, next_in=None, others=[f"schedule {name}" for name in names])
+
+    async def start(name: str) -> None:
+        await asyncio.wait_for(together.wait(), 30)
+        started.append(name)
+
+    mesh, counters = Mock(timers=SimpleNamespace(fire=fire)), cast(Any, SimpleNamespace(fired=0))
+    mesh.store.external, mesh.keys.shards = None, 1
+    await Maintenance(mesh, "ann.1", [], 10.0, Mock(), Mock(), counters, {"schedule": start}, Mock())._fire(0)
+    assert sorted(started) == names

@@ -35,6 +35,8 @@ AUDIT_INTERVAL_S = 2.0
 MAX_SHARD_WAIT_S = 0.25
 #: A slower round trip means that the agent's event loop is busy.
 BUSY_ROUND_TRIP_S = 0.005
+#: Many schedules are due on the hour, and all other timers wait for them.
+CONCURRENT_SCHEDULES = 50
 ARCHIVE_JOB = "archive finished runs"
 
 _log = logging.getLogger("streammesh.agent")
@@ -78,6 +80,8 @@ class Maintenance:
         )
         #: The running task for each (job, shard).
         self._in_progress: dict[tuple[str, int], asyncio.Task[None]] = {}
+        #: The shards in which a sweep has found deferred releases.
+        self._releasing: set[int] = set()
         #: The monotonic time of the loop's last progress.
         self.tick = time.monotonic()
         self._next_audit = time.monotonic() + AUDIT_INTERVAL_S
@@ -100,6 +104,8 @@ class Maintenance:
                     wakeup.sweep_at = float("inf")
                     await self._on_each_shard("find dead agents", [0], self._find_dead)
                     await self._on_each_shard("sweep", shards, self._sweep)
+                    releasing, self._releasing = self._releasing, set()
+                    await self._on_each_shard("release ended runs", releasing, self._mesh.journal.finish_releases)
                     self._counters.sweeps += 1
                     wakeup.sweep_at = min(wakeup.sweep_at, time.monotonic() + self._until_next_sweep(now))
                 if self._storage_watch and self._storage_watch.due:
@@ -195,6 +201,8 @@ class Maintenance:
         self._wakeup.within(report.due_in)
         if report.more:
             self._wakeup.sweep_within(0.0)
+        if report.has_releases:
+            self._releasing.add(shard)
         for failure in report.failures:
             with self._logging_errors("sweep"):
                 raise failure
@@ -236,13 +244,19 @@ class Maintenance:
                 self._wakeup.within(fired.next_in)
             more = fired.next_in is not None and fired.next_in < BUSY_ROUND_TRIP_S
             again = more and began + BUSY_ROUND_TRIP_S < time.monotonic() < until
+            schedules = [member for member in fired.others if member.startswith("schedule ")]
+            for first in range(0, len(schedules), CONCURRENT_SCHEDULES):
+                await asyncio.gather(*map(self._handle_due, schedules[first : first + CONCURRENT_SCHEDULES]))
             for member in fired.others:
-                kind, _, id = member.partition(" ")
-                handler = self._due_handlers.get(kind)
-                # After a failure the member stays due, and the next agent retries it.
-                with self._logging_errors(f"process {member}"):
-                    if handler is not None:
-                        await handler(id)
+                if not member.startswith("schedule "):
+                    await self._handle_due(member)
+
+    async def _handle_due(self, member: str) -> None:
+        kind, _, id = member.partition(" ")
+        # After a failure the member stays due, and the next agent retries it.
+        with self._logging_errors(f"process {member}"):
+            if handler := self._due_handlers.get(kind):
+                await handler(id)
 
     async def finish_archiving(self) -> None:
         """Archive the waiting runs before a burst ends. A burst can be over before `loop` gets to them."""

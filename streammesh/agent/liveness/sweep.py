@@ -43,6 +43,8 @@ class SweepReport:
     failures: tuple[Exception, ...]
     #: Whether the server clock jumped back to the correct time, so that due times may be too far ahead.
     leapt: bool
+    #: Whether ended runs have tasks or children left to cancel.
+    has_releases: bool
 
 
 class Sweep:
@@ -76,7 +78,7 @@ class Sweep:
     async def shard(self, shard: int, served: Sequence[str], missing: Sequence[str]) -> SweepReport:
         """Sweep one shard. The agent reads the ``served`` streams, and waits for the ``missing`` ones to appear."""
         known = [*served, *missing]
-        found, inboxes, wait, fresh, leap = await self._find_orphans(shard, known, len(served))
+        found, inboxes, wait, fresh, releases, leap = await self._find_orphans(shard, known, len(served))
         failures = await self._drain_all(shard, inboxes)
         return SweepReport(
             tuple((served[found[i] - 2], found[i + 1]) for i in range(0, len(found), 2)),
@@ -85,17 +87,18 @@ class Sweep:
             len(inboxes) >= MAX_INBOXES_PER_PASS and not failures,
             tuple(failures),
             bool(leap) and self._clock_was_corrected(*leap),
+            bool(releases),
         )
 
     async def _find_orphans(
         self, shard: int, streams: Sequence[str], served: int
-    ) -> tuple[list[Any], list[str], str, list[int], tuple[int, ...]]:
+    ) -> tuple[list[Any], list[str], str, list[int], int, tuple[int, ...]]:
         """Run task_find_orphans.lua and return its reply."""
         while True:
             expired, asked, ahead = self.expired, self._asked, self._ahead.get(shard)
             # When the list of live agents was read, by this shard's clock.
             at = 0 if ahead is None or not expired.live else int(asked * 1000 + ahead)
-            found, inboxes, wait, fresh, now, *leap = await self._store.run(
+            found, inboxes, wait, fresh, now, releases, *leap = await self._store.run(
                 "task_find_orphans",
                 [self._keys.prefix(shard), *streams],
                 [
@@ -109,7 +112,7 @@ class Sweep:
             )
             self._ahead[shard] = int(now) - time.monotonic() * 1000
             if ahead is not None or not expired.live:
-                return found, inboxes, wait, fresh, tuple(map(int, leap))
+                return found, inboxes, wait, fresh, releases, tuple(map(int, leap))
 
     async def _drain_all(self, shard: int, agents: Sequence[str]) -> list[Exception]:
         """Empty the inboxes of departed agents, and return the errors."""

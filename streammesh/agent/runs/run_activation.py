@@ -651,7 +651,7 @@ class RunActivation:
         records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
         effects += execution.signals.news()
         written = records
-        if part := bool(execution.outbox.records):
+        if part := bool(execution.outbox.records or execution.outbox.effects):
             then, value = "continue", ""
         if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
@@ -659,7 +659,7 @@ class RunActivation:
             written, value = self._next_generation(value), ""
             encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
-        notes = head_effects(execution, then, alone=bool(effects) and not records, suspected=suspected)
+        notes = head_effects(execution, then, alone=bool(effects) and not (records or part), suspected=suspected)
         if self._cache_result and then != "continue":
             notes.append(Effect("wake_up", "", (self._cache_result,)))
         self._commit_number += 1

@@ -103,6 +103,9 @@ class RunCommitter:
             while reply is None:
                 try:
                     reply = await uploading_again(self._journal.commit, self._me, commit)
+                    if reply[0] == "releasing":
+                        reply = None
+                        await self._journal.finish_releases(claim.shard)
                 except ServerFull as error:
                     # Keep the finished steps, instead of executing them again on each retry.
                     _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)
@@ -111,7 +114,10 @@ class RunCommitter:
             claim.settling = False
         status, _, unstarted = reply[0].partition(" ")
         # The run has been released, and a heartbeat may notice that before the activation ends.
-        claim.settling = status == "ok" and commit.then != "continue"
+        claim.settling = status in ("ok", "deferred") and commit.then != "continue"
+        if status == "deferred":
+            status = "ok"
+            await self._journal.try_to_finish_releases(commit.id)
         if unstarted:
             _log.error("agent=%s run=%s could not start a detached child: %s", self._me, commit.id, unstarted)
         if status == "fenced":

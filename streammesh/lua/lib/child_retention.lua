@@ -1,5 +1,5 @@
 -- Extends the retention of a finished child run while its parent can still be retried.
--- Uses record_index, archive_queue
+-- Uses record_index, archive_queue, deferred_releases
 --
 -- The parent's record has a field `keeps <id>` for each such child. A run's `expires` field holds two times in epoch
 -- ms: its normal expiry, and the extended expiry that its parent needs.
@@ -15,24 +15,35 @@ local function keep_for_parent(id, parent_id, own, now)
   return math.max(own, finite(string.match(parent[2] or '', '%d+$')) or 0)
 end
 
--- Sets the expiry of each child registered in `head` to `needed_until`, or to its normal expiry if that is later.
+-- Sets the expiry of a child of the run `id` to `needed_until`, or to its normal expiry if that is later.
+local function retain_child(id, child_id, needed_until, now)
+  local key = TAG .. 'run:' .. child_id
+  local child = fields(soft('HGETALL', key) or {})
+  local own = child.parent == id and child.finished_at and finite(string.match(child.expires or '', '^%d+'))
+  if not own then return end
+  local expires = math.max(own, needed_until)
+  redis.call('HSET', key, 'expires', text(own) .. ' ' .. text(expires))
+  -- This comes first, because it may write to a record that the expiry deletes.
+  if child.state ~= 'succeeded' then retain_children(child_id, child, expires, now) end
+  if finite(child.archive) then
+    redis.call('HSET', key, 'archive', text(expires))
+  else
+    local left = text(math.max(expires - now, 0))
+    for _, kept in ipairs(keys_of_run(child_id)) do redis.call('PEXPIRE', kept, left) end
+  end
+  soft('ZADD', index_key('run', 'expiry'), text(expires), child_id)
+end
+
+-- Calls `retain_child` for each child that is registered in `head`.
 local function retain_children(id, head, needed_until, now)
+  local later = {}
   for name in pairs(head) do
     local child_id = string.match(name, '^keeps (.+)$')
-    local key = child_id and TAG .. 'run:' .. child_id
-    local child = key and fields(soft('HGETALL', key) or {})
-    local own = child and child.parent == id and child.finished_at and finite(string.match(child.expires or '', '^%d+'))
-    if own then
-      local expires = math.max(own, needed_until)
-      redis.call('HSET', key, 'expires', text(own) .. ' ' .. text(expires))
-      if finite(child.archive) then
-        redis.call('HSET', key, 'archive', text(expires))
-      else
-        local left = text(math.max(expires - now, 0))
-        for _, kept in ipairs(keys_of_run(child_id)) do redis.call('PEXPIRE', kept, left) end
-      end
-      soft('ZADD', index_key('run', 'expiry'), text(expires), child_id)
-      if child.state ~= 'succeeded' then retain_children(child_id, child, expires, now) end
+    if child_id and may_release_now() then
+      retain_child(id, child_id, needed_until, now)
+    elseif child_id then
+      later[#later + 1] = 'keep ' .. id .. ' ' .. child_id .. ' ' .. text(needed_until)
     end
   end
+  defer_releases(id, later)
 end

@@ -1,6 +1,6 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
--- Uses run_statistics, child_retention, late_outcomes, run_lines, run_limits
+-- Uses run_statistics, child_retention, late_outcomes, run_lines, run_limits, deferred_releases
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -90,7 +90,9 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     former = current_life(id)
     if unarchived then set_aside_for_archive(id, former, now) end
     generation = text((finite(existing[4]) or 0) + 1)
+    local releasing = redis.call('HGET', key, 'releasing')
     redis.call('DEL', key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
+    if releasing then redis.call('HSET', key, 'releasing', releasing) end
     -- The attempt number is the fencing token, so it must keep growing across a replacement.
     redis.call('HSET', key, 'attempt', existing[3] or '0', 'generation', generation)
   end
@@ -179,6 +181,13 @@ local function cancel_run(id, by, now, late)
   end
 end
 
+-- Cancels a run's task. A unique or debounced task keeps running, because other callers may depend on it.
+local function cancel_own_task(task, now)
+  if not string.find(soft('HGET', TAG .. 'task:' .. task, 'waiters') or '', 'run=', 1, true) then
+    cancel_task(task, 'its run', '3600000', now)
+  end
+end
+
 -- Cancels the work that an open command started.
 local function release_command(id, path, target, now)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
@@ -188,10 +197,7 @@ local function release_command(id, path, target, now)
   elseif kind == 'ask' then
     close_question(id, path, 'withdrawn', '', now)
   elseif kind == 'task' then
-    -- A unique or debounced task keeps running, because other callers may depend on it.
-    if not string.find(soft('HGET', TAG .. 'task:' .. rest, 'waiters') or '', 'run=', 1, true) then
-      cancel_task(rest, 'its run', '3600000', now)
-    end
+    cancel_own_task(rest, now)
   elseif kind == 'auction' then
     cancel_auction(rest, 'its run', now)
   elseif kind == 'vote' then
@@ -221,35 +227,58 @@ local function release_command(id, path, target, now)
   end
 end
 
--- Releases every open command in the run's `head`.
+-- Releases every open command in the run's `head`. Tasks and children beyond the script's budget are deferred.
 local function release_all(id, head, now)
+  local key, closed, timers, late, later = TAG .. 'run:' .. id, {}, {}, {}, {}
   for name, target in pairs(head) do
     local path = string.match(name, '^open (.+)$')
-    if path then
-      redis.call('HDEL', TAG .. 'run:' .. id, name)
+    local kind, rest = string.match(path and target or '', '^(%a+) ?(.*)$')
+    if kind == 'timer' then
+      closed[#closed + 1], timers[#timers + 1] = name, 'run ' .. id .. ' ' .. path
+    elseif (kind == 'task' or kind == 'child') and not may_release_now() then
+      closed[#closed + 1], later[#later + 1] = name, kind .. ' ' .. id .. ' ' .. rest
+      -- The task may succeed before it is cancelled.
+      if kind == 'task' then late[#late + 1], late[#late + 2] = 'late ' .. path, target end
+    elseif path then
+      redis.call('HDEL', key, name)
       release_command(id, path, target, now)
     end
   end
+  call_in_batches('HDEL', key, closed)
+  call_in_batches('ZREM', TAG .. 'due', timers)
+  call_in_batches('HSET', TAG .. 'large:' .. id, late)
+  defer_releases(id, later)
+end
+
+-- Replaces one of the paths under which a child's parent waits for it.
+local function move_child(child, path, kept)
+  local paths = split_words(redis.call('HGET', TAG .. 'run:' .. child, 'path') or '')
+  for n, other in ipairs(paths) do paths[n] = other == path and kept or other end
+  redis.call('HSET', TAG .. 'run:' .. child, 'path', table.concat(paths, ' '))
 end
 
 -- Carries detached children over a continue-as-new. Each child moves to a path that no later command can have.
 local function keep_children(id, head, generation)
-  for name, target in pairs(fields(redis.call('HGETALL', TAG .. 'run:' .. id))) do
+  local closed, opened, later = {}, {}, {}
+  for name, target in pairs(head) do
     local path = string.match(name, '^open (.+)$')
     local child = path and string.match(target, '^child (%S+) %S* detached$')
     if child and string.sub(path, 1, 10) ~= '~reopened/' then
       head[name] = nil
       if string.sub(path, 1, 1) ~= '~' then
-        local kept, paths = '~' .. generation .. '/' .. path, {}
-        for child_path in string.gmatch(redis.call('HGET', TAG .. 'run:' .. child, 'path') or '', '%S+') do
-          paths[#paths + 1] = child_path == path and kept or child_path
+        local kept = '~' .. generation .. '/' .. path
+        closed[#closed + 1], opened[#opened + 1], opened[#opened + 2] = name, 'open ' .. kept, target
+        if may_release_now() then
+          move_child(child, path, kept)
+        else
+          later[#later + 1] = table.concat({'move', id, child, path, kept}, ' ')
         end
-        redis.call('HDEL', TAG .. 'run:' .. id, name)
-        redis.call('HSET', TAG .. 'run:' .. id, 'open ' .. kept, target)
-        redis.call('HSET', TAG .. 'run:' .. child, 'path', table.concat(paths, ' '))
       end
     end
   end
+  call_in_batches('HDEL', TAG .. 'run:' .. id, closed)
+  call_in_batches('HSET', TAG .. 'run:' .. id, opened)
+  defer_releases(id, later)
 end
 
 -- Answers an update, at most once. `state` is succeeded (`value` is JSON) or failed (`value` is an error message). An

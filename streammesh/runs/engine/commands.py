@@ -206,7 +206,7 @@ class Commands:
             cursor.fork.closed(path) if verb == "drop" else verb == "emit" and self.loop.replays
         )
         if cursor.last_command_after <= cursor.consumed and not inherited:
-            self.outbox.add_effect(Effect(verb, path, args))
+            self.outbox.add_effect(Effect(verb, path, args, cursor.consumed))
 
     def local(
         self,

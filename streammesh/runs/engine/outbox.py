@@ -16,6 +16,8 @@ from streammesh.wire.rewording import error_message
 
 #: The most arguments of one effect that emits chunks.
 _MAX_EMIT_ARGS = 100
+#: The effects of one commit may cost Redis as much as this many timers. Any other effect costs about 16 timers.
+MAX_COMMIT_COST, _EFFECT_COST = 4096, 16
 _STRINGS = (str, bytes)
 #: The name of the context variable that holds OpenTelemetry's current span.
 OTEL_CONTEXT = "current_context"
@@ -31,6 +33,8 @@ class Effect:
     verb: str
     path: str
     args: tuple[Any, ...] = ()
+    #: If the effect has no record in the outbox: the number of notifications after which it was issued.
+    after: int | None = field(default=None, compare=False)
     _size: int = field(default=0, init=False, repr=False, compare=False)
 
     @property
@@ -114,7 +118,7 @@ class Outbox:
         ):
             _, first, *chunks = last.args
             if first + len(chunks) == effect.args[1]:
-                effects[-1] = Effect("emit", last.path, (*last.args, effect.args[-1]))
+                effects[-1] = Effect("emit", last.path, (*last.args, effect.args[-1]), last.after)
                 return
         effects.append(effect)
 
@@ -146,10 +150,43 @@ class Outbox:
         return given_up
 
     def take_commit(self, max_bytes: int) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
-        """Remove and return the oldest records, their JSON and their effects, up to about ``max_bytes``.
+        """Remove and return the oldest records, their JSON and their effects, as many as fit in one commit.
 
         If the agent crashes before it commits the rest, a replay issues those commands again.
         """
+        if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
+            return self._take(max_bytes)
+        record_count, effect_count = self._piece()
+        records, effects = self.records[record_count:], self.effects[effect_count:]
+        del self.records[record_count:], self.effects[effect_count:]
+        try:
+            return self._take(max_bytes)
+        finally:
+            self.records += records
+            self.effects += effects
+
+    def _piece(self) -> tuple[int, int]:
+        """Return how many records and effects were issued before the first effect that exceeds `MAX_COMMIT_COST`.
+
+        A replay assumes that whatever preceded a recorded command was committed, so the order must be kept.
+        """
+        records, effects, cost = self.records, self.effects, 0
+        if records and "paths" in records[0]:
+            # This record says that a retry or a fork has sent all its open commands again.
+            return len(records), len(effects)
+        for count, effect in enumerate(effects):
+            if cost >= MAX_COMMIT_COST and effect.path != effects[count - 1].path:
+                break
+            cost += 1 if effect.verb == "timer" else _EFFECT_COST
+        else:
+            return len(records), len(effects)
+        left = {later.path for later in effects[count:] if later.after is None}
+        for number, record in enumerate(records):
+            if record["path"] in left or (effect.after is not None and record["after"] > effect.after):
+                return number, count
+        return len(records), count
+
+    def _take(self, max_bytes: int) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
         sizes: dict[str, int] = {}
         for effect in self.effects:
             sizes[effect.path] = sizes.get(effect.path, 0) + effect.size

@@ -1,0 +1,27 @@
+-- The budget for ending runs in one script. The remaining work waits in a list, which `run_release` empties in pieces.
+-- The caller that ended the run does that immediately. If the caller dies, any agent's sweep does it.
+--
+-- An entry is `<kind> <run> <arguments>`. The run's `releasing` field keeps a later generation, life or retry of the
+-- run from reusing the IDs of its tasks and children until the list is empty.
+
+-- How many more tasks and children this script may cancel or update, and whether it has deferred any.
+local RELEASES = {left = 400, deferred = false}
+
+local function releases_key() return TAG .. 'started:~releases' end
+
+local function may_release_now()
+  RELEASES.left = RELEASES.left - 1
+  return RELEASES.left >= 0
+end
+
+-- Calls a command with any number of `values`, in batches that Lua can unpack.
+local function call_in_batches(command, key, values)
+  for from = 1, #values, 1000 do soft(command, key, unpack(values, from, math.min(from + 999, #values))) end
+end
+
+local function defer_releases(id, entries)
+  if #entries == 0 then return end
+  call_in_batches('RPUSH', releases_key(), entries)
+  redis.call('HSET', TAG .. 'run:' .. id, 'releasing', '1')
+  RELEASES.deferred = true
+end

@@ -1,0 +1,29 @@
+#!lua flags=allow-oom
+-- Does the next piece of the work that ended runs have deferred (see lib/deferred_releases.lua).
+-- Uses runs, child_retention, deferred_releases
+-- KEYS 1 prefix of the shard
+-- ARGV none
+-- Returns the number of entries that remain
+-- Called by runs.run_store.Journal.finish_releases
+local now = clock()
+-- The other half of the budget is for the descendants of these children.
+local entries = redis.call('LRANGE', releases_key(), '0', text(RELEASES.left / 2 - 1))
+RELEASES.left = RELEASES.left - #entries
+for _, entry in ipairs(entries) do
+  local kind, id, subject, first, second = unpack(split_words(entry))
+  if kind == 'task' then
+    cancel_own_task(subject, now)
+  elseif kind == 'keep' then
+    retain_child(id, subject, tonumber(first), now)
+  elseif subject and soft('HGET', TAG .. 'run:' .. subject, 'parent') == id then
+    if kind == 'child' then
+      release_command(id, '', 'child ' .. subject .. ' ' .. (first or ''), now)
+    elseif kind == 'move' then
+      move_child(subject, first, second)
+      -- The child may have ended while its parent had it under another path.
+      notify_parent(subject, now)
+    end
+  end
+end
+redis.call('LTRIM', releases_key(), text(#entries), '-1')
+return redis.call('LLEN', releases_key())

@@ -1,0 +1,260 @@
+"""A run with many tasks or children starts and releases them in bounded pieces, and survives a crash in between."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import signal
+import subprocess
+import sys
+from collections import Counter
+from functools import partial
+from typing import Any
+
+import pytest
+
+from streammesh import Agent, Mesh, Run
+from streammesh.errors import RunFailed
+from streammesh.runs.engine.outbox import Effect, Outbox
+from streammesh.runs.run_store import Commit, Journal
+from tests.support.eventually import eventually
+from tests.support.library import reaches
+from tests.support.seeds import SEED
+from tests.support.serving import Serve, at_work
+
+#: More than one commit holds, and more than one script releases.
+WIDTH = 600
+
+
+def wide_agent(lease: float = 30) -> Agent:
+    """No agent serves `unserved` and `kid`, so they stay queued."""
+    agent = Agent("wide", lease=lease)
+
+    @agent.workflow("parent")
+    async def parent(run: Run, kind: str, ending: str = "") -> None:
+        if kind == "nothing":
+            await run.signal("never")
+        if kind == "task":
+            work = [run.call("unserved", n=n) for n in range(WIDTH)]
+        else:
+            work = [run.child("kid", id=str(n), close="terminate", wait=kind == "child") for n in range(WIDTH)]
+        waiting = asyncio.gather(*work)
+        await run.signal("end")
+        if ending == "fail":
+            raise ValueError("gave up")
+        if ending == "again":
+            run.continue_as_new(kind="nothing")
+        waiting.cancel()
+        await run.signal("never")
+
+    return agent
+
+
+async def states(mesh: Mesh, targets: list[str]) -> Counter[str]:
+    keys = [(mesh.keys.task if kind == "task" else mesh.keys.run)(id) for kind, id, *_ in map(str.split, targets)]
+    return Counter(await mesh.store.commands([("HGET", key, "state") for key in keys]))
+
+
+async def are_in(mesh: Mesh, targets: list[str], **counts: int) -> bool:
+    return await states(mesh, targets) == counts
+
+
+async def started(mesh: Mesh, **input: str) -> list[str]:
+    """Start the run `p`, and return the targets of its open commands once it has parked."""
+    await reaches(await mesh.start("parent", id="p", **input), "parked")
+    targets = list((await mesh.run("p").head()).open.values())
+    assert await states(mesh, targets) == {"queued": WIDTH}
+    return targets
+
+
+async def all_cancelled(mesh: Mesh, targets: list[str]) -> None:
+    async def done() -> bool:
+        return await states(mesh, targets) == {"cancelled": len(targets)} and not await mesh.journal.has_releases("p")
+
+    await eventually(done)
+
+
+def test_pieces_are_bounded_and_keep_the_order_in_which_the_workflow_issued_them() -> None:
+    dice = random.Random(SEED)
+    for _ in range(30):
+        outbox, after = Outbox(), 0
+        for number in range(dice.randrange(1500)):
+            after += dice.random() < 0.01
+            kind, path = dice.choice(("child", "child", "timer", "patched", "drop", "reopened")), f"p.{number}"
+            if kind == "drop":
+                outbox.effects.append(Effect("drop", f"p.{dice.randrange(number + 1)}", (after,), after))
+                continue
+            outbox.records.append({"what": kind, "path": path, "after": after})
+            verbs = {"patched": (), "reopened": ("new_input", "child")}.get(kind, (kind,))
+            outbox.effects += [Effect(verb, path, (after,)) for verb in verbs]
+        issued, taken = ([*outbox.records], [*outbox.effects]), ([], [])
+        while outbox.records or outbox.effects:
+            records, _, effects = outbox.take_commit(10**9)
+            assert sum(effect.verb != "timer" for effect in effects) < 260
+            assert {effect.path for effect in effects if effect.verb != "drop"} == {
+                record["path"] for record in records if record["what"] != "patched"
+            }
+            sent = [record["after"] for record in records] + [effect.args[0] for effect in effects]
+            left = [record["after"] for record in outbox.records] + [effect.args[0] for effect in outbox.effects]
+            assert max(sent) <= min(left, default=after)
+            taken[0].extend(records)
+            taken[1].extend(effects)
+        assert taken == issued
+
+
+@pytest.mark.sharded
+@pytest.mark.parametrize("kind", ["task", "child"])
+@pytest.mark.parametrize("ending", ["fail", "cancel", "again", "terminate", "replace"])
+async def test_every_ending_releases_all_tasks_and_children(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str, ending: str
+) -> None:
+    sizes, commit = [], Journal.commit
+
+    def counted(self: Journal, agent: str, item: Commit) -> Any:
+        sizes.append(len(item.effects))
+        return commit(self, agent, item)
+
+    monkeypatch.setattr(Journal, "commit", counted)
+    await serve(wide_agent())
+    targets = await started(mesh, kind=kind, ending=ending)
+    if ending == "terminate":
+        await mesh.run("p").terminate()
+        assert await states(mesh, targets) == {"cancelled": WIDTH}
+    elif ending == "replace":
+        await mesh.start("parent", id="p", on_conflict="replace", kind="nothing")
+        assert await states(mesh, targets) == {"cancelled": WIDTH}
+    else:
+        await mesh.run("p").signal("end")
+    await all_cancelled(mesh, targets)
+    assert max(sizes) < 300
+    await mesh.run("p").terminate()
+
+
+@pytest.mark.sharded
+@pytest.mark.parametrize("kind", ["task", "child"])
+async def test_an_agent_finishes_the_termination_of_a_client_that_died(mesh: Mesh, kind: str) -> None:
+    async with at_work(mesh, wide_agent()):
+        targets = await started(mesh, kind=kind)
+    await mesh.store.run("run_act", [mesh.keys.prefix(mesh.keys.shard_of("p"))], ["p", "terminate", "test", 60_000])
+    assert await states(mesh, targets) == {"cancelled": 400, "queued": WIDTH - 400}
+    async with at_work(mesh, wide_agent()):
+        await all_cancelled(mesh, targets)
+
+
+async def test_a_replacement_can_reuse_the_ids_of_children_that_are_not_terminated_yet(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await serve(wide_agent())
+    await started(mesh, kind="child")
+
+    async def died(self: Journal, id: str) -> None: ...
+
+    monkeypatch.setattr(Journal, "try_to_finish_releases", died)
+    await mesh.start("parent", id="p", on_conflict="replace", kind="child")
+    await reaches(mesh.run("p"), "parked")
+    assert await states(mesh, list((await mesh.run("p").head()).open.values())) == {"queued": WIDTH}
+
+
+async def test_all_detached_children_stay_with_a_parent_that_continues_as_new(mesh: Mesh, serve: Serve) -> None:
+    await serve(wide_agent())
+    await started(mesh, kind="detached", ending="again")
+    await mesh.run("p").signal("end")
+
+    async def continued() -> bool:
+        head = await mesh.run("p").head()
+        return (head.state, head.fields.get("generation")) == ("parked", "1")
+
+    await eventually(continued)
+    await asyncio.gather(*(mesh.run(f"p:{n}").terminate() for n in range(WIDTH)))
+    assert (await mesh.run("p").head()).open == {}
+
+
+async def test_a_retry_reuses_the_results_that_arrive_before_their_deferred_cancellation(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flows, worker = Agent("flows", lease=30), Agent("worker", lease=30, slots=WIDTH)
+    running, finished, gate = set[int](), Counter[int](), asyncio.Event()
+
+    @flows.workflow("parent")
+    async def parent(run: Run) -> int:
+        calls = asyncio.gather(*(run.call("count", n=n) for n in range(WIDTH)))
+        await run.signal("go")
+        await run.step(check)
+        return sum(await calls)
+
+    def check() -> None:
+        if not gate.is_set():
+            raise ValueError("not yet")
+
+    @worker.capability("count")
+    async def count(n: int) -> int:
+        running.add(n)
+        await gate.wait()
+        finished[n] += 1
+        return n
+
+    async def nothing(self: Journal, shard: int) -> None: ...
+
+    async with at_work(mesh, flows, worker):
+        with monkeypatch.context() as patch:
+            patch.setattr(Journal, "finish_releases", nothing)
+            run = await mesh.start("parent", id="p")
+            await eventually(lambda: len(running) == WIDTH)
+            tasks = list((await run.head()).open.values())
+            await run.signal("go")
+            with pytest.raises(RunFailed):
+                await run.result(60)
+            await eventually(partial(are_in, mesh, tasks, cancelled=400, running=WIDTH - 400))
+            gate.set()
+            await eventually(partial(are_in, mesh, tasks, cancelled=400, succeeded=WIDTH - 400))
+        # The records of tasks expire long before the failed run does.
+        await mesh.store.command("DEL", *(mesh.keys.task(task.split()[1]) for task in tasks))
+        await run.retry()
+        assert await run.result(60) == sum(range(WIDTH))
+    assert finished == Counter(range(WIDTH))
+
+
+async def test_the_failed_children_of_a_succeeded_parent_get_their_own_retention_back(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("wide", lease=30)
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> None:
+        await asyncio.gather(*(run.child("unserved", id=str(n)) for n in range(WIDTH)), return_exceptions=True)
+
+    await serve(agent)
+    await reaches(run := await mesh.start("parent", id="p"), "parked")
+    prefix = [mesh.keys.prefix(mesh.keys.shard_of("p"))]
+    await asyncio.gather(
+        *(mesh.store.run("run_act", prefix, [f"p:{n}", "terminate", "", 600_000]) for n in range(WIDTH))
+    )
+    await run.result(60)
+
+    async def longest() -> bool:
+        return max(await mesh.store.commands([("TTL", mesh.keys.run(f"p:{n}")) for n in range(WIDTH)])) <= 600
+
+    await eventually(longest)
+
+
+KILLED_AFTER_ONE_PIECE = """
+import os, signal, sys
+from streammesh.runs.run_store import Journal
+from tests.runs.test_wide_runs import wide_agent
+commit = Journal.commit
+async def once(*arguments):
+    await commit(*arguments)
+    os.kill(os.getpid(), signal.SIGKILL)
+Journal.commit = once
+wide_agent(lease=1).run(sys.argv[1], namespace=sys.argv[2])
+"""
+
+
+@pytest.mark.full
+async def test_a_fan_out_is_completed_after_its_agent_is_killed_between_two_pieces(mesh: Mesh, serve: Serve) -> None:
+    run = await mesh.start("parent", id="p", kind="task")
+    command = [sys.executable, "-c", KILLED_AFTER_ONE_PIECE, mesh.url, mesh.namespace]
+    assert await asyncio.to_thread(subprocess.call, command, timeout=120) == -signal.SIGKILL
+    assert 0 < len((await run.head()).open) < WIDTH
+    await serve(wide_agent(lease=1))
+    await reaches(run, "parked")
+    assert await states(mesh, list((await run.head()).open.values())) == {"queued": WIDTH}
+    assert await mesh.store.command("XLEN", mesh.keys.tasks("unserved")) == WIDTH
