@@ -23,6 +23,7 @@ from ops.bench import (
     dbos_comparison,
     drain,
     everyday,
+    fleet,
     gateway,
     large_values,
     limits,
@@ -71,10 +72,11 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "openai-agents": partial(llm_agents.measure, framework="openai-agents"),
     "scale": cluster.measure,
     "many": parked_runs.measure,
+    "fleet": fleet.measure,
     "flat": room.flat,
     "console": console.measure,
 }
-SLOW = frozenset(["many", "flat", "console"])
+SLOW = frozenset(["many", "fleet", "flat", "console"])
 
 
 def spin() -> float:

@@ -64,6 +64,10 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import task_types
 
         roles = task_types.ROLES
+    elif role == "fleet":
+        from ops.bench import fleet
+
+        roles = fleet.ROLES
     elif role in ("voter", "ask"):
         from ops.bench import votes
 

@@ -1,7 +1,8 @@
 """The same no-op workloads on streammesh and on other task queues.
 
-`ops.bench.peers` runs this file as ``peer_app.py QUEUE ROLE URL COUNT SLOTS``, in each queue's own virtual environment.
-It therefore imports nothing from `ops`. Every queue stores its results. Each role prints one number:
+`ops.bench.peers` runs this file as ``peer_app.py QUEUE ROLE URL COUNT SLOTS TYPES``, in each queue's own virtual
+environment. It therefore imports nothing from `ops`. Every queue stores its results. On streammesh and Celery, the
+tasks are spread evenly over TYPES task types. Each role prints one number:
 
 - ``enqueue``: tasks per second, through the queue's bulk call if it has one
 - ``work``: tasks per second, from the first handler call to number COUNT; the worker then keeps running
@@ -24,12 +25,16 @@ WARM_UP = 50
 class Workload:
     """The payloads, handler and clocks that all queues share."""
 
-    def __init__(self, url: str, count: int, slots: int) -> None:
+    def __init__(self, url: str, count: int, slots: int, types: int) -> None:
         self.url = url
         self.count = count
         self.slots = slots
+        self.names = [f"noop-{number}" for number in range(types)]
         self._handled = 0
         self._first_at = 0.0
+
+    def name_for(self, text: str) -> str:
+        return self.names[int(text) % len(self.names)]
 
     def handle(self, text: str) -> str:
         self._handled += 1
@@ -66,15 +71,21 @@ async def streammesh(role: str, load: Workload) -> None:
 
     agent = Agent("bench", slots=load.slots)
 
-    @agent.capability("noop")
     async def noop(n: str) -> str:
         return load.handle(n)
 
+    for name in load.names:
+        agent.capability(name)(noop)
+
+    async def send(texts: list[str]) -> None:
+        for first, name in enumerate(load.names):
+            await mesh.enqueue_many(name, [{"n": n} for n in texts[first :: len(load.names)]])
+
     async with Mesh.connect(load.url) as mesh:
         if role == "enqueue":
-            await load.time_enqueue(lambda texts: mesh.enqueue_many("noop", [{"n": n} for n in texts]))
+            await load.time_enqueue(send)
         elif role == "call":
-            await load.time_calls(lambda text: mesh.call("noop", n=text))
+            await load.time_calls(lambda text: mesh.call(load.name_for(text), n=text))
         else:
             await agent.serve(mesh)
 
@@ -119,14 +130,14 @@ async def celery(role: str, load: Workload) -> None:
     def noop(n: str) -> str:
         return load.handle(n)
 
-    task = app.task(name="noop")(noop)
+    tasks = {name: app.task(name=name)(noop) for name in load.names}
 
     async def send(texts: list[str]) -> None:
         for text in texts:
-            task.delay(text)
+            tasks[load.name_for(text)].delay(text)
 
     async def call(text: str) -> object:
-        return task.delay(text).get(timeout=60)
+        return tasks[load.name_for(text)].delay(text).get(timeout=60)
 
     if role == "enqueue":
         await load.time_enqueue(send)
@@ -141,6 +152,6 @@ if __name__ == "__main__":
     import uvloop
 
     logging.disable(logging.WARNING)
-    name, role, url, count, slots = sys.argv[1:]
+    name, role, url, count, slots, types = sys.argv[1:]
     queues = {queue.__name__: queue for queue in (streammesh, chasquimq, ardiq, celery)}
-    uvloop.run(queues[name](role, Workload(url, int(count), int(slots))))
+    uvloop.run(queues[name](role, Workload(url, int(count), int(slots), int(types))))

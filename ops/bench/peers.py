@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from ops.bench.figures import Figure
@@ -26,6 +27,8 @@ TIMEOUT = 300.0
 CALL_SLOTS = 32
 
 THROUGHPUT, ENQUEUE, LATENCY = ("no-op tasks", "/s"), ("bulk enqueue", "/s"), ("call to result, median", "ms")
+MANY_TYPES = 100
+SPREAD, SPREAD_LATENCY = (f"no-op tasks of {MANY_TYPES} types", "/s"), (f"calls of {MANY_TYPES} types, median", "ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +40,19 @@ class Queue:
     share: float = 1.0
     #: False if the client polls for results, so that latency would only show the polling interval.
     pushes_results: bool = True
+    #: Whether `peer_app.py` can spread the queue's tasks over many types.
+    has_types: bool = False
 
     @property
     def python(self) -> Path:
         return ENVIRONMENTS / self.name / "bin" / "python" if self.requirement else Path(sys.executable)
 
 
-OURS = Queue("streammesh", "")
+OURS = Queue("streammesh", "", has_types=True)
 PEERS = (
     Queue("chasquimq", "chasquimq==1.3.0", pushes_results=False),
     Queue("ardiq", "ardiq==1.2.0"),
-    Queue("celery", "celery[redis]==5.7.0", share=0.1),
+    Queue("celery", "celery[redis]==5.7.0", share=0.1, has_types=True),
 )
 
 
@@ -81,7 +86,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         queues.reverse()
     return [
         Figure(*row, tuple(found[row, OURS]), _label(peer), tuple(found[row, peer]))
-        for row in (THROUGHPUT, ENQUEUE, LATENCY)
+        for row in (THROUGHPUT, ENQUEUE, LATENCY, SPREAD, SPREAD_LATENCY)
         for peer in peers
         if found[row, peer]
     ]
@@ -94,25 +99,31 @@ def _label(peer: Queue) -> str:
 
 def _round(queue: Queue, size: Size) -> Iterator[tuple[tuple[str, str], float]]:
     count = int(size.drain * queue.share)
-    with Server() as server:
-        with _process(queue, "enqueue", server, count, size.slots) as figure:
-            yield ENQUEUE, figure()
-        with _process(queue, "work", server, count, size.slots) as figure:
-            yield THROUGHPUT, figure()
-    if queue.pushes_results:
-        with (
-            Server() as server,
-            _process(queue, "work", server, 0, CALL_SLOTS),
-            _process(queue, "call", server, size.calls, CALL_SLOTS) as figure,
-        ):
-            yield LATENCY, figure()
+    for types in (1, MANY_TYPES) if queue.has_types else (1,):
+        start = partial(_process, queue, types)
+        with Server() as server:
+            with start("enqueue", server, count, size.slots) as figure:
+                rate = figure()
+            if types == 1:
+                yield ENQUEUE, rate
+            with start("work", server, count, size.slots) as figure:
+                yield THROUGHPUT if types == 1 else SPREAD, figure()
+        if queue.pushes_results:
+            with (
+                Server() as server,
+                start("work", server, 0, CALL_SLOTS),
+                start("call", server, size.calls, CALL_SLOTS) as figure,
+            ):
+                yield LATENCY if types == 1 else SPREAD_LATENCY, figure()
 
 
 @contextmanager
-def _process(queue: Queue, role: str, server: Server, count: int, slots: int) -> Iterator[Callable[[], float]]:
+def _process(
+    queue: Queue, types: int, role: str, server: Server, count: int, slots: int
+) -> Iterator[Callable[[], float]]:
     """Run one role of `peer_app.py`, and yield a function that waits for its figure."""
     script = Path(__file__).with_name("peer_app.py")
-    command = [str(part) for part in (queue.python, "-P", script, queue.name, role, server.url, count, slots)]
+    command = [str(part) for part in (queue.python, "-P", script, queue.name, role, server.url, count, slots, types)]
     # Celery exits if it runs as root without this variable.
     env = os.environ | {"C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=server.folder, env=env) as process:

@@ -16,7 +16,7 @@ from streammesh import Agent, Mesh, Run
 from streammesh.sync import Mesh as SyncMesh
 from streammesh.wire.keys import Keys
 
-__all__ = ["ROLES", "Load", "load_of", "measure"]
+__all__ = ["ROLES", "Load", "application", "load_of", "measure", "type_name", "workflow_name"]
 
 TYPES = 300
 
@@ -30,23 +30,33 @@ class Load:
     kilobytes: float
 
 
-def _name(number: int) -> str:
+def type_name(number: int) -> str:
     return f"billing.invoices.task-{number:03}"
 
 
-async def serve(url: str, say: Callable[[Any], None], heard: Callable[[], Awaitable[str]], *, lease: float) -> None:
-    """Serve TYPES capabilities, of which the second has a limit, and a tenth as many workflows."""
+def workflow_name(number: int) -> str:
+    return f"billing.workflow-{number:03}"
+
+
+def application(lease: float) -> Agent:
+    """Return an agent with TYPES capabilities, of which the second has a limit, and a tenth as many workflows."""
     agent = Agent("types", lease=lease)
     agent.limit("few", concurrency=2)
 
     async def task() -> None: ...
 
-    async def workflow(run: Run) -> None: ...
+    async def workflow(run: Run) -> None:
+        await run.call(type_name(0))
 
     for number in range(TYPES):
-        agent.capability(_name(number), limits=["few"] if number == 1 else [])(task)
+        agent.capability(type_name(number), limits=["few"] if number == 1 else [])(task)
     for number in range(TYPES // 10):
-        agent.workflow(f"billing.workflow-{number:03}")(workflow)
+        agent.workflow(workflow_name(number))(workflow)
+    return agent
+
+
+async def serve(url: str, say: Callable[[Any], None], heard: Callable[[], Awaitable[str]], *, lease: float) -> None:
+    agent = application(lease)
     async with Mesh.connect(url, patience=None) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
         say("ready")
@@ -74,8 +84,8 @@ def load_of(shards: int, idle_s: float, tasks: int, lease: float = 10.0) -> Load
         server.child("many-types", lease=lease).ready()
         # Another type has used a limit and both other priorities.
         for priority in ("high", "low"):
-            mesh.call(_name(1), priority=priority, timeout=60)
-        mesh.call(_name(0), timeout=60)
+            mesh.call(type_name(1), priority=priority, timeout=60)
+        mesh.call(type_name(0), timeout=60)
 
         def is_watching() -> bool:
             clients: Any = server.client.client_list()
@@ -83,7 +93,7 @@ def load_of(shards: int, idle_s: float, tasks: int, lease: float = 10.0) -> Load
 
         def call_each() -> None:
             for _ in range(tasks):
-                mesh.call(_name(0), timeout=60)
+                mesh.call(type_name(0), timeout=60)
                 # The agent returns to its blocking read, which is the expensive case.
                 time.sleep(0.005)
 

@@ -67,6 +67,8 @@ class Size:
     everyday_tasks: int = 10_000
     chat_turns: int = 500
     recorded_steps: int = 1_000
+    fleet: int = 100
+    fleet_watched: float = 120.0
     outbox_commits: int = 40
     outbox_backlogs: tuple[int, int] = (10_000, 100_000)
 
@@ -118,6 +120,8 @@ TINY = Size(
     everyday_tasks=100,
     chat_turns=5,
     recorded_steps=10,
+    fleet=2,
+    fleet_watched=1.0,
     outbox_commits=2,
     outbox_backlogs=(30, 300),
 )
