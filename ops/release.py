@@ -6,11 +6,12 @@ import hashlib
 import os
 import re
 import secrets
+import shlex
 import subprocess
 import sys
 from pathlib import Path
 
-from ops.lanes import ROOT, Lane, install_in, main, run_tests_in
+from ops.lanes import ROOT, TOOLS, Lane, install_in, main, run_tests_in
 
 #: The tests in these folders measure time, so they run in one process.
 TIMED = {"chaos", "scenarios", "store"}
@@ -25,6 +26,18 @@ def slow_lanes() -> list[Lane]:
     return [Lane(f"slow/{name}", [f"ops/test -n {1 if name in TIMED else 2} -m slow tests/{name}"]) for name in folders]
 
 
+def soak_lanes() -> list[Lane]:
+    """Return the soak, which has 1,000,000 tasks and 1,000 faults. Each round is a lane with its own seed."""
+    programs = {"server": "tests.chaos --fsync always --slots 128 --stretch 2", "cluster": "tests.chaos.cluster"}
+    python = f'PATH={shlex.quote(str(TOOLS / "bin"))}:"$PATH" exec .venv/bin/python'
+
+    def lane(name: str, number: int) -> Lane:
+        script = f"{python} -m {programs[name]} --tasks 50000 --faults 50 --seed ${{STREAMMESH_TEST_SEED}}{number}"
+        return Lane(f"soak/{name}-{number}", [shlex.join(["sh", "-c", script])])
+
+    return [lane(name, number) for number in range(10) for name in programs]
+
+
 LANES = [
     Lane("compose", ["ops/test -m docker tests/ops"]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
@@ -32,6 +45,7 @@ LANES = [
     Lane("newest", [*install_in("newest", sys.executable, _UPGRADE), run_tests_in("newest", "--parallel")]),
     Lane("variants", ["ops/test --parallel --variants"]),
     *slow_lanes(),
+    *soak_lanes(),
 ]
 
 

@@ -31,6 +31,7 @@ def main() -> int:
         ("lease", "seconds of a lease"),
         ("shards", "shards of the mesh"),
         ("pace", "part of the faults' time over which the load is spread"),
+        ("stretch", "factor for the time between two faults"),
     ):
         parser.add_argument(
             f"--{name}", type=type(known[name]), default=known[name], help=f"{text} (default: %(default)s)"

@@ -21,10 +21,12 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from streammesh import Agent, Mesh
 from streammesh.wire.hash_slots import slot_of
+from tests.chaos.idle_types import declare_idle_types
 from tests.support import programs
 from tests.support.eventually import eventually
 from tests.support.server_faults import FAULTS
@@ -121,6 +123,8 @@ async def play(
                     for number, kind in enumerate(dice.choices(list(SHARES), list(SHARES.values()), k=faults), 1):
                         if time.monotonic() - began > 60 * minutes:
                             break
+                        # The faults last as long as the load.
+                        await eventually(partial(_has_sent, work, tasks * (number - 1) // faults), timeout=300)
                         say(f"{number:>4}/{faults} {kind:<16} {len(work.results)} of {len(work.sent)} tasks are done")
                         if kind.startswith("agent"):
                             # Else nobody would work on a machine where agents take long to begin.
@@ -137,6 +141,10 @@ async def play(
             finally:
                 agents.end()
     return Outcome(len(work.sent), done, lost, twice, left, time.monotonic() - began)
+
+
+def _has_sent(work: Work, count: int) -> bool:
+    return len(work.sent) >= count
 
 
 async def _ready(mesh: Mesh, count: int) -> bool:
@@ -164,6 +172,7 @@ def serve(url: str) -> int:
     """An agent; each time that a task runs it has another result."""
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(process)d %(levelname)s %(message)s")
     agent = Agent("noter", lease=LEASE)
+    declare_idle_types(agent)
 
     @agent.capability("note")
     async def note(id: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import redis
@@ -44,6 +44,8 @@ class Setting:
     shards: int = 1
     #: The part of the faults' time over which the load is spread: small means a backlog from the start.
     pace: float = 0.9
+    #: Stretches the time between two faults, so that they last as long as a large load.
+    stretch: float = 1.0
     shares: Mapping[str, int] = field(default_factory=lambda: faults.EVERYTHING)
     mutant: str = ""
 
@@ -61,6 +63,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         mutated(setting.mutant)
     items = make_load(setting.seed, setting.tasks, setting.lease)
     plan = faults.schedule(setting.seed, setting.faults, setting.agents, setting.shares)
+    plan = [replace(fault, gap=fault.gap * setting.stretch) for fault in plan]
     stage = Stage(
         setting.folder,
         flavour=setting.flavour,
@@ -76,7 +79,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         await _everybody_here(stage)
         # Calls give up soon here, because it is the producer that repeats them.
         async with Mesh.connect(stage.producer.url, namespace=NAMESPACE, patience=0.3, name="producer") as mesh:
-            rate = setting.tasks / max(1.0, setting.faults * GAP * setting.pace)
+            rate = setting.tasks / max(1.0, setting.faults * GAP * setting.stretch * setting.pace)
             producer = Producer(mesh, Recorder(setting.folder, "producer"), items, rate, setting.seed)
             producing = asyncio.create_task(producer.run())
             try:
