@@ -461,7 +461,7 @@ local function commit_item()
           retain_children(id, head, 0, now)
           local kept = {}
           for name in pairs(head) do kept[#kept + 1] = string.match(name, '^keeps .*') end
-          call_in_batches('HDEL', key, kept)
+          in_batches(kept, function(...) soft('HDEL', key, ...) end)
           release_all(id, head, now)
           local unread = {}
           for j = first_record_at, last_record_at do

@@ -14,14 +14,14 @@ local function may_release_now()
   return RELEASES.left >= 0
 end
 
--- Calls a command with any number of `values`, in batches that Lua can unpack.
-local function call_in_batches(command, key, values)
-  for from = 1, #values, 1000 do soft(command, key, unpack(values, from, math.min(from + 999, #values))) end
+-- Calls `send` with the `values` as its arguments, in batches that Lua can unpack.
+local function in_batches(values, send)
+  for from = 1, #values, 1000 do send(unpack(values, from, math.min(from + 999, #values))) end
 end
 
 local function defer_releases(id, entries)
   if #entries == 0 then return end
-  call_in_batches('RPUSH', releases_key(), entries)
+  in_batches(entries, function(...) soft('RPUSH', releases_key(), ...) end)
   redis.call('HSET', TAG .. 'run:' .. id, 'releasing', '1')
   RELEASES.deferred = true
 end

@@ -244,9 +244,9 @@ local function release_all(id, head, now)
       release_command(id, path, target, now)
     end
   end
-  call_in_batches('HDEL', key, closed)
-  call_in_batches('ZREM', TAG .. 'due', timers)
-  call_in_batches('HSET', TAG .. 'large:' .. id, late)
+  in_batches(closed, function(...) soft('HDEL', key, ...) end)
+  in_batches(timers, function(...) soft('ZREM', TAG .. 'due', ...) end)
+  in_batches(late, function(...) soft('HSET', TAG .. 'large:' .. id, ...) end)
   defer_releases(id, later)
 end
 
@@ -276,8 +276,8 @@ local function keep_children(id, head, generation)
       end
     end
   end
-  call_in_batches('HDEL', TAG .. 'run:' .. id, closed)
-  call_in_batches('HSET', TAG .. 'run:' .. id, opened)
+  in_batches(closed, function(...) soft('HDEL', TAG .. 'run:' .. id, ...) end)
+  in_batches(opened, function(...) soft('HSET', TAG .. 'run:' .. id, ...) end)
   defer_releases(id, later)
 end
 
