@@ -28,7 +28,7 @@ def slow_lanes() -> list[Lane]:
 
 def soak_lanes() -> list[Lane]:
     """Return the soak, which has 1,000,000 tasks and 1,000 faults. Each round is a lane with its own seed."""
-    programs = {"server": "tests.chaos --fsync always --slots 128 --stretch 2", "cluster": "tests.chaos.cluster"}
+    programs = {"server": "tests.chaos --fsync always --slots 128 --window 200", "cluster": "tests.chaos.cluster"}
     python = f'PATH={shlex.quote(str(TOOLS / "bin"))}:"$PATH" exec .venv/bin/python'
 
     def lane(name: str, number: int) -> Lane:

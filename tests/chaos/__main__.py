@@ -31,7 +31,7 @@ def main() -> int:
         ("lease", "seconds of a lease"),
         ("shards", "shards of the mesh"),
         ("pace", "part of the faults' time over which the load is spread"),
-        ("stretch", "factor for the time between two faults"),
+        ("window", "for a large load: most tasks being enqueued; the faults then keep pace with the load"),
     ):
         parser.add_argument(
             f"--{name}", type=type(known[name]), default=known[name], help=f"{text} (default: %(default)s)"

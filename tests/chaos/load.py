@@ -29,6 +29,7 @@ from streammesh.errors import (
 )
 from tests.chaos.history import Recorder
 from tests.chaos.victim import RETRIES
+from tests.support.eventually import eventually
 
 __all__ = ["Item", "Producer", "make_load"]
 
@@ -114,13 +115,21 @@ def make_load(seed: int, size: int, lease: float) -> list[Item]:
 class Producer:
     """Brings ``items`` at about ``rate`` a second, and waits, cancels and repeats as they say."""
 
-    def __init__(self, mesh: Mesh, recorder: Recorder, items: list[Item], rate: float, seed: int) -> None:
+    def __init__(
+        self, mesh: Mesh, recorder: Recorder, items: list[Item], rate: float, seed: int, window: int = 0
+    ) -> None:
         self._mesh = mesh
         self._recorder = recorder
         self._items = items
         self._rate = rate
         self._dice = random.Random(f"producer {seed}")
+        self._window = window
         self.accepted = 0
+
+    async def reached(self, share: float) -> None:
+        """With a window, wait until this share of the tasks is accepted."""
+        if self._window:
+            await eventually(lambda: self.accepted >= share * len(self._items), timeout=300)
 
     async def run(self) -> None:
         """Return when everything is accepted, and everything asked for besides is answered."""
@@ -131,6 +140,8 @@ class Producer:
                 self._group.create_task(self._bring(batch))
                 sent += len(batch)
                 await asyncio.sleep(max(0.0, began + sent / self._rate - time.monotonic()))
+                if self._window and sent - self.accepted >= self._window:
+                    await self.reached((sent - self._window // 2) / len(self._items))
 
     def _batches(self) -> Iterator[list[Item]]:
         """Mostly single tasks, now and then many of one kind at once."""

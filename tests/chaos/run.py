@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import redis
@@ -44,8 +44,8 @@ class Setting:
     shards: int = 1
     #: The part of the faults' time over which the load is spread: small means a backlog from the start.
     pace: float = 0.9
-    #: Stretches the time between two faults, so that they last as long as a large load.
-    stretch: float = 1.0
+    #: If set, at most this many tasks wait for their acceptance, and the faults keep pace with the accepted tasks.
+    window: int = 0
     shares: Mapping[str, int] = field(default_factory=lambda: faults.EVERYTHING)
     mutant: str = ""
 
@@ -63,7 +63,6 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         mutated(setting.mutant)
     items = make_load(setting.seed, setting.tasks, setting.lease)
     plan = faults.schedule(setting.seed, setting.faults, setting.agents, setting.shares)
-    plan = [replace(fault, gap=fault.gap * setting.stretch) for fault in plan]
     stage = Stage(
         setting.folder,
         flavour=setting.flavour,
@@ -79,8 +78,8 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         await _everybody_here(stage)
         # Calls give up soon here, because it is the producer that repeats them.
         async with Mesh.connect(stage.producer.url, namespace=NAMESPACE, patience=0.3, name="producer") as mesh:
-            rate = setting.tasks / max(1.0, setting.faults * GAP * setting.stretch * setting.pace)
-            producer = Producer(mesh, Recorder(setting.folder, "producer"), items, rate, setting.seed)
+            rate = setting.tasks / max(1.0, setting.faults * GAP * setting.pace)
+            producer = Producer(mesh, Recorder(setting.folder, "producer"), items, rate, setting.seed, setting.window)
             producing = asyncio.create_task(producer.run())
             try:
                 await _suffer(stage, plan, producer, say)
@@ -123,6 +122,7 @@ async def _suffer(stage: Stage, plan: list[faults.Fault], producer: Producer, sa
     async with asyncio.TaskGroup() as group:
         for number, fault in enumerate(plan, 1):
             await asyncio.sleep(fault.gap)
+            await producer.reached((number - 1) / len(plan))
             group.create_task(stage.suffer(fault))
             say(f"{number:>4}/{len(plan)} {fault.kind:<14} on {fault.seat}   accepted {producer.accepted}")
     await stage.calm()

@@ -47,9 +47,13 @@ def scripted(*turns: list[Call], on_request: Callable[..., object] = lambda *_: 
     return FunctionModel(respond)
 
 
+#: Building it takes longer than most tests.
+RESULT = pydantic.TypeAdapter(pydantic_ai.AgentRunResult[Any])
+
+
 def serialized(result: pydantic_ai.AgentRunResult[Any]) -> dict[str, Any]:
     """Return a result as JSON, with its output, messages, usage and IDs."""
-    return pydantic.TypeAdapter(pydantic_ai.AgentRunResult[Any]).dump_python(result, mode="json")
+    return RESULT.dump_python(result, mode="json")
 
 
 def durable(model: Any, *tools: Any, name: str = "support", capabilities: Any = (), **options: Any) -> Any:
