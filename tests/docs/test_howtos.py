@@ -187,7 +187,7 @@ def test_django_guide_produces_the_documented_output(folder, url, namespace):
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.full
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")
 @pytest.mark.parametrize("name", ADAPTER_GUIDES)
 def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, folder, url, namespace, monkeypatch):

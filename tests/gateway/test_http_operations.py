@@ -118,7 +118,7 @@ async def test_gateway_answers_long_poll_requests_on_sigterm_and_their_tasks_sti
     assert await mesh.task(call["id"]).result(30) == 3
 
 
-@pytest.mark.full
+@pytest.mark.slow
 async def test_requests_fuzzed_from_the_openapi_schema_cause_no_5xx_response(gateways, tmp_path):
     agent = Agent("generated")
 

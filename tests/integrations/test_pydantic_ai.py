@@ -46,6 +46,7 @@ async def steps(mesh: Mesh, id: str) -> list[str]:
     return [record["path"] for record in await mesh.run(id).history() if record["what"] in ("step", "call", "timer")]
 
 
+@pytest.mark.slow
 def test_the_conformance_suite_passes_without_skips() -> None:
     suite = Path(__file__).with_name("pydantic_ai_conformance.py")
     done = subprocess.run(

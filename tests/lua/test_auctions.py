@@ -158,7 +158,7 @@ def test_tie_goes_to_the_bidder_with_more_free_slots(sale: Sale) -> None:
     assert sale.record()["ranking"] == "b3.3 b2.2 b1.1"
 
 
-@pytest.mark.full
+@pytest.mark.slow
 def test_tied_bidders_win_equally_often(sale: Sale) -> None:
     five = [f"bidder.{number}" for number in range(1, 6)]
     wins: Counter[str] = Counter()

@@ -87,15 +87,16 @@ async def finish_run(mesh: Mesh, id: str, count: int, size: int) -> None:
     await mesh.store.command("HSET", mesh.keys.run(id), "archive", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("storage_url", ["directory", pytest.param("s3", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.parametrize("storage_url", ["directory", "s3"], indirect=True)
 @pytest.mark.parametrize(
     ("runs", "count", "size", "limit"),
     [
         pytest.param(1, 70, 2 * MIB, 140, id="140 MiB"),
-        pytest.param(1, 103, 10 * MIB, 256, id="1 GiB", marks=pytest.mark.slow),
-        pytest.param(1, 400, MIB - 10, 256, id="records of 1 MiB", marks=pytest.mark.slow),
-        pytest.param(16, 1500, 16_000, 256, id="a batch of long journals", marks=pytest.mark.slow),
+        pytest.param(1, 103, 10 * MIB, 256, id="1 GiB"),
+        pytest.param(1, 400, MIB - 10, 256, id="records of 1 MiB"),
+        pytest.param(16, 1500, 16_000, 256, id="a batch of long journals"),
     ],
 )
 async def test_a_large_run_is_archived_and_read_in_bounded_memory(

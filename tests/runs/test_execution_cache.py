@@ -457,7 +457,9 @@ async def models(turn) -> list[Row]:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("reply", [text, emoji, numbers, rows, models])
+@pytest.mark.parametrize(
+    "reply", [rows, *(pytest.param(reply, marks=pytest.mark.slow) for reply in (text, emoji, numbers, models))]
+)
 async def test_cached_runs_use_no_more_memory_than_the_limit(fleet, reply):
     limit, count = 3_000_000, 16
 

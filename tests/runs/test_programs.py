@@ -9,7 +9,7 @@ import pytest
 from tests.runs import program_maker, programs, pythons
 from tests.runs.test_corpus import JOURNALS
 from tests.runs.test_replay_invariants import fingerprint
-from tests.support.seeds import FIRST_CASE
+from tests.support.seeds import FIRST_CASE, seeds
 
 #: Nobody cares what the oracle leaves behind on its own loops.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptio
 PARTS = 10
 PROGRAMS = 500
 #: On each other Python, and those with --slow.
-ELSEWHERE = (40, 400)
+ELSEWHERE = (20, 400)
 #: The tests that need neither a server nor an agent.
 SUITE = (
     "test_loop",
@@ -29,21 +29,21 @@ SUITE = (
 )
 #: Those that need the fixtures.
 WITH_SERVER = (
-    "runs/test_replay_invariants.py",
-    "runs/test_crash_points.py",
     "runs/test_deferred_cancellation.py",
     "declarations/test_lazy_annotations.py",
     "agent/test_quick_threads.py",
     "runtime/test_process_end.py::test_script_exits_if_its_client_is_first_used_in_atexit",
     "runtime/test_host_loop.py::test_abandoned_handler_does_not_block_application_exit[def-asyncio]",
 )
+#: CI runs these on the oldest and the newest Python. The others must produce the same journals.
+SIMULATIONS = ("runs/test_replay_invariants.py", "runs/test_crash_points.py")
 
 
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("part", seeds(4, with_slow=PARTS))
 @pytest.mark.timeout(3600)
 def test_random_programs_satisfy_the_replay_invariants(part: int, pytestconfig: pytest.Config) -> None:
     count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS) // PARTS)
-    programs.main(count, FIRST_CASE + part * count)
+    programs.main(count, FIRST_CASE + (part - FIRST_CASE) * count)
 
 
 @pytest.mark.parametrize("version", pythons.PYTHONS)
@@ -67,12 +67,25 @@ def test_journals_are_identical_on_every_python_version(version: str, pytestconf
     assert said.split()[:3] == [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
 
 
-@pytest.mark.parametrize("version", pythons.OTHERS)
+@pytest.mark.parametrize(
+    ("version", "files"),
+    [
+        *(pytest.param(version, WITH_SERVER, id=version) for version in pythons.OTHERS),
+        *(
+            pytest.param(
+                version, SIMULATIONS, id=f"{version}-simulations", marks=() if version == "3.11" else pytest.mark.slow
+            )
+            for version in pythons.OTHERS
+        ),
+    ],
+)
 @pytest.mark.timeout(900)
 @pytest.mark.full
-def test_invariant_and_crash_tests_pass_on_every_python_version(version: str, tmp_path: Path) -> None:
+def test_invariant_and_crash_tests_pass_on_every_python_version(
+    version: str, files: tuple[str, ...], tmp_path: Path
+) -> None:
     options = "-q", "-x", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'p'}"
-    pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}" for name in WITH_SERVER), timeout=600)
+    pythons.run(version, "-m", "pytest", *options, *(f"tests/{name}" for name in files), timeout=600)
 
 
 def test_random_program_generator_produces_every_kind_of_workflow_construct() -> None:

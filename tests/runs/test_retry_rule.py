@@ -17,10 +17,11 @@ from streammesh.errors import RunConflict
 from streammesh.testing import assert_replays
 from tests.runs.retry_programs import World, agent_for, case_of
 from tests.support.eventually import eventually
-from tests.support.seeds import FIRST_CASE
+from tests.support.seeds import FIRST_CASE, seeds
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
+#: CI runs the first two.
 BATCHES = 4
 
 
@@ -90,7 +91,7 @@ async def check_case(mesh, agent, world, seed):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.parametrize("batch", seeds(2, with_slow=BATCHES))
 async def test_a_retried_run_has_the_effects_of_a_run_that_never_failed(
     mesh, serve, request, monkeypatch, caplog, batch
 ):
@@ -108,8 +109,8 @@ async def test_a_retried_run_has_the_effects_of_a_run_that_never_failed(
             except Exception:
                 problems.append(f"seed {seed}: {traceback.format_exc(-1)}")
 
-    seeds = range(FIRST_CASE + batch, FIRST_CASE + (request.config.option.programs or 240), BATCHES)
-    outcomes = Counter(await asyncio.gather(*map(check, seeds)))
+    cases = range(batch, FIRST_CASE + (request.config.option.programs or 240), BATCHES)
+    outcomes = Counter(await asyncio.gather(*map(check, cases)))
     request.node.user_properties.append(("outcomes", dict(outcomes)))
-    assert not problems, "\n".join([f"{len(problems)} of {len(seeds)} cases failed", *problems[:10]])
-    assert outcomes[2] > len(seeds) / 8 > outcomes["rejected"] + outcomes[3] + outcomes[4]
+    assert not problems, "\n".join([f"{len(problems)} of {len(cases)} cases failed", *problems[:10]])
+    assert outcomes[2] > len(cases) / 8 > outcomes["rejected"] + outcomes[3] + outcomes[4]

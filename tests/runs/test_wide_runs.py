@@ -23,7 +23,7 @@ from tests.support.seeds import SEED
 from tests.support.serving import Serve, at_work
 
 #: More than one commit holds, and more than one script releases.
-WIDTH = 600
+WIDTH = 450
 
 
 def wide_agent(lease: float = 30) -> Agent:

@@ -49,7 +49,7 @@ def wrong(text: str) -> set[int]:
     [
         # With the settings and the cache of ops/test: only these files are new to it.
         pytest.param(["mypy", "--no-error-summary"], id="mypy"),
-        pytest.param(["pyright", "--pythonpath", sys.executable], id="pyright"),
+        pytest.param(["pyright", "--pythonpath", sys.executable], id="pyright", marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.full
