@@ -18,7 +18,7 @@ from streammesh.errors import RunFailed
 from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually
-from tests.support.library import reaches
+from tests.support.library import library, reaches
 from tests.support.seeds import SEED
 from tests.support.serving import Serve, at_work
 
@@ -82,7 +82,7 @@ def test_pieces_are_bounded_and_keep_the_order_in_which_the_workflow_issued_them
             after += dice.random() < 0.01
             kind, path = dice.choice(("child", "child", "timer", "patched", "drop", "reopened")), f"p.{number}"
             if kind == "drop":
-                outbox.effects.append(Effect("drop", f"p.{dice.randrange(number + 1)}", (after,), after))
+                outbox.effects.append(Effect("drop", f"earlier.{number}", (after,), after))
                 continue
             outbox.records.append({"what": kind, "path": path, "after": after})
             verbs = {"patched": (), "reopened": ("new_input", "child")}.get(kind, (kind,))
@@ -212,6 +212,60 @@ async def test_a_retry_reuses_the_results_that_arrive_before_their_deferred_canc
         await run.retry()
         assert await run.result(60) == sum(range(WIDTH))
     assert finished == Counter(range(WIDTH))
+
+
+async def test_every_chunk_of_a_fan_out_is_streamed_once(mesh: Mesh, serve: Serve) -> None:
+    agent = library()
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> None:
+        async def one(n: int) -> None:
+            run.emit(2 * n)
+            run.emit(2 * n + 1)
+            await run.call("double", n=n)
+            run.emit(2 * WIDTH + n)
+
+        await asyncio.gather(*map(one, range(WIDTH)))
+
+    await serve(agent)
+    run = await mesh.start("parent")
+    await run.result(60)
+    chunks = [chunk.value async for chunk in run.stream()]
+    assert (chunks[: 2 * WIDTH], sorted(chunks)) == ([*range(2 * WIDTH)], [*range(3 * WIDTH)])
+
+
+@pytest.mark.parametrize("kind", ["task", "child"])
+@pytest.mark.parametrize("how", ["cancelled", "left"])
+async def test_work_that_is_abandoned_before_its_commit_never_runs(
+    mesh: Mesh, serve: Serve, kind: str, how: str
+) -> None:
+    agent, ran = Agent("wide", lease=30), list[int]()
+
+    @agent.capability("note")
+    async def note(n: int) -> None:
+        ran.append(n)
+
+    @agent.workflow("kid")
+    async def kid(run: Run, n: int) -> None:
+        await run.step(lambda: ran.append(n))
+
+    async def invalid() -> None:
+        raise ValueError("invalid row")
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> None:
+        work = [run.call(note, n) if kind == "task" else run.child("kid", n=n, close="terminate") for n in range(WIDTH)]
+        if how == "left":
+            await asyncio.gather(*work, invalid())
+        async with asyncio.TaskGroup() as group:
+            for item in (*work, invalid()):
+                group.create_task(item)
+
+    await serve(agent)
+    with pytest.raises(RunFailed, match="invalid row"):
+        await (await mesh.start("parent")).result(60)
+    listed = await (mesh.tasks(limit=1000) if kind == "task" else mesh.runs(workflow="kid", limit=1000))
+    assert (Counter(item.state for item in listed), ran) == ({"cancelled": WIDTH}, [])
 
 
 async def test_the_failed_children_of_a_succeeded_parent_get_their_own_retention_back(mesh: Mesh, serve: Serve) -> None:

@@ -648,7 +648,7 @@ class RunActivation:
         execution = self._execution
         if execution.commands.tracker:
             execution.commands.tracker.add_changes(execution.outbox.records, execution.cursor.consumed)
-        records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES)
+        records, encoded, effects = execution.outbox.take_commit(COMMIT_PART_BYTES, ended=execution.done)
         effects += execution.signals.news()
         written = records
         if part := bool(execution.outbox.records or execution.outbox.effects):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
@@ -47,6 +49,13 @@ class Effect:
                     size += len(arg)
             self._size = size
         return size
+
+
+def _own_target(start: Effect) -> str:
+    """Return the `drop` argument for a task or child, or '' if it is shared or detached and may outlive the run."""
+    if start.verb == "task":
+        return "" if start.args[5:6] in (("unique",), ("debounce",)) else f"task {start.args[2]}"
+    return "" if start.args[5] == "detached" else f"child {start.args[0]} {start.args[4]}"
 
 
 class LibraryStep(NamedTuple):
@@ -118,7 +127,7 @@ class Outbox:
         ):
             _, first, *chunks = last.args
             if first + len(chunks) == effect.args[1]:
-                effects[-1] = Effect("emit", last.path, (*last.args, effect.args[-1]), last.after)
+                effects[-1] = Effect("emit", last.path, (*last.args, *effect.args[2:]), last.after)
                 return
         effects.append(effect)
 
@@ -149,13 +158,17 @@ class Outbox:
         given_up, self.given_up = self.given_up, set()
         return given_up
 
-    def take_commit(self, max_bytes: int) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
+    def take_commit(
+        self, max_bytes: int, *, ended: bool = False
+    ) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
         """Remove and return the oldest records, their JSON and their effects, as many as fit in one commit.
 
-        If the agent crashes before it commits the rest, a replay issues those commands again.
+        If the agent crashes before it commits the rest, a replay issues those commands again. ``ended`` says that the
+        workflow has ended.
         """
         if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
             return self._take(max_bytes)
+        self._regroup(ended)
         record_count, effect_count = self._piece()
         records, effects = self.records[record_count:], self.effects[effect_count:]
         del self.records[record_count:], self.effects[effect_count:]
@@ -164,6 +177,35 @@ class Outbox:
         finally:
             self.records += records
             self.effects += effects
+
+    def _regroup(self, ended: bool) -> None:
+        """Make the effects adjacent that must share a commit.
+
+        The script takes the chunks of one notification only once. And no agent may claim a task or child that the
+        workflow has already abandoned.
+        """
+        children = Counter(effect.args[0] for effect in self.effects if effect.verb == "child")
+        groups: list[list[Effect]] = []
+        chunks: dict[int | None, list[Effect]] = {}
+        starts: dict[str, list[Effect]] = {}
+        for effect in self.effects:
+            if effect.verb == "emit" and effect.after in chunks:
+                chunks[effect.after].append(effect)
+            elif effect.verb in ("drop", "stop") and effect.path in starts:
+                starts.pop(effect.path).append(effect)
+            else:
+                groups.append(group := [effect])
+                if effect.verb == "emit":
+                    chunks[effect.after] = group
+                # A child that several commands await must stay until all of them have started.
+                elif effect.verb == "task" or (effect.verb == "child" and children[effect.args[0]] == 1):
+                    starts[effect.path] = group
+        for path, group in starts.items() if ended else ():
+            if target := _own_target(group[0]):
+                group.append(Effect("drop", path, (target,), 0))
+        self.effects = []
+        for effect in chain.from_iterable(groups):
+            self.add_effect(effect)
 
     def _piece(self) -> tuple[int, int]:
         """Return how many records and effects were issued before the first effect that exceeds `MAX_COMMIT_COST`.
