@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import os
 import signal
 import time
@@ -98,10 +99,15 @@ class Work:
     async def judged(self) -> tuple[int, int]:
         """Wait for all tasks, and return how many were lost and how many were recorded twice."""
         await self.finished()
-        records = await asyncio.gather(*(self.mesh.task(id).record() for id in self.sent), return_exceptions=True)
-        lost = sum(isinstance(record, BaseException) or record.state != "succeeded" for record in records)
-        kept = {record.id: record.result for record in records if not isinstance(record, BaseException)}
-        return lost, sum(kept.get(id) != result for id, result in self.results.items() if id in kept)
+        ids, kept = list(self.sent), {}
+        for first in range(0, len(ids), 1000):
+            some = ids[first : first + 1000]
+            # A read that fails must not count as a lost task.
+            rows = await self.mesh.store.commands(
+                [("HMGET", self.mesh.keys.task(id), "state", "result") for id in some]
+            )
+            kept |= {id: json.loads(row[1]) for id, row in zip(some, rows, strict=True) if row[0] == "succeeded"}
+        return len(ids) - len(kept), sum(kept[id] != result for id, result in self.results.items() if id in kept)
 
 
 @asynccontextmanager
