@@ -130,7 +130,7 @@ class Resources:
         for lifespan in lifespans:
             if lifespan.gives == kind and lifespan in self.values:
                 return lifespan
-        return next((one for one in lifespans if one in self.values and _is_instance(self.values[one], kind)), None)
+        return next((item for item in lifespans if item in self.values and _is_instance(self.values[item], kind)), None)
 
     def arguments(self, handler: Handler) -> Mapping[str, Any]:
         """Return the resources that a handler takes, by parameter name. Raises ConfigError."""
