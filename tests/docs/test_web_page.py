@@ -139,7 +139,7 @@ async def test_browser_shows_the_streamed_answer_across_a_reload_and_a_killed_ag
         await expect(text).to_contain_text("word1")
         first.kill()
         start("streammesh", "agent", "--app", "chat:agent")
-        await expect(text).to_have_text(whole, timeout=60_000)
+        await expect(text).to_have_text(whole)
         shown = await page.evaluate("shown")
     assert [one for one in shown if not f"{whole} ".startswith(one)] == []
     assert "" in shown, "it was killed after its last word"

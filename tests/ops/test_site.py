@@ -66,8 +66,8 @@ async def test_site_search_finds_a_page(folder: Path) -> None:
             await page.keyboard.press("/")
             await page.locator("input:focus").fill("noeviction")
             found = page.locator("a[href*='servers.html?h=noeviction']").first
-            await expect(found).to_be_visible(timeout=60_000)
             await found.click()
+            await page.wait_for_url(f"{place}docs/operations/servers.html?*")
             await expect(page.get_by_role("heading", name="server", exact=False).first).to_be_visible()
     finally:
         server.shutdown()

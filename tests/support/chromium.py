@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 __all__ = ["browsing", "needs_chromium"]
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
+#: Only guards against a hang. Playwright's assertions wait 5 seconds by default, and a busy machine needs more.
+TIMEOUT_MS = 60_000
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs Chromium (apt-get install chromium)")
 
@@ -28,13 +30,15 @@ async def browsing(
     The test fails if a page requests a URL outside ``place``, raises an error, or logs a console message that does not
     contain ``but``.
     """
-    from playwright.async_api import async_playwright
+    from playwright.async_api import async_playwright, expect
 
+    expect.set_options(timeout=TIMEOUT_MS)
     problems: list[str] = []
     async with async_playwright() as playwright:
         # Chromium's sandbox is unavailable to root in a container.
         browser = await playwright.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox", *arguments])
         context = await browser.new_context(**options)
+        context.set_default_timeout(TIMEOUT_MS)
         context.on(
             "request", lambda request: problems.append(request.url) if not request.url.startswith(place) else None
         )

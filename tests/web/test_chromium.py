@@ -67,7 +67,7 @@ async def test_pages_update_live_and_fit_a_phone_screen(mesh: Mesh, place: str, 
     await page.goto(f"{place}/tasks")
     await page.evaluate("window.same = true")
     await mesh.enqueue("read", id="new-one")
-    await expect(page.get_by_role("link", name="new-one")).to_be_visible(timeout=20_000)
+    await expect(page.get_by_role("link", name="new-one")).to_be_visible()
     await page.keyboard.press("/")
     await page.keyboard.type("new-one")
     assert await page.evaluate("window.same") is True
@@ -140,4 +140,4 @@ async def test_enter_in_a_note_chooses_no_option_and_the_question_can_be_decline
     await page.get_by_text("Decline this question").click()
     await page.get_by_label("Reason").fill("not mine")
     await page.get_by_role("button", name="Decline").evaluate("button => (button.click(), button.click())")
-    await expect(page.locator(".waterfall")).to_contain_text("by ada: not mine", timeout=20_000)
+    await expect(page.locator(".waterfall")).to_contain_text("by ada: not mine")
