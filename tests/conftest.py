@@ -91,6 +91,15 @@ def pytest_collection(session: pytest.Session) -> Generator[None, object, object
         gc.enable()
 
 
+def pytest_runtest_logfinish() -> None:
+    """Free the test's garbage now, and exempt the survivors from later collections.
+
+    A collection that scans the remains of many tests stops every thread, for long enough to end a short lease.
+    """
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Escape lone surrogates in captured output, because xdist sends reports as UTF-8."""
