@@ -36,9 +36,9 @@ async def mesh(request: pytest.FixtureRequest, namespace: str) -> AsyncIterator[
         yield mesh
 
 
-def listener(name: str, heard: list[Any], *, lease: float = 1.0) -> Agent:
+def listener(name: str, heard: list[Any], **options: Any) -> Agent:
     """Notes the payloads of `news`, and answers `echo`."""
-    agent = Agent(name, lease=lease)
+    agent = Agent(name, **options)
 
     @agent.on("news")
     async def news(message: Message) -> None:
@@ -148,7 +148,7 @@ async def test_unknown_message_type_raises_not_understood_and_the_agent_continue
 
 async def test_failing_broadcast_handler_does_not_affect_other_agents(mesh: Mesh, serve: Serve) -> None:
     heard: list[Any] = []
-    bad = Agent("bad", lease=1.0)
+    bad = Agent("bad")
 
     @bad.on("news")
     async def news(_: Message) -> None:
@@ -163,7 +163,7 @@ async def test_failing_broadcast_handler_does_not_affect_other_agents(mesh: Mesh
 
 
 async def test_handler_receives_a_copy_of_the_message_payload(mesh: Mesh, serve: Serve) -> None:
-    agent, said = Agent("editor", lease=1.0), {"words": ["a"]}
+    agent, said = Agent("editor"), {"words": ["a"]}
 
     @agent.on("edit")
     async def edit(message: Message) -> Any:
@@ -224,7 +224,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 @on_server
 async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(mesh: Mesh, serve: Serve) -> None:
     """The request raises AgentDied. Waiting for its deadline would raise RequestTimeout."""
-    await serve(listener("witness", []))
+    await serve(listener("witness", [], lease=1.0))
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", VICTIM, mesh.url, mesh.namespace, stdout=PIPE)
     try:
 
@@ -246,7 +246,7 @@ async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(m
 
 @on_server
 async def test_task_id_can_be_reused_after_its_record_expires(mesh: Mesh, serve: Serve) -> None:
-    agent, ran = Agent("forgetful", lease=1.0), []
+    agent, ran = Agent("forgetful"), []
 
     @agent.capability("once", retention=0.5)
     async def once(ctx: TaskContext) -> int:
@@ -293,7 +293,7 @@ async def test_thousand_peer_lookups_need_at_most_one_redis_read(
 
 
 async def test_agent_list_is_paginated(mesh: Mesh, serve: Serve) -> None:
-    ids = [await serve(listener(f"a{n}", [], lease=30.0)) for n in range(5)]
+    ids = [await serve(listener(f"a{n}", [])) for n in range(5)]
     seen: list[str] = []
     cursor, pages = 0, 0
     while True:
