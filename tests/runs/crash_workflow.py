@@ -24,10 +24,10 @@ RESULT = [2, "done", "told", {"kid": 4}]
 
 def make_agent(url: str, namespace: str) -> Agent:
     agent = Agent("teller", slots=4, lease=LEASE, grace=1.0)
-    deeds = redis.Redis.from_url(url, decode_responses=True)
 
     def deed(name: str) -> str:
-        deeds.rpush(f"deeds:{namespace}", name)
+        with redis.Redis.from_url(url) as client:
+            client.rpush(f"deeds:{namespace}", name)
         return name
 
     @agent.capability("double")
