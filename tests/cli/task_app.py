@@ -28,8 +28,10 @@ async def headers(ctx: TaskContext) -> dict[str, str]:
 
 
 @agent.capability("hold")
-async def hold(seconds: float, ctx: TaskContext) -> str:
-    """Runs for the given time and reports its progress."""
+async def hold(seconds: float, ctx: TaskContext, after_drain: bool = False) -> str:
+    """Runs for the given time and reports its progress. With ``after_drain``, the time starts when an agent drains."""
+    while after_drain and all(peer.state != "draining" for peer in await ctx.mesh.agents()):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
     for step in range(int(seconds * 20)):
         ctx.progress(step)
         await asyncio.sleep(0.05)

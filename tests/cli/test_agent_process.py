@@ -107,7 +107,7 @@ def test_signal_drains_the_agent_and_sets_the_exit_code(
 ) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
-    cli.ok("enqueue", "hold", "seconds:=1", "--id", "t")
+    cli.ok("enqueue", "hold", "seconds:=1", "after_drain:=true", "--id", "t")
     eventually_sync(lambda: cli.state("t") == "running")
     agent.send(number)
     assert agent.ends() == code
@@ -232,7 +232,7 @@ def test_signal_to_the_whole_process_group_drains_gracefully(cli: Cli, spawn: Sp
     parent = spawn("agent", "--app", APP, "--processes", "2")
     parent.says(" ready ", 2)
     children = [int(item["pid"]) for item in cli.ok("agents", "ls", "--json").objects]
-    cli.ok("enqueue", "hold", "seconds:=2", "--id", "t", "-q")
+    cli.ok("enqueue", "hold", "seconds:=2", "after_drain:=true", "--id", "t", "-q")
     eventually_sync(lambda: cli.state("t") == "running")
     for child in children:
         os.kill(child, signal.SIGTERM)

@@ -65,7 +65,7 @@ def test_ping_without_an_answer_exits_1(cli: Cli, spawn: Spawner) -> None:
 def test_drain_waits_until_the_agent_has_left(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")
-    cli.ok("enqueue", "hold", "seconds:=1", "--id", "last")
+    cli.ok("enqueue", "hold", "seconds:=1", "after_drain:=true", "--id", "last")
     eventually_sync(lambda: cli.state("last") == "running")
     assert cli.ok("agents", "drain", "shop", "--wait", "--timeout", "20s").out == "shop.1  left\n"
     assert agent.ends() == 0

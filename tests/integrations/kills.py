@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -16,9 +17,15 @@ CALLS_PER_RUN = 4 * TURNS + 1  # a model call and three tools in each turn, then
 
 
 def record(line: str) -> None:
-    """Log a call in the agent's process, as '<run ID> <step path without its section>'."""
-    with open(os.environ["CALL_LOG"], "a") as log:
+    """Log a call in the agent's process, as '<run ID> <step path without its section>'.
+
+    The agent kills itself at ``CALL_LIMIT`` calls. If the test killed it, a fast agent could finish first.
+    """
+    with open(os.environ["CALL_LOG"], "a+") as log:
         log.write(f"{line}\n")
+        log.seek(0)
+        if 0 < int(os.environ["CALL_LIMIT"]) <= len(log.readlines()):
+            os.kill(os.getpid(), signal.SIGKILL)
 
 
 async def results_despite_kills(mesh: Mesh, app: str, log: Path, runs: int = 10) -> list[Any]:
@@ -40,14 +47,16 @@ async def results_despite_kills(mesh: Mesh, app: str, log: Path, runs: int = 10)
 
     checkpoints = []
     for life in range(1, 5):
-        environment = os.environ | {"CALL_LOG": str(log)}
+        limit = life * runs * CALLS_PER_RUN // 5 if life < 4 else 0
+        environment = os.environ | {"CALL_LOG": str(log), "CALL_LIMIT": str(limit)}
         with subprocess.Popen(command, cwd=Path(__file__).parents[2], env=environment) as agent:
-            if life == 4:
-                results = await mesh.results(handles, timeout=120)
-            else:
-                enough = life * runs * CALLS_PER_RUN // 5
-                await eventually(lambda enough=enough: len(calls()) >= enough, 120, f"{enough} calls were made")
-            agent.kill()
+            try:
+                if limit:
+                    assert await eventually(agent.poll, 120, f"{limit} calls were made") == -signal.SIGKILL
+                else:
+                    results = await mesh.results(handles, timeout=120)
+            finally:
+                agent.kill()
         checkpoints.append((len(calls()), await journaled()))
     assert 0 < len(checkpoints[0][1]) <= len(checkpoints[2][1]) < len(checkpoints[3][1])
     assert checkpoints[3][1] == set(calls())

@@ -41,7 +41,7 @@ async def cached(value):
 async def timer(deed):
     loop = asyncio.get_running_loop()
     end = {"exit": sys.exit, "stop": lambda: loop.stop(), "die": lambda: os._exit(3)}[deed]
-    def fire(): end() if os.path.exists("next") else None
+    def fire(): end() if os.path.exists("next") else loop.call_later(0.5, fire)
     loop.call_later(0.5, fire)
 
 @agent.capability("next", isolation="process")
