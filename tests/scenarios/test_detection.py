@@ -30,7 +30,7 @@ BEAT, LEASE, SWEEP = 0.2, 1.0, 0.25
 APP = """
 import sys
 from streammesh import Agent
-agent = Agent("worker", lease=1.0, grace=1.0)
+agent = Agent("worker", lease=float(sys.argv[3]), grace=1.0)
 @agent.capability("echo")
 async def echo(n: int) -> int:
     return n
@@ -97,9 +97,11 @@ def test_failure_detector_suspects_no_peer_in_its_first_three_checks_after_its_o
 
 
 @asynccontextmanager
-async def workers(mesh: Mesh, url: str, count: int) -> AsyncIterator[dict[str, subprocess.Popen[bytes]]]:
+async def workers(
+    mesh: Mesh, url: str, count: int, lease: float = LEASE
+) -> AsyncIterator[dict[str, subprocess.Popen[bytes]]]:
     """So many agents, each a process of its own: id -> process."""
-    began = [subprocess.Popen([sys.executable, "-c", APP, url, mesh.namespace]) for _ in range(count)]
+    began = [subprocess.Popen([sys.executable, "-c", APP, url, mesh.namespace, str(lease)]) for _ in range(count)]
     try:
 
         async def ready() -> dict[str, subprocess.Popen[bytes]]:
@@ -137,7 +139,8 @@ async def test_agent_that_resumes_after_a_freeze_does_not_declare_its_peers_dead
 
 
 async def test_no_agent_is_declared_dead_when_most_agents_freeze_briefly(url: str, namespace: str) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
+    # They are spared for one more lease after theirs expire, and the test must resume them in that time.
+    async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4, lease=4.0) as processes:
         for id in list(processes)[1:]:
             processes[id].send_signal(signal.SIGSTOP)
         await eventually(lambda: _count(mesh, 1), 30)
