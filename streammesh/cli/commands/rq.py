@@ -89,7 +89,9 @@ def _client(mesh: Mesh, rq_url: str | None) -> Any:
 
     if find_spec("rq") is None:
         raise ConfigError("RQ is not installed: pip install '/path/to/streammesh[rq]'")
-    return blocking_client(rq_url or mesh.url)
+    client = blocking_client(rq_url or mesh.url)
+    click.get_current_context().call_on_close(client.close)
+    return client
 
 
 @command(rq_command, looks=True)
