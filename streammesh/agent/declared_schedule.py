@@ -71,9 +71,10 @@ class DeclaredSchedule:
         task_options(task, options.get("input") or {}, *given)
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
-    async def put(self, mesh: Mesh, agent: str) -> None:
+    async def put(self, mesh: Mesh, agent: str, *, restore: bool = False) -> None:
         """Create or update the schedule. This is idempotent, and a paused schedule stays paused.
 
+        With ``restore``, a schedule that someone else has just written or removed is left alone.
         Raises ConfigError if a live agent with a different name declares the schedule for another target.
         """
         kind = "workflow" if self.target.kind == "workflow" else "task"
@@ -84,8 +85,11 @@ class DeclaredSchedule:
             if known is not None and (known.kind, known.target) != (kind, self.target.name):
                 await self._check_no_conflict(mesh, agent, known)
             other = known.fields.get("declared", "") if known else ""
-            if (await mesh.schedules.put(self.name, **options, declared=agent, replaces=other)).verdict != "taken":
+            written = await mesh.schedules.put(self.name, **options, declared=agent, replaces=other, restore=restore)
+            if written.verdict != "taken":
                 break
+            if restore:
+                return
         if known is not None and _terms((await mesh.schedules.read(self.name))[1]) != _terms(known):
             message = "agent=%s changed the schedule %s, which previously started %s and was set by %s"
             _log.warning(message, agent, self.name, known.target, known.fields.get("declared", "a client"))

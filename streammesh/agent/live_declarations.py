@@ -153,7 +153,7 @@ class LiveDeclarations:
         """Rewrite a schedule, unless an operator has removed or replaced it since the agent started."""
         with contextlib.suppress(ScheduleNotFound):
             if "declared" in (await self._mesh.schedules.read(name))[1].fields:
-                await self._declared.schedules[name].put(self._mesh, self._declared.name)
+                await self._declared.schedules[name].put(self._mesh, self._declared.name, restore=True)
 
     async def _report_undeclared(self, agents: Sequence[AgentInfo]) -> None:
         found = [schedule for schedule in await self._mesh.schedules.undeclared(agents) if schedule.state == "active"]

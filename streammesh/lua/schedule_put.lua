@@ -4,8 +4,10 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 first occurrence in epoch ms, or ''  3 its due time in ms  4 start of the interval in ms
 --      5 another agent whose declared schedule this agent may replace, or ''
+--      6 '1' to write only over a schedule that an agent declared, or ''
 --      then all fields of the definition as pairs, with '' for unset fields
--- Returns 'created' | 'changed' | 'unchanged' | 'taken' (nothing changed: a third agent has declared the schedule)
+-- Returns 'created' | 'changed' | 'unchanged' | 'taken' (nothing changed: a third agent has declared the schedule, or
+--      ARGV 6 is set and a client has replaced or removed it)
 -- Called by scheduling.schedules.Schedules.put
 local type_error = check_types('due', 'zset', 'schedules', 'set')
 if type_error then return type_error end
@@ -13,12 +15,13 @@ local now = clock()
 local name = ARGV[1]
 local key = TAG .. 'schedule:' .. name
 local stored = fields(redis.call('HGETALL', key))
+if ARGV[6] == '1' and not stored.declared then return 'taken' end
 local same, input, declared = stored.state, nil, ''
 local TIMES = {cron = true, every = true, tz = true, start = true, ['end'] = true}
 local same_times = stored.state == 'active' and finite(stored.next) and finite(stored.anchor)
 -- The digest of the input is the same for keys in any order. Earlier schedules have none.
 local ignored = stored.digest and 'input' or 'digest'
-for i = 6, #ARGV, 2 do
+for i = 7, #ARGV, 2 do
   if ARGV[i] == 'input' then input = ARGV[i + 1] end
   if ARGV[i] == 'declared' then declared = ARGV[i + 1] end
   if ARGV[i] ~= ignored and (stored[ARGV[i]] or '') ~= ARGV[i + 1] then
@@ -33,7 +36,7 @@ if same then
   if input and input ~= stored.input then redis.call('HSET', key, 'input', input) end
   return 'unchanged'
 end
-for i = 6, #ARGV, 2 do
+for i = 7, #ARGV, 2 do
   if ARGV[i + 1] == '' then
     redis.call('HDEL', key, ARGV[i])
   else

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Literal, TypedDict
 from zlib import crc32
 
@@ -162,11 +162,12 @@ class Schedules:
         debounce: float | timedelta | Debounce | None = None,
         declared: str = "",
         replaces: str = "",
+        restore: bool = False,
     ) -> Schedule:
         """Create or update a schedule. See `Mesh.schedule`.
 
         ``declared`` names the declaring agent. If an agent other than ``replaces`` has already declared the schedule,
-        nothing changes and the verdict is 'taken'.
+        nothing changes and the verdict is 'taken'. With ``restore``, that also holds if no agent has declared it.
         """
         name = check_name(name, "schedule")
         target = _target(workflow, task, version, input)
@@ -197,9 +198,8 @@ class Schedules:
             **options,
         }
         first = _occurrence_args(name, recurrence.first_after(now), jitter)
-        args = [name, *first, recurrence.anchor, replaces, *(part for pair in definition.items() for part in pair)]
-        reply: str = await self._store.run("schedule_put", self._shard_keys(name), args)
-        return Schedule(self, name, reply)
+        args = [name, *first, recurrence.anchor, replaces, "1" if restore else "", *chain(*definition.items())]
+        return Schedule(self, name, await self._store.run("schedule_put", self._shard_keys(name), args))
 
     async def read(self, name: str) -> tuple[int, ScheduleRecord]:
         """Return the server time in ms and the schedule record. Raises ScheduleNotFound."""

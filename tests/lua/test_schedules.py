@@ -25,7 +25,7 @@ NEXT = AT + 60_000
 
 def put(shard: Shard, definition: dict[str, str], first: int | str = AT, replaces: str = "") -> str:
     pairs = [part for name in (*NAMES, "declared") for part in (name, definition.get(name, ""))]
-    return str(shard.run("schedule_put", "s", first, first, 0, replaces, *pairs))
+    return str(shard.run("schedule_put", "s", first, first, 0, replaces, "", *pairs))
 
 
 def fire(

@@ -13,6 +13,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.agent import live_declarations
+from streammesh.errors import ScheduleNotFound
 from tests.support.eventually import eventually
 from tests.support.serving import seen_ready, serving
 
@@ -142,6 +143,31 @@ async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[
         assert await declared(mesh) == ("3", 7, ("charge",))
         await mesh.limits.reset("bank")
         await becomes(mesh, "3", 2, ("charge",))
+
+
+@pytest.mark.parametrize("removes", [False, True], ids=["replaces", "removes"])
+async def test_an_operators_change_survives_a_restore_that_has_already_read_the_schedule(
+    mesh: Mesh, checks: list[str], monkeypatch: pytest.MonkeyPatch, removes: bool
+) -> None:
+    put, acted = mesh.schedules.put, asyncio.Event()
+
+    async def after_the_operator(name: str, **options: Any) -> Any:
+        if options.get("declared") and not acted.is_set():
+            await (mesh.schedules.named(name).remove() if removes else put(name, workflow=name, version=3, every=600))
+            checks.clear()
+            acted.set()
+        return await put(name, **options)
+
+    async with deployed(mesh, release(1)) as stable:
+        monkeypatch.setattr(mesh.schedules, "put", after_the_operator)
+        # Any membership change makes the agent restore its schedules.
+        async with deployed(mesh, release(name="other", scheduled=False)):
+            await eventually(lambda: acted.is_set() and stable in checks)
+    if removes:
+        with pytest.raises(ScheduleNotFound):
+            await mesh.schedules.read("invoices")
+    else:
+        assert (await mesh.schedules.named("invoices").record()).fields["version"] == "3"
 
 
 @pytest.mark.parametrize(("other_agent", "skipped"), [(False, 0), (True, 1)])
