@@ -11,7 +11,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.archive_listing import search_archive
 from streammesh.inspection.list_filters import states_of
-from streammesh.runs.archive_format import ArchivedHead
+from streammesh.runs.archive.file_format import ArchivedHead
 from streammesh.runs.record import RunRecord, RunState
 
 #: A listing keeps only these fields and the headers, so that it needs little memory for each run.

@@ -115,7 +115,7 @@ class _Selection:
     dry_run: bool
 
     async def _verdict(self, id: str, listed: RunRecord | None = None) -> str:
-        from streammesh.runs.retry import check_retry
+        from streammesh.runs.retry.reopen import check_retry
 
         if not self.dry_run:
             return await self.perform(id)

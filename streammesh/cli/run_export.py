@@ -18,12 +18,12 @@ from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
-from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.archive.file_format import StreamedRun
+from streammesh.runs.archive.run_writer import RunLines, decoded
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.record import RunState
-from streammesh.runs.run_lines import RunLines, decoded
 from streammesh.runs.run_store import JournalChanged
-from streammesh.store.value_chunks import UnreadableValue
+from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.text.printable import json_text
 
 #: Escaping these keeps the output independent of the locale, and safe for a terminal.

@@ -24,7 +24,7 @@ from streammesh.store.embedded import Embedded
 from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Replies
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage.url import open_storage
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
 from streammesh.text.printable import logger
@@ -133,7 +133,7 @@ class Services:
             durability=self._durability,
         )
         if self._external:
-            from streammesh.store.guarded_storage import GuardedStorage
+            from streammesh.store.storage.guarded_storage import GuardedStorage
 
             self.store.external = GuardedStorage(
                 self._external, self.store, read_only=self._looking, embedded=self._embedded is not None

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from streammesh.erasure.redis_search import owner_in
 from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.errors import InvalidPayload
-from streammesh.runs.archive_format import folder_of, read_heads
-from streammesh.store.external_storage import ExternalStorage
+from streammesh.runs.archive.file_format import folder_of, read_heads
+from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.wire.keys import Keys
 
 #: In a folder's name, these stand for the separators of an ID, or end the ID.

@@ -16,7 +16,7 @@ from typing import Literal
 
 from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.erasure.shard_reads import ShardReads
-from streammesh.runs.archive_format import life_of
+from streammesh.runs.archive.file_format import life_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from streammesh.erasure.selection import ErasedWork, ancestors
 from streammesh.erasure.shard_reads import ShardReads
-from streammesh.runs.archive_format import folder_of
+from streammesh.runs.archive.file_format import folder_of
 from streammesh.store.lenient_replies import number
 from streammesh.store.store import Store
 from streammesh.wire.keys import GROUP, Keys

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 
 from streammesh.erasure.shard_reads import ShardReads
 from streammesh.errors import MeshError
-from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import fields_of
+from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

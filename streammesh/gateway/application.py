@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 
 #: Protocol -> the extra that installs it. A2A is last, because one of its routes matches every path.
 PROTOCOLS = {"http": "web", "mcp": "mcp", "a2a": "a2a"}
+#: The module that has the `adapter` function of each protocol.
+_ADAPTERS = {"http": "http", "mcp": "mcp", "a2a": "a2a.routes"}
 #: The keyword arguments that adapters read from `Gateway.options`.
 OPTIONS = ("signals", "hooks", "push_to", "pending_after")
 HEALTH_TIMEOUT_S = 2.0
@@ -161,7 +163,7 @@ class Gateway:
 
     def _load(self, protocol: str) -> Adapter:
         try:
-            adapter: Adapter = import_module(f"streammesh.gateway.{protocol}").adapter(self)
+            adapter: Adapter = import_module(f"streammesh.gateway.{_ADAPTERS[protocol]}").adapter(self)
         except ModuleNotFoundError as error:
             raise ConfigError(
                 f"the protocol {protocol} needs {error.name}: pip install '/path/to/streammesh[{PROTOCOLS[protocol]}]'"

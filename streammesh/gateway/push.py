@@ -10,7 +10,7 @@ import httpx
 import tenacity
 
 from streammesh import Agent, Mesh, Reject, Retry, TaskContext
-from streammesh.gateway.a2a_messages import notification_of
+from streammesh.gateway.a2a.messages import notification_of
 from streammesh.gateway.attachments import Attachments, PushConfig, digest
 from streammesh.gateway.problems import InvalidInput, UnknownCall
 from streammesh.gateway.push_guard import TIMEOUT_S, PushTargets, host_of, no_public_address

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.inspection.server_checks import Finding
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.runs.user_redis_writes import COMMANDS
 from streammesh.store.permission_check import LOOKING, RIGHTS, calls
 from streammesh.store.server_errors import forbidden

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from streammesh._version import VERSION
-from streammesh.inspection.server_checks import Finding
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.registry.agent_info import AgentInfo
 
 #: Shown for an agent whose card has no version. Every release since 0.4.0 reports one.

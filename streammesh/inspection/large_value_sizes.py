@@ -8,15 +8,15 @@ from hashlib import sha256
 from typing import Any
 
 from streammesh.errors import PayloadError
-from streammesh.runs.archive_format import read_record_at
+from streammesh.runs.archive.file_format import read_record_at
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.runs.token_usage import token_field
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
-from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import legible
+from streammesh.store.storage.large_values import LargeValues
 
 #: After a view has kept this much of an archived journal, it keeps only values of up to `SMALL_BYTES`.
 KEPT_BYTES, SMALL_BYTES = 16 * 1024 * 1024, 256

@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from operator import attrgetter
 
+from streammesh.inspection.doctor.storage_check import StorageHealth, read_storage_health
 from streammesh.inspection.outbox_reports import OutboxStatus, read_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
-from streammesh.inspection.storage_check import StorageHealth, read_storage_health
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
-from streammesh.runs.archive_queue import ArchiveQueue, Backlog
+from streammesh.runs.archive.queue import ArchiveQueue, Backlog
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.text.printable import clean

@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from streammesh.inspection.server_checks import Finding
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.limits.limit_store import LimitState
 from streammesh.limits.run_limits import HOLDING, WAITING, RunLimits
 from streammesh.runs.record import RunRecord

@@ -8,12 +8,12 @@
 --        excuse   queue members, whose last attempt does not count
 --        blame    queue member, the error of its last attempt
 --        error    location of the storage, its error, ms after which the archive counts as unattended
---        clean_up a cleanup that has failed (see runs/archive_cleanup.py), its error
+--        clean_up a cleanup that has failed (see runs/archive/cleanup.py), its error
 --        retry    no arguments. Returns the members that were set aside and get another attempt.
 --        exclude  grace ms, then pairs of a workflow and '1' if it opts out or else ''. Returns the workflows that are
 --          excluded.
 -- Returns a list, which is empty unless the action says otherwise
--- Called by runs.archive_queue.ArchiveQueue.act
+-- Called by runs.archive.queue.ArchiveQueue.act
 local now = clock()
 local action, state, queue, reply = ARGV[1], archive_state(), archive_queue(), {}
 local MAX_CLEANUPS = 1000
@@ -22,7 +22,7 @@ local on = redis.call('HMGET', state, 'where', 'seen')
 if action == 'on' then
   if not on[1] then
     note_archive_pass(ARGV[2], now)
-    -- Tells this archive from one that release 0.3 has written to. See store/storage_inventory.py.
+    -- Tells this archive from one that release 0.3 has written to. See store/storage/inventory.py.
     redis.call('HSET', state, 'needs_marker', '1')
   end
 elseif action == 'exclude' then

@@ -4,7 +4,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 queue member  2 the version of the run that was archived, '' if none was, or 'off' to skip the archive
 -- Returns 'ok' | 'gone' (the run no longer waits) | 'changed' (another version of the run waits, and stays queued)
--- Called by runs.archive_queue.ArchiveQueue.release
+-- Called by runs.archive.queue.ArchiveQueue.release
 local now = clock()
 local id, version = ARGV[1], ARGV[2]
 local copy = string.match(id, '^replaced (.+)$')

@@ -6,7 +6,7 @@
 --      4 '1' to lease one suspect, which the agent archives alone, or '' to lease only other runs
 -- Returns {the leased queue members, 1 if a suspect waits or else 0, the members that were just set aside, due
 --      cleanups}. A member is a run ID, or 'replaced <ID of the copy>'.
--- Called by runs.archiver.Archiver._take
+-- Called by runs.archive.archiver.Archiver._take
 local now = clock()
 local state, queue, alone = archive_state(), archive_queue(), ARGV[4] == '1'
 local DAY_MS = 86400000

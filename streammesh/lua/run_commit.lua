@@ -38,7 +38,7 @@
 --        cached   a token for the execution that the agent keeps in memory, and the token that it replaces or ''
 --        wake_up  'hits' or 'misses': whether the activation continued a cached execution, for metrics
 --        detail   file and line of the run's failure, traceback
---        ending   the steps that made the run fail, whether compensations ran (JSON, see runs/retry_plan.py), and the
+--        ending   the steps that made the run fail, whether compensations ran (JSON, see runs/retry/plan.py), and the
 --          text of the `Reject` that caused the failure
 --        reuse    the outcome that the command had before the run was retried (a journal record)
 --        ask      timeout ms (0 for none), recipient, question (JSON)

@@ -1,5 +1,5 @@
 #!lua
--- Atomically reopens a failed run and those of its descendants that the client has chosen (see runs/retry_plan.py).
+-- Atomically reopens a failed run and those of its descendants that the client has chosen (see runs/retry/plan.py).
 -- Uses journal, limits, chunks, retry_check, reopened_children, gateway_calls, run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operator name  2 token of this request  3 the runs as JSON, the failed run first. Each has:

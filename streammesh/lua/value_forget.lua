@@ -4,7 +4,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 value ID
 -- Returns 'ok'
--- Called by store.large_values.LargeValues._delete
+-- Called by store.storage.large_values.LargeValues._delete
 redis.call('DEL', TAG .. 'large:~' .. ARGV[1])
 redis.call('ZREM', TAG .. 'large:~', ARGV[1])
 return 'ok'

@@ -3,7 +3,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 value ID  2 redis | storage, and for redis: 3 number of the piece  4 the piece  5 number of pieces
 -- Returns 'ok' | 'lost' (nothing changed: Redis no longer has the previous piece)
--- Called by store.large_values.LargeValues.put
+-- Called by store.storage.large_values.LargeValues.put
 local now = clock()
 local key, number = TAG .. 'large:~' .. ARGV[1], tonumber(ARGV[3] or '0')
 if number > 0 and redis.call('HEXISTS', key .. ':pieces', text(number - 1)) == 0 then return 'lost' end

@@ -3,7 +3,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 value ID  2 redis | storage
 -- Returns 'ok'
--- Called by store.large_values.LargeValues.release
+-- Called by store.storage.large_values.LargeValues.release
 local key = TAG .. 'large:~' .. ARGV[1]
 if redis.call('EXISTS', key) == 1 then
   redis.call('HSET', key, 'used', '1')

@@ -3,7 +3,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 ms after which a value that never had a holder is deleted  2 '1' if the caller has the external storage
 -- Returns {1 if more values may be due or else 0, the IDs that the caller must delete from the external storage...}
--- Called by store.large_values.LargeValues.sweep
+-- Called by store.storage.large_values.LargeValues.sweep
 local now = clock()
 local index = TAG .. 'large:~'
 local reply = {0}

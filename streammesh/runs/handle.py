@@ -10,10 +10,10 @@ from typing import Any, Generic, TypeVar, overload
 
 from streammesh.declarations.declared import Given
 from streammesh.errors import ResultTimeout, RunNotFound, UpdateFailed
-from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.engine.journal_records import read_record, update_signal
 from streammesh.runs.record import RunRecord
-from streammesh.runs.retry import retry_run
+from streammesh.runs.retry.reopen import retry_run
 from streammesh.runs.run_store import Journal
 from streammesh.runs.token_usage import TokenUsage, UsageCounter, needs_result
 from streammesh.serialization import codec

@@ -17,7 +17,7 @@ from streammesh.errors import (
     QuestionNotFound,
     RunNotFound,
 )
-from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec

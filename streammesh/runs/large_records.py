@@ -10,8 +10,8 @@ from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.token_usage import token_field
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, encode_with_reference
-from streammesh.store.checked_references import WithReference
-from streammesh.store.large_values import LargeValues
+from streammesh.store.storage.checked_references import WithReference
+from streammesh.store.storage.large_values import LargeValues
 
 #: The position of the payload among the arguments of a `task` effect, and of the input in a `child` effect.
 _BODY = 3

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from streammesh.errors import InvalidPayload, NonDeterminism
+from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.replay_cursor import IdlePoint
-from streammesh.runs.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow

@@ -23,7 +23,7 @@ from streammesh.errors import (
 )
 from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
-from streammesh.runs.archive_format import RunCopy, StreamedRun, life_of, open_run
+from streammesh.runs.archive.file_format import RunCopy, StreamedRun, life_of, open_run
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
@@ -32,10 +32,10 @@ from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.batcher import Batch
-from streammesh.store.checked_references import WithReference, uploading_again
 from streammesh.store.confirmations import UnconfirmedReply
-from streammesh.store.external_storage import ExternalStorage
-from streammesh.store.large_values import LargeValues
+from streammesh.store.storage.checked_references import WithReference, uploading_again
+from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
@@ -384,7 +384,7 @@ class Journal:
         return WithReference.of(upload, first) if upload else first, inherited
 
     async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
-        """Apply a retry that `runs.retry` has planned, or check it if ``token`` is ''. See `run_retry.lua`."""
+        """Apply a retry that `runs.retry.reopen` has planned, or check it if ``token`` is ''. See `run_retry.lua`."""
         prefix = self._keys.prefix(self._keys.shard_of(id))
         script, args = ("run_retry", [by, token]) if token else ("run_retry_check", [])
         reply: str = await self._store.run(script, [prefix], [*args, json.dumps(runs)])

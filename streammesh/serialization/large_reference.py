@@ -1,4 +1,4 @@
-"""The reference that stands in a record for a value over 1 MiB. `store.large_values` stores the value itself.
+"""The reference that stands in a record for a value over 1 MiB. `store.storage.large_values` stores the value itself.
 
 A reference is a JSON object that has one key twice:
 

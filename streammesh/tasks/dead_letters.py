@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
+from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id

@@ -34,9 +34,9 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
-from streammesh.store.large_values import LargeValues
 from streammesh.store.lenient_replies import whole
 from streammesh.store.reply_listener import Answer, Replies
+from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
 from streammesh.text.printable import logger

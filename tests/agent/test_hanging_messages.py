@@ -12,7 +12,7 @@ from streammesh import Agent, Ballot, Mesh, Message
 from streammesh.agent.messages import message_executor, message_handlers
 from streammesh.agent.messages.message_threads import MAIL_SLOTS
 from streammesh.errors import MeshError
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.testing.until_idle import working
 from tests.support.eventually import eventually
 

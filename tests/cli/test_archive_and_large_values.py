@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.runs.archive_format import parse_runs
+from streammesh.runs.archive.file_format import parse_runs
 from tests.cli.conftest import Cli, _served
 from tests.support.archived_runs import LARGE, move_to_archive
 from tests.support.servers import Server

@@ -9,7 +9,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, TaskState
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.overview import PAGE
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.registry.registry import Card

@@ -49,7 +49,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
         "store.direct_socket store.store store.thread_link store.redis_py_versions store.tls_contexts",
         "hiredis": "store.direct_socket store.link",
-        "obstore": "store.s3_storage",
+        "obstore": "store.storage.s3",
         "orjson": "serialization.codec",
         "pydantic": "serialization.pydantic_builder serialization.pydantic_rules serialization.pydantic_schema gateway",
         "pydantic_core": "serialization.pydantic_builder serialization.pydantic_rules",

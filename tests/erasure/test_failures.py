@@ -18,9 +18,9 @@ from streammesh import Agent, Mesh, TaskContext
 from streammesh.erasure.erasure import Erasure
 from streammesh.erasure.selection import Selection
 from streammesh.errors import ConfigError, MeshError, StorageUnavailable
-from streammesh.runs.archive_format import folder_of
-from streammesh.runs.archive_queue import ArchiveQueue
-from streammesh.store.checked_references import WithReference
+from streammesh.runs.archive.file_format import folder_of
+from streammesh.runs.archive.queue import ArchiveQueue
+from streammesh.store.storage.checked_references import WithReference
 from tests.erasure.shop import ADA, BOB, PADDING, Customer, running, shop_agent, traces_of
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.data_scan import places_with

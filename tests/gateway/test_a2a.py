@@ -22,7 +22,8 @@ from google.protobuf.json_format import ParseDict
 
 from streammesh import Agent, Run, TaskContext
 from streammesh.errors import StoreUnavailable
-from streammesh.gateway import a2a_messages, a2a_responses
+from streammesh.gateway.a2a import messages as a2a_messages
+from streammesh.gateway.a2a import responses as a2a_responses
 from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys

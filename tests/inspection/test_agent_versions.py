@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, AgentInfo, Mesh, __version__
 from streammesh.inspection.agent_versions import examine_versions
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from tests.support.serving import Serve
 
 

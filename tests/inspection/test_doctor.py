@@ -10,7 +10,7 @@ import pytest
 
 import streammesh
 from streammesh import Agent, Mesh
-from streammesh.inspection.doctor import _INCIDENTS, INCIDENT_WINDOW_MS, examine_mesh
+from streammesh.inspection.doctor.mesh_checks import _INCIDENTS, INCIDENT_WINDOW_MS, examine_mesh
 from streammesh.testing.until_idle import run_until_idle
 
 LUA = "".join(path.read_text() for path in (Path(streammesh.__file__).parent / "lua").rglob("*.lua"))

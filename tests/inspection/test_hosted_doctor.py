@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.inspection.server_checks import Finding, examine_server
+from streammesh.inspection.doctor.server_checks import Finding, examine_server
 from streammesh.store.store import Store
 from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy

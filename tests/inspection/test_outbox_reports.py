@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from streammesh import Mesh
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.outbox_reports import OutboxReport, forget_outbox, publish_report
 from streammesh.inspection.overview import MeshOverview
 from streammesh.inspection.prometheus_text import read_metrics

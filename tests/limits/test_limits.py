@@ -11,8 +11,8 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext, Throttled
 from streammesh.errors import ConfigError, InvalidName, RunFailed, TaskDead
-from streammesh.inspection import doctor
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor import mesh_checks as doctor
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.limit_explain import explain_line
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.inspection.task_listing import TaskListing

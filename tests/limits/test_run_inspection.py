@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh import Mesh, Run
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console

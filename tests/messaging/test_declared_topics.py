@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext
 from streammesh.errors import ConfigError
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.testing import working
 from streammesh.wire.lineage import Lineage, lineage
 from tests.support.eventually import eventually

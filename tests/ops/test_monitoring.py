@@ -13,6 +13,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from streammesh.inspection.alert_rules import ALERTS, alert_rules, rules_text
+from streammesh.inspection.doctor.storage_check import StorageHealth
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.prometheus_text import (
     archive_metrics,
@@ -22,8 +23,7 @@ from streammesh.inspection.prometheus_text import (
     storage_metrics,
 )
 from streammesh.inspection.run_listing import RunNumbers
-from streammesh.inspection.storage_check import StorageHealth
-from streammesh.runs.archive_queue import Backlog
+from streammesh.runs.archive.queue import Backlog
 from tests.cli.conftest import Cli, cli
 
 __all__ = ["cli"]

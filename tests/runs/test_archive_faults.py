@@ -16,11 +16,11 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.prometheus_text import read_metrics
-from streammesh.runs.archive_queue import ArchiveQueue
+from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.serialization.large_reference import MARK
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE
 from tests.support.driven_archive import Archive, archive, archived, make_agent, ttl, waiting
 from tests.support.eventually import eventually
@@ -33,8 +33,8 @@ __all__ = ["archive"]
 CRASHING = """
 import asyncio, os, signal, sys
 from streammesh import Mesh
-from streammesh.runs.archiver import Archiver
-from streammesh.store.storage_url import open_storage
+from streammesh.runs.archive.archiver import Archiver
+from streammesh.store.storage.url import open_storage
 
 async def main(url, namespace, storage_url):
     storage = open_storage(storage_url, namespace)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.runs.lost_waits import KEYS_PER_CHECK, LostWaits
 from streammesh.testing.until_idle import working

@@ -9,7 +9,7 @@ import pytest
 
 from streammesh import Run, TaskContext
 from streammesh.errors import RunConflict, StepFailed
-from streammesh.runs.retry import check_retry
+from streammesh.runs.retry.reopen import check_retry
 from tests.runs.retry_bank import Bank, Payee, ended
 from tests.support.eventually import eventually
 from tests.support.library import reaches

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from streammesh import Run
-from streammesh.runs.retry import check_retry
+from streammesh.runs.retry.reopen import check_retry
 from streammesh.testing import assert_replays
 from tests.runs.retry_bank import Bank, Payee, each, ended
 from tests.support.library import reaches

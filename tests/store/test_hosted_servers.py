@@ -15,7 +15,7 @@ from streammesh import Agent, Mesh, Run
 from streammesh.agent import agent_card
 from streammesh.agent.claiming.claimer import ShardClaimer
 from streammesh.errors import ConfigError, InvalidURL, ServerUnfit, StoreUnavailable, Unconfirmed
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.store import link
 from streammesh.store.long_calls import MAX_ARGUMENTS, UNPACK, within_limit
 from streammesh.store.topology import primaries

@@ -19,7 +19,7 @@ from streammesh import Agent, Mesh, Run, sync
 from streammesh.errors import InvalidPayload, PayloadConflict, PayloadTooLarge, TaskDead
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
-from streammesh.store import large_values
+from streammesh.store.storage import large_values
 from streammesh.testing import working
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually

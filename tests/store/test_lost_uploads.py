@@ -18,7 +18,7 @@ import pytest
 from streammesh import Agent, Bid, CallForBids, Mesh, Run
 from streammesh.errors import InvalidPayload, StoreUnavailable
 from streammesh.serialization.large_reference import MARK
-from streammesh.store import large_values
+from streammesh.store.storage import large_values
 from streammesh.store.store import Store
 from streammesh.testing import working
 from tests.releases.release_code import release_python, unpack_release

@@ -7,7 +7,7 @@ import socket
 import pytest
 from redis.connection import Connection
 
-from streammesh.inspection import server_checks
+from streammesh.inspection.doctor import server_checks
 from streammesh.store.connections import connections_for
 from streammesh.store.redis_internals import error_parser_of, transport_of
 from streammesh.store.redis_py_versions import as_moved, server_message

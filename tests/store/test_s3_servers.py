@@ -9,9 +9,9 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.errors import StorageUnavailable
-from streammesh.store import storage_timeouts
-from streammesh.store.storage_timeouts import TimedStorage
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage import timeouts as storage_timeouts
+from streammesh.store.storage.timeouts import TimedStorage
+from streammesh.store.storage.url import open_storage
 from tests.support.eventually import eventually
 from tests.support.external_storage import KEY
 from tests.support.fake_s3 import serve_fake_s3

@@ -13,9 +13,10 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.agent.liveness import storage_watch
 from streammesh.errors import RunNotFound, StorageUnavailable
-from streammesh.store import guarded_storage, storage_ownership
-from streammesh.store.storage_ownership import ClaimPending
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage import guarded_storage
+from streammesh.store.storage import ownership as storage_ownership
+from streammesh.store.storage.ownership import ClaimPending
+from streammesh.store.storage.url import open_storage
 from streammesh.testing import working
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.large_values_app import text_of
@@ -263,7 +264,7 @@ async def test_redis_on_a_cloned_machine_cannot_immediately_delete_from_the_stor
     original, local = start_redis(), "redis://localhost:6379"
     await (await connect(original.url, known_as=local)).store.external.put("values/a", b"a")
     (tmp_path / "boot_id").write_text("another boot")
-    monkeypatch.setattr("streammesh.store.storage_marker.BOOT_ID", tmp_path / "boot_id")
+    monkeypatch.setattr("streammesh.store.storage.marker.BOOT_ID", tmp_path / "boot_id")
     clone = await connect(start_redis(copy_of=original).url, known_as=local)
     with pytest.raises(ClaimPending):
         await clone.store.external.delete("values/a")

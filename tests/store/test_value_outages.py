@@ -24,8 +24,8 @@ from streammesh.errors import (
 )
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.inspection.task_explain import TaskExplainer
-from streammesh.store import large_values
-from streammesh.store.external_storage import DirectoryStorage
+from streammesh.store.storage import large_values
+from streammesh.store.storage.external_storage import DirectoryStorage
 from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.large_values_app import text_of

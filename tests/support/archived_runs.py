@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from streammesh import Agent, Mesh, Run
-from streammesh.runs.archive_format import RunCopy, key_of, open_run
+from streammesh.runs.archive.file_format import RunCopy, key_of, open_run
+from streammesh.runs.archive.run_writer import RunLines
 from streammesh.runs.record import RunRecord
-from streammesh.runs.run_lines import RunLines
-from streammesh.store.external_storage import ExternalStorage
+from streammesh.store.storage.external_storage import ExternalStorage
 
 #: A string of this length is a large value.
 LARGE = 1_500_000

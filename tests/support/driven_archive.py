@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.inspection.doctor import examine_mesh
-from streammesh.inspection.server_checks import Finding
-from streammesh.runs.archive_format import RunCopy, parse_runs
-from streammesh.runs.archiver import Archiver
-from streammesh.store.external_storage import ExternalStorage
-from streammesh.store.storage_url import open_storage
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
+from streammesh.inspection.doctor.server_checks import Finding
+from streammesh.runs.archive.archiver import Archiver
+from streammesh.runs.archive.file_format import RunCopy, parse_runs
+from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.store.storage.url import open_storage
 from tests.support.eventually import eventually
 
 

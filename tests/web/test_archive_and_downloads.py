@@ -11,7 +11,7 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.errors import RunFailed, TaskError
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE, make_agent, move_to_archive
 from tests.support.serving import Serve
 from tests.web.browser import Browser

@@ -15,7 +15,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import StepFailed
-from streammesh.store.storage_url import open_storage
+from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE, move_to_archive
 from tests.support.billed_models import billing_agent, openai_response, retry_until_done
 from tests.support.serving import Serve

@@ -21,12 +21,12 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.registry.peer_suspicion import SelfHealth
-from streammesh.runs.archive_queue import ArchiveQueue, OptOuts
-from streammesh.runs.archiver import Archiver
+from streammesh.runs.archive.archiver import Archiver
+from streammesh.runs.archive.queue import ArchiveQueue, OptOuts
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runtime.protected_tasks import unlisted
-from streammesh.store.guarded_storage import GuardedStorage
 from streammesh.store.reply_listener import ended
+from streammesh.store.storage.guarded_storage import GuardedStorage
 from streammesh.wire.error_text import error_text, exc_info
 
 #: The time between checks for runs that wait for something that no longer exists, and between index sweeps.

@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 
 from streammesh.errors import StorageUnavailable
-from streammesh.store.guarded_storage import CannotDelete, GuardedStorage
-from streammesh.store.storage_ownership import ClaimPending
+from streammesh.store.storage.guarded_storage import CannotDelete, GuardedStorage
+from streammesh.store.storage.ownership import ClaimPending
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys

@@ -18,7 +18,7 @@ from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
-from streammesh.store.checked_references import uploading_again
+from streammesh.store.storage.checked_references import uploading_again
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 

@@ -14,7 +14,7 @@ from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
-    from streammesh.runs.archive_format import ArchivedHead
+    from streammesh.runs.archive.file_format import ArchivedHead
 
 
 @click.group("archive", cls=Noun)
@@ -77,7 +77,7 @@ def _listed_json(run: ArchivedHead) -> dict[str, Any]:
 @command(archive_command, epilog="Agents also try each of these runs once a day. `streammesh doctor` names the cause.")
 async def retry(mesh: Mesh, out: Output) -> None:
     """Try again to archive the runs that were set aside after repeated failures, and print their IDs."""
-    from streammesh.runs.archive_queue import ArchiveQueue
+    from streammesh.runs.archive.queue import ArchiveQueue
 
     ids = await ArchiveQueue(mesh.store, mesh.keys).retry()
     if out.json:
@@ -91,7 +91,7 @@ async def retry(mesh: Mesh, out: Output) -> None:
 @command(archive_command, epilog="First remove STREAMMESH_STORAGE_URL from every agent, or the archive turns on again.")
 async def off(mesh: Mesh, out: Output) -> None:
     """Let finished runs expire without being archived, including those that wait. Archived runs are not deleted."""
-    from streammesh.runs.archive_queue import ArchiveQueue
+    from streammesh.runs.archive.queue import ArchiveQueue
 
     count = await ArchiveQueue(mesh.store, mesh.keys).turn_off()
     if out.json:

@@ -11,7 +11,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
-    from streammesh.inspection.server_checks import Finding
+    from streammesh.inspection.doctor.server_checks import Finding
 
 
 MARKS = {"ok": ("✔", "green"), "note": ("!", "yellow"), "fault": ("✘", "red")}
@@ -58,9 +58,9 @@ def _show(out: Output, findings: list[Finding]) -> None:
 async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
     from streammesh.errors import ConfigError, StoreUnavailable
     from streammesh.inspection.acl_roles import examine_roles
-    from streammesh.inspection.doctor import examine_mesh
-    from streammesh.inspection.server_checks import Finding, examine_client, examine_server
-    from streammesh.inspection.storage_check import probe_storage
+    from streammesh.inspection.doctor.mesh_checks import examine_mesh
+    from streammesh.inspection.doctor.server_checks import Finding, examine_client, examine_server
+    from streammesh.inspection.doctor.storage_check import probe_storage
 
     findings = [] if acl else examine_client()
     mesh = session.mesh(looking=True)

@@ -74,6 +74,6 @@ async def retry(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
 
     A filter retries a child only through its parent, unless the child was started with wait=False.
     """
-    from streammesh.runs.retry import retry_run
+    from streammesh.runs.retry.reopen import retry_run
 
     await apply_action(mesh, out, RETRY, lambda id: retry_run(mesh.journal, id, by), **selection)

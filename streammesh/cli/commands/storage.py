@@ -30,9 +30,9 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
     Any other mesh that uses this storage loses access to it. So do agents that still use this mesh's old storage.
     """
     from streammesh.errors import ConfigError, StorageUnavailable
-    from streammesh.store.external_storage import MARKER
-    from streammesh.store.guarded_storage import GuardedStorage
-    from streammesh.store.storage_inventory import has_objects, missing_values
+    from streammesh.store.storage.external_storage import MARKER
+    from streammesh.store.storage.guarded_storage import GuardedStorage
+    from streammesh.store.storage.inventory import has_objects, missing_values
 
     storage = mesh.store.external
     if not isinstance(storage, GuardedStorage):

@@ -15,7 +15,7 @@ from a2a.utils.errors import A2AError, InternalError
 from google.protobuf.json_format import MessageToDict  # type: ignore[import-untyped]
 
 from streammesh.errors import ConfigError
-from streammesh.gateway.a2a_messages import parts_of
+from streammesh.gateway.a2a.messages import parts_of
 from streammesh.gateway.outbound.remote import Json, RemoteAttempt, RemoteRefusal, RemoteServer
 from streammesh.serialization.content import Content
 

@@ -1,4 +1,4 @@
--- Counts the attempts to archive a run, so that a run that crashes agents is set aside. See runs/archiver.py.
+-- Counts the attempts to archive a run, so that a run that crashes agents is set aside. See runs/archive/archiver.py.
 -- Uses archive_queue
 --
 -- A lease adds 1 to the state's field `attempts <member>`. An agent that is interrupted by an outage or a drain takes

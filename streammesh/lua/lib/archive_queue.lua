@@ -1,4 +1,4 @@
--- Keeps finished runs in Redis until an agent has archived them. See runs/archiver.py.
+-- Keeps finished runs in Redis until an agent has archived them. See runs/archive/archiver.py.
 -- Uses journal, large_values
 --
 -- The `archive` field of a finished run is the epoch ms at which its retention ends (-1 for never) while it is queued.

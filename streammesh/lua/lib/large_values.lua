@@ -1,4 +1,4 @@
--- Tracks who holds the values that are stored outside their records. See store/large_values.py.
+-- Tracks who holds the values that are stored outside their records. See store/storage/large_values.py.
 
 -- Registers a holder if `json`, a value or a journal record, has a reference (see serialization/large_reference.py).
 -- Returns the value's ID, or nil. `kind` is task, auction, run or dead. A dead letter is '<capability> <entry>'.

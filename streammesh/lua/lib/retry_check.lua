@@ -1,4 +1,4 @@
--- Checks a retry that the client has planned (see runs/retry.py), without writing.
+-- Checks a retry that the client has planned (see runs/retry/reopen.py), without writing.
 -- Uses journal, late_outcomes
 
 -- Returns the record of work that succeeded after the run had stopped waiting for it, or '' if it did not succeed.

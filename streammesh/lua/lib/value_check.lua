@@ -1,5 +1,5 @@
 -- Checks the large values that a call refers to, before the script writes anything. The linker adds this file to a
--- script only for calls with a reference. See store/checked_references.py.
+-- script only for calls with a reference. See store/storage/checked_references.py.
 
 -- Returns whether the value `id` is complete, and no sweep can have begun to delete it.
 local function value_is_safe(id, now)
@@ -12,7 +12,7 @@ local function value_is_safe(id, now)
   end
   -- A writer has the reference of a value in the storage only once the object exists.
   local complete = value['in'] == 'storage' or value.whole
-  -- The age must match ABANDONED_AFTER_S in store/large_values.py.
+  -- The age must match ABANDONED_AFTER_S in store/storage/large_values.py.
   return complete and not value.used and now - (finite(value.at) or 0) < 3600000
 end
 

@@ -1,6 +1,6 @@
 """How an execution continues a retried run.
 
-`runs.retry_plan` decides what a retry changes, `earlier_calls` describes the records, and `call_matching` finds the
+`runs.retry.plan` decides what a retry changes, `earlier_calls` describes the records, and `call_matching` finds the
 superseded call that a new command repeats. That command gets the earlier outcome, or runs again under the earlier ID.
 """
 

@@ -16,7 +16,7 @@ from streammesh.inspection.letter_groups import pattern_of
 from streammesh.inspection.run_listing import RunsListed
 from streammesh.runs.bulk_actions import belongs_to_parent, retry_each
 from streammesh.runs.record import RunRecord, RunState
-from streammesh.runs.retry import check_retry, retry_run
+from streammesh.runs.retry.reopen import check_retry, retry_run
 from streammesh.store.shared_reads import SHARED
 from streammesh.web.console import Console
 from streammesh.web.guard import form_of

@@ -13,11 +13,11 @@ from starlette.responses import PlainTextResponse, Response
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.inspection.doctor import examine_mesh
+from streammesh.inspection.doctor.mesh_checks import examine_mesh
+from streammesh.inspection.doctor.server_checks import Finding, examine_server
 from streammesh.inspection.overview import Overview, Rates
 from streammesh.inspection.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
 from streammesh.inspection.run_listing import WorkflowCounts, offered_by
-from streammesh.inspection.server_checks import Finding, examine_server
 from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.overview import Overview
-from streammesh.inspection.server_checks import Finding
-from streammesh.runs.archive_queue import UNATTENDED_AFTER_MS, ArchiveQueue
+from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TypeVar
 
 from streammesh.errors import StorageUnavailable
-from streammesh.store.external_storage import MARKER, ExternalStorage, StoredObject
+from streammesh.store.storage.external_storage import MARKER, ExternalStorage, StoredObject
 
 _T = TypeVar("_T")
 #: The shortest timeout in seconds. The first S3 request also needs a TLS handshake and may have to fetch credentials.

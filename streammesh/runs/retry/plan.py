@@ -13,7 +13,7 @@ from operator import itemgetter
 from streammesh.errors import RunConflict
 from streammesh.runs.engine.call_digest import is_provable
 from streammesh.runs.engine.earlier_calls import Record, scope_of
-from streammesh.runs.retry_failures import JournalIndex, failures_to_retry
+from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
 
 #: Commands that the workflow issues again if they have no outcome. A child is among them only if it is reopened.
 _REISSUED = ("call", "auction", "ask", "vote", "collect")

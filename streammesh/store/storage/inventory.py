@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.lenient_replies import fields_of, list_of
+from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

@@ -18,7 +18,7 @@ from urllib.parse import unquote
 
 from streammesh.errors import StorageUnavailable
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.stream_to_thread import consume_in_thread
+from streammesh.store.storage.stream_to_thread import consume_in_thread
 
 _T = TypeVar("_T")
 _KEY = re.compile(r"[\w~-][\w.~-]*(/[\w~-][\w.~-]*)*", re.ASCII)

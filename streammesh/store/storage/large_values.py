@@ -32,9 +32,9 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.checked_references import Upload, WithReference
+from streammesh.store.storage.checked_references import Upload, WithReference
+from streammesh.store.storage.value_packing import Unpacker, packed
 from streammesh.store.store import Store
-from streammesh.store.value_packing import Unpacker, packed
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
 

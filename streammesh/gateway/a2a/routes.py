@@ -10,9 +10,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from streammesh.gateway.a2a_card import card_for
-from streammesh.gateway.a2a_handler import A2aHandler
-from streammesh.gateway.a2a_responses import Endpoint, refuse
+from streammesh.gateway.a2a.card import card_for
+from streammesh.gateway.a2a.handler import A2aHandler
+from streammesh.gateway.a2a.responses import Endpoint, refuse
 from streammesh.gateway.application import Adapter, Gateway
 from streammesh.gateway.problems import CallError
 from streammesh.gateway.push_guard import PushTargets

@@ -19,10 +19,10 @@ from google.protobuf.json_format import MessageToDict  # type: ignore[import-unt
 from starlette.requests import Request
 
 from streammesh import Chunk, Restarted
-from streammesh.gateway import a2a_messages as convert
 from streammesh.gateway import push
-from streammesh.gateway.a2a_card import card_for
-from streammesh.gateway.a2a_responses import STATUS_NAMES, exchange
+from streammesh.gateway.a2a import messages as convert
+from streammesh.gateway.a2a.card import card_for
+from streammesh.gateway.a2a.responses import STATUS_NAMES, exchange
 from streammesh.gateway.attachments import Attachments, PushConfig, digest
 from streammesh.gateway.callers import Caller, caller_of
 from streammesh.gateway.calls import StreamItem, public_errors

@@ -15,16 +15,16 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontex
 from typing import TypeVar
 
 from streammesh.errors import Forbidden, MeshError, StoreUnavailable
-from streammesh.runs.archive_cleanup import clean_up
-from streammesh.runs.archive_format import StreamedRun, key_of
-from streammesh.runs.archive_queue import UNATTENDED_AFTER_MS, ArchiveQueue
+from streammesh.runs.archive.cleanup import clean_up
+from streammesh.runs.archive.file_format import StreamedRun, key_of
+from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
+from streammesh.runs.archive.run_writer import RunLines
 from streammesh.runs.record import RunRecord
-from streammesh.runs.run_lines import RunLines
 from streammesh.runs.run_store import Journal, JournalChanged
-from streammesh.store.external_storage import ExternalStorage
 from streammesh.store.lenient_replies import fields_of
+from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.store.store import Store
-from streammesh.store.value_chunks import UnreadableValue
 from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.text_checks import truncated

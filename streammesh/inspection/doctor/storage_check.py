@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from streammesh.errors import StorageUnavailable
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.overview import Overview
-from streammesh.inspection.server_checks import Finding
-from streammesh.store.guarded_storage import GuardedStorage
 from streammesh.store.lenient_replies import fields_of, whole
+from streammesh.store.storage.guarded_storage import GuardedStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

@@ -15,8 +15,8 @@ from obstore.store import S3Store
 
 from streammesh.errors import ConfigError
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.external_storage import BLOCK_BYTES, ExternalStorage, StoredObject
-from streammesh.store.stream_to_thread import consume_in_thread
+from streammesh.store.storage.external_storage import BLOCK_BYTES, ExternalStorage, StoredObject
+from streammesh.store.storage.stream_to_thread import consume_in_thread
 
 _FORM = "s3://[KEY:SECRET@]BUCKET[/PREFIX][?endpoint=URL&region=NAME]"
 _BUCKET = re.compile(r"[\w.-]+")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 
+from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
-from streammesh.inspection.server_checks import Finding
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.times import duration

@@ -11,7 +11,7 @@ from itertools import count
 
 from streammesh.errors import InvalidPayload
 from streammesh.serialization.large_reference import LargeValue
-from streammesh.store.external_storage import ExternalStorage
+from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

@@ -11,7 +11,7 @@ from typing import Any
 from streammesh.errors import RunConflict, RunNotFound
 from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
 from streammesh.runs.record import RunRecord
-from streammesh.runs.retry_plan import RetryPlan, plan_retry, rejection
+from streammesh.runs.retry.plan import RetryPlan, plan_retry, rejection
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.wire.names import new_id

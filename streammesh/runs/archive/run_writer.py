@@ -1,4 +1,4 @@
-"""Streams a run in the archive's format (see `archive_format`), with its large values in place of their references."""
+"""Streams a run in the archive's format (see `file_format`), with its large values in place of their references."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ import secrets
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 
-from streammesh.runs.archive_format import StreamedRun
+from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.serialization.large_reference import LargeValue, reference_in
-from streammesh.store.external_storage import ExternalStorage
+from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.store.storage.value_chunks import UnreadableValue, value_chunks
 from streammesh.store.store import Store
-from streammesh.store.value_chunks import UnreadableValue, value_chunks
 from streammesh.wire.keys import Keys
 
 

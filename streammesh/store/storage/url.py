@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from streammesh.errors import ConfigError
-from streammesh.store.external_storage import DirectoryStorage, ExternalStorage
+from streammesh.store.storage.external_storage import DirectoryStorage, ExternalStorage
 
 
 def open_storage(url: object, namespace: str) -> ExternalStorage:
@@ -16,7 +16,7 @@ def open_storage(url: object, namespace: str) -> ExternalStorage:
             "s3://bucket/prefix"
         )
     try:
-        from streammesh.store.s3_storage import S3Storage
+        from streammesh.store.storage.s3 import S3Storage
     except ModuleNotFoundError as error:
         raise ConfigError(
             f"S3 storage needs {error.name}; install the s3 extra: pip install '/path/to/streammesh[s3]'"

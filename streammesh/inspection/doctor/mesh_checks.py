@@ -10,14 +10,14 @@ from itertools import zip_longest
 from typing import Any
 
 from streammesh.inspection.agent_versions import examine_versions
-from streammesh.inspection.archive_check import examine_archive
+from streammesh.inspection.doctor.archive_check import examine_archive
+from streammesh.inspection.doctor.outbox_check import examine_outboxes
+from streammesh.inspection.doctor.server_checks import Finding
+from streammesh.inspection.doctor.storage_check import examine_storage
 from streammesh.inspection.limit_explain import holders_of
-from streammesh.inspection.outbox_check import examine_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_limit_explain import examine_run_limits
 from streammesh.inspection.run_listing import RunListing, RunNumbers
-from streammesh.inspection.server_checks import Finding
-from streammesh.inspection.storage_check import examine_storage
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules

@@ -9,9 +9,9 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaita
 from contextlib import aclosing, asynccontextmanager, suppress
 
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.store.external_storage import ExternalStorage, StoredObject
-from streammesh.store.storage_ownership import ClaimPending, StorageAccess, StorageOwnership
-from streammesh.store.storage_timeouts import TimedStorage
+from streammesh.store.storage.external_storage import ExternalStorage, StoredObject
+from streammesh.store.storage.ownership import ClaimPending, StorageAccess, StorageOwnership
+from streammesh.store.storage.timeouts import TimedStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

@@ -16,11 +16,11 @@ import secrets
 from enum import IntEnum
 
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.store.external_storage import MARKER
 from streammesh.store.lenient_replies import fields_of, number, whole
-from streammesh.store.storage_inventory import expects_objects, has_objects
-from streammesh.store.storage_marker import Marker, RedisServer
-from streammesh.store.storage_timeouts import TimedStorage
+from streammesh.store.storage.external_storage import MARKER
+from streammesh.store.storage.inventory import expects_objects, has_objects
+from streammesh.store.storage.marker import Marker, RedisServer
+from streammesh.store.storage.timeouts import TimedStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 

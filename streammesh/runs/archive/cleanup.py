@@ -6,8 +6,8 @@ A cleanup is ``older <key>`` for all but the newest copy of a retried run, or ``
 from __future__ import annotations
 
 from streammesh.errors import StorageUnavailable
-from streammesh.runs.archive_queue import ArchiveQueue
-from streammesh.store.external_storage import ExternalStorage
+from streammesh.runs.archive.queue import ArchiveQueue
+from streammesh.store.storage.external_storage import ExternalStorage
 
 
 async def clean_up(storage: ExternalStorage, queue: ArchiveQueue, shard: int, cleanup: str) -> bool:

@@ -20,9 +20,9 @@ from contextlib import aclosing, asynccontextmanager
 from typing import NamedTuple
 
 from streammesh.errors import InvalidPayload, RunNotFound
+from streammesh.runs.archive.line_reader import LineReader
 from streammesh.runs.record import RunRecord
-from streammesh.store.external_storage import ExternalStorage, safe_name
-from streammesh.store.line_reader import LineReader
+from streammesh.store.storage.external_storage import ExternalStorage, safe_name
 
 #: How many first lines `read_heads` reads concurrently.
 CONCURRENT_READS = 16

@@ -1,0 +1,1 @@
+"""Serves the calls of a gateway over the A2A protocol."""

@@ -1,0 +1,1 @@
+"""Large values, and the external storage that holds them and the archive."""
