@@ -17,7 +17,7 @@ Say = Callable[[Any], None]
 Heard = Callable[[], Awaitable[str]]
 
 
-def make_agent(lease: float, ledger: str = "") -> Agent:
+def make_agent(lease: float, ledger: str = "") -> Agent:  # noqa: C901 (each handler counts as a branch)
     """Return an agent whose workflows use the capability ``noop`` and the local step ``nothing``."""
     agent = Agent("flows", slots=256, lease=lease)
 

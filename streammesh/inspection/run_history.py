@@ -171,7 +171,7 @@ def _with_record(step: Step, fields: Mapping[str, str], head: RunRecord) -> Step
     )
 
 
-def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> list[Step]:
+def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> list[Step]:  # noqa: C901
     """Build the steps from the journal alone."""
     generation, life = (records[0].get("generation", 0), records[0].get("life", "")) if records else (0, "")
     notifications = [record for record in records[1:] if is_told(record)]

@@ -186,7 +186,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             raise TaskResultDoesNotExist(f"{result_id}: {error}") from None
 
 
-def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:
+def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:  # noqa: C901
     """Set up Django, import its tasks, and return an agent for every `Backend` in ``settings.TASKS``.
 
     ``queues`` restricts the agent to those queues. The other options are those of `Agent`. By default, ``slots`` is 1

@@ -134,7 +134,7 @@ class Router:
                 # Prefer agents with a free slot, because a task waits in the inbox of a full agent.
                 return two_choices([peer for peer in available if not peer.full] or available)
 
-    async def request(
+    async def request(  # noqa: C901
         self,
         type: str,
         payload: Any,

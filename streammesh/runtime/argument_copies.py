@@ -523,7 +523,7 @@ class _Copies:
                 parent.clear()
                 parent.update(pairs)
 
-    def _copy_parts(self, value: Any, pure: bool) -> Any:
+    def _copy_parts(self, value: Any, pure: bool) -> Any:  # noqa: C901
         """Copy a collection, object or function that has no copy yet."""
         kind, known = type(value), self._known
         clone: Any

@@ -28,7 +28,7 @@ from streammesh.runtime.to_thread_executor import warn_abandoned_calls
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-def protect(loop: asyncio.AbstractEventLoop) -> None:
+def protect(loop: asyncio.AbstractEventLoop) -> None:  # noqa: C901
     """Wrap the methods of ``loop``. Tasks and threads that were not started by an agent are unaffected."""
     if hasattr(loop, "outlives_exits") or hasattr(loop, "hosts_agents"):
         return

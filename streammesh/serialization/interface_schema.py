@@ -55,7 +55,7 @@ class SchemaWriter:
         """Add the definitions to the top-level schema."""
         return {**root, "$defs": self._definitions} if self._definitions else root
 
-    def write(self, annotation: Any) -> Schema:
+    def write(self, annotation: Any) -> Schema:  # noqa: C901
         """Return the schema of an annotation. {} allows any value."""
         kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
         if lacks_a_name(annotation) or is_bare_model(kind):

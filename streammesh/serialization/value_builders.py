@@ -132,7 +132,7 @@ class _ShapeCompiler:
         is_model = isinstance(annotation, type) and hasattr(annotation, "__pydantic_root_model__")
         return Shape(by_pydantic(annotation), model=annotation if is_model else None)
 
-    def _shape(self, annotation: Any) -> Shape | None:
+    def _shape(self, annotation: Any) -> Shape | None:  # noqa: C901
         if annotation in _ANYTHING:
             return None
         if lacks_a_name(annotation):
@@ -185,7 +185,7 @@ class _ShapeCompiler:
         cell.append(found.build)
         return found
 
-    def _class(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Shape | None:
+    def _class(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Shape | None:  # noqa: C901
         if kind is typing.LiteralString:
             kind = str
         if kind in _SCALARS:

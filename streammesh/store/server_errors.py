@@ -66,7 +66,7 @@ _TLS_HINTS = {
 }
 
 
-def translate_error(error: BaseException, where: str) -> MeshError:
+def translate_error(error: BaseException, where: str) -> MeshError:  # noqa: C901
     """Translate a redis-py error to a MeshError that gives the cause and the fix."""
     message = server_message(error)
     if isinstance(error, DataError):

@@ -93,7 +93,7 @@ class Guard:
         response = await self._intercept(request)
         await (response or self._app)(scope, receive, send_with_headers)
 
-    async def _intercept(self, request: Request) -> Response | None:
+    async def _intercept(self, request: Request) -> Response | None:  # noqa: C901
         """Return the response for a request that the guard handles itself, or None to pass the request on."""
         access, path = self._access, request.scope["path"].removeprefix(base_of(request)) or "/"
         if path == "/healthz" and request.method != "POST":

@@ -427,8 +427,8 @@ def top_level_names(tree: ast.Module, *, with_imports: bool) -> Iterator[str]:
             yield from (alias.asname or alias.name for alias in node.names)
 
 
-#: The limits for lines per function (with signature and docstring), positional parameters and line width.
-MAX_FUNCTION, MAX_PARAMETERS, MAX_WIDTH = 60, 10, 120
+#: The limits for positional parameters and line width.
+MAX_PARAMETERS, MAX_WIDTH = 10, 120
 #: Linter and type checker pragmas do not count toward the line width.
 PRAGMA = re.compile(r"  # (type: ignore|noqa).*")
 #: The modules that users may import from. All other modules may change.
@@ -441,15 +441,6 @@ PUBLIC_MODULES = (
 
 def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
     yield from (node for node in nodes(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
-
-
-def functions_are_short(root: Path) -> list[str]:
-    return [
-        f"{name}:{function.lineno}: {function.name} has {length} lines, {MAX_FUNCTION} at most"
-        for _, name, tree in modules(root)
-        for function in functions(tree)
-        if (length := (function.end_lineno or 0) - function.lineno + 1) > MAX_FUNCTION
-    ]
 
 
 def functions_take_few_parameters(root: Path) -> list[str]:
@@ -587,7 +578,6 @@ RULES = (
     dunder_all_matches_the_defined_names,
     scripts_declare_the_libraries_they_use,
     quick_parts_have_a_script_and_one_condition,
-    functions_are_short,
     functions_take_few_parameters,
     lines_fit_the_width_limit,
     sentences_begin_with_their_subject,

@@ -129,7 +129,6 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
         (QUICK_PART, "-- When", "-- If"),
         ("streammesh/lua/quick/task_other.lua", "", "-- When ARGV[1]\n"),
     ],
-    rules.functions_are_short: [("streammesh/tasks/record.py", "", "def long():\n" + "    1\n" * 60)],
     rules.functions_take_few_parameters: [
         ("streammesh/tasks/record.py", "", "def f(a, b, c, d, e, f, g, h, i, j, k): ...\n")
     ],

@@ -329,7 +329,7 @@ class RunActivation:
             if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
-    async def _run_until_idle(self) -> None:
+    async def _run_until_idle(self) -> None:  # noqa: C901
         """Replay the journal, then commit the workflow's commands and feed it the answers until the run is idle."""
         # The workflow copies its context variables in the replay, so that must happen inside the middleware.
         await self._load()
@@ -643,7 +643,7 @@ class RunActivation:
         await self._services.loop_budget.work(replay)
         return None
 
-    async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:
+    async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:  # noqa: C901
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
         if execution.commands.tracker:

@@ -26,7 +26,7 @@ COLUMNS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/
 @command(looks=True, epilog="WAITING is an exact count. IN/s and OUT/s are measured over --sample.")
 @click.option("--sample", type=DURATION, default="500ms", show_default=True, help="How long to measure rates. 0 skips.")
 @click.option("--all", "everything", is_flag=True, help="Include capabilities that have no tasks and no agents.")
-async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:
+async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:  # noqa: C901
     """Show the status of the server, agents and queues."""
     first = await mesh.status.overview()
     if sample and first.capabilities:

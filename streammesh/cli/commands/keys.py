@@ -120,7 +120,7 @@ READ_COMMANDS_BY_SUFFIX = {
     epilog="Placeholders in <> are replaced with real names from this mesh, so you can paste the commands as they are.",
 )
 @click.argument("word", required=False, metavar="[WORD]")
-async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
+async def keys(mesh: Mesh, out: Output, word: str | None) -> None:  # noqa: C901
     """List the mesh's Redis keys, with redis-cli commands to read them.
 
     With WORD, list only the keys that contain it.

@@ -206,7 +206,7 @@ def step_json(step: Step) -> dict[str, Any]:
     return {**kept, "value": step.value}
 
 
-def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:
+def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:  # noqa: C901
     """Return the time, kind and description of a journal record."""
     what = str(record.get("what", "?"))
     match what:

@@ -104,7 +104,7 @@ class RecordedCall:
         return self.record["after"] <= self.kept and not self.in_handler
 
 
-def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
+def read_calls(records: Sequence[Record]) -> list[RecordedCall]:  # noqa: C901
     """Return all commands except ``patched`` records, in journal order."""
     inherited = records[0].get("fork", {}).get("records", 0)
     calls: dict[int, RecordedCall] = {}

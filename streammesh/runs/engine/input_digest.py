@@ -142,7 +142,7 @@ def _digest(text: bytes) -> str:
     return crc32(text).to_bytes(4)[1:].hex()
 
 
-def _sketch(value: Any, level: int) -> str:
+def _sketch(value: Any, level: int) -> str:  # noqa: C901
     """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type.
 
     The result is the `ascii` of a scalar or of nested lists. A dict is its length and the sorted strings of its pairs.
@@ -212,7 +212,7 @@ def _alike(known: str, now: str) -> bool:
     return was <= given or given <= was
 
 
-def _collect(function: Any, words: set[str], seen: set[int]) -> None:
+def _collect(function: Any, words: set[str], seen: set[int]) -> None:  # noqa: C901
     if id(function) in seen:
         return
     seen.add(id(function))

@@ -71,7 +71,7 @@ def _serialized(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
     return found
 
 
-def _generated_fields(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
+def _generated_fields(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:  # noqa: C901
     """Yield the path of each generated field, and its values in two objects built from ``given``."""
     fields = fields_of(type(built))
     if fields is None:

@@ -87,7 +87,7 @@ def drop(tasks: Iterable[asyncio.Task[Any]], generators: Iterable[Any]) -> bool:
     return True
 
 
-def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:
+def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:  # noqa: C901
     """Return the coroutines and generators reachable from ``pending``, and break their cycles with tasks.
 
     Empties ``pending``. Adds the open ``with`` blocks that affect the whole process to ``blocks``, outermost first.

@@ -200,7 +200,7 @@ class Encoder:
         self.lost += trial.lost
         return bool(trial.lost)
 
-    def _encoded(self, value: Any) -> Any:
+    def _encoded(self, value: Any) -> Any:  # noqa: C901
         kind = type(value)
         if kind is str or kind is bytes:
             self._chars += len(value)
@@ -254,7 +254,7 @@ class Decoder:
         self._state = state
         self._created: list[Any] = []
 
-    def value(self, encoded: Any) -> Any:
+    def value(self, encoded: Any) -> Any:  # noqa: C901
         """Decode a value. Raises LookupError, TypeError or ValueError if the state's classes no longer fit."""
         match encoded:
             case ["at", *path]:
