@@ -14,24 +14,17 @@ import random
 import secrets
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Container, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
-from streammesh.agent.claiming.slots import Slots
-from streammesh.agent.claiming.storage_waits import StorageWaits
-from streammesh.agent.claiming.suspects import Suspects
-from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
-from streammesh.agent.runs.execution_cache import ExecutionCache, ParkedExecution, parsed_size
+from streammesh.agent.runs.activation_services import ActivationServices
+from streammesh.agent.runs.execution_cache import ParkedExecution, parsed_size
 from streammesh.agent.runs.inherited_state import InheritedState
-from streammesh.agent.runs.journal_memory_budget import JournalMemory
-from streammesh.agent.runs.local_steps import LocalSteps, Threads
-from streammesh.agent.runs.mismatched_runs import Mismatch, MismatchedRuns
-from streammesh.agent.runs.run_committer import RunCommitter, check_size, encode_waits, head_effects, record_suffix
-from streammesh.agent.tasks.chunk_writer import ChunkWriter
-from streammesh.client.mesh import Mesh
+from streammesh.agent.runs.local_steps import LocalSteps
+from streammesh.agent.runs.mismatched_runs import Mismatch
+from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, record_suffix
 from streammesh.errors import (
     HistoryFull,
     MeshError,
@@ -40,17 +33,15 @@ from streammesh.errors import (
     StorageUnavailable,
     WorkflowRunaway,
 )
-from streammesh.handlers.around import Around, Work
+from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import RECORDS_PER_SLICE, Execution
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.large_records import store_large_values
-from streammesh.runs.run import Run
 from streammesh.runs.run_store import Commit, value_bytes
 from streammesh.runs.updates import unread_updates
-from streammesh.runs.workflow import Workflow
-from streammesh.runtime.give_way import LoopBudget, give_way
+from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, LargeValue
@@ -72,57 +63,6 @@ PEEK_DELAY_S = 0.02
 COMMIT_PART_BYTES = 8 * 1024 * 1024
 
 _log = logging.getLogger("streammesh.agent")
-
-
-@dataclass(slots=True)
-class ActivationServices:
-    """The services that all activations of the agent ``me`` share.
-
-    ``around`` is the middleware, and ``inject`` injects dependencies into a workflow's step.
-    """
-
-    mesh: Mesh
-    me: str
-    workflows: Mapping[str, Workflow]
-    slots: Slots
-    clock: ServerClock
-    wakeup: MaintenanceWakeup
-    threads: Threads
-    around: Around
-    inject: Callable[[Callable[..., Any], Workflow], Callable[..., Any]]
-    #: How long, in seconds, an activation waits for the next answer before it parks its run.
-    linger: float
-    #: Limits on the long journals that are replayed concurrently and held in memory.
-    long_replays: asyncio.Semaphore
-    journal_memory: JournalMemory
-    suspects: Suspects
-    committer: RunCommitter
-    chunks: ChunkWriter
-    storage_waits: StorageWaits
-    cache: ExecutionCache
-    loop_budget: LoopBudget = field(default_factory=LoopBudget)
-    mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
-    #: The latest errors that were logged.
-    reported: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=200))
-
-    def now_iso(self) -> str:
-        """Return the current time by the Redis clock."""
-        return iso(self.clock.now())
-
-    def begin(self, workflow: Workflow, execution: Execution, input: dict[str, Any]) -> Any:
-        """Create a workflow's coroutine."""
-        mesh = self.mesh
-        run = Run(
-            execution, mesh.keys, mesh.auctions.eligible, mesh.votes.electorate, mesh.registry.resolve, workflow.takes
-        )
-        return workflow.begin(execution, run, input)
-
-    def report(self, run: str, what: str, error: BaseException | None, generation: int) -> None:
-        """Log a workflow's unawaited error, unless an earlier activation on this agent has logged it."""
-        known = (run, generation, what, repr(type(error)))
-        if known not in self.reported:
-            self.reported.append(known)
-            _log.error("agent=%s run=%s %s", self.me, run, what, exc_info=exc_info(error))
 
 
 class TimedEvent:

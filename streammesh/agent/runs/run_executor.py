@@ -15,10 +15,11 @@ from streammesh.agent.claiming.outcome import Release
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
+from streammesh.agent.runs.activation_services import ActivationServices
 from streammesh.agent.runs.execution_cache import DEFAULT_SIZE_BYTES, ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
-from streammesh.agent.runs.run_activation import ActivationServices, RunActivation
+from streammesh.agent.runs.run_activation import RunActivation
 from streammesh.agent.runs.run_committer import RunCommitter
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.client.mesh import Mesh
