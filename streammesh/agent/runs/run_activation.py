@@ -11,50 +11,36 @@ import asyncio
 import contextlib
 import logging
 import random
-import secrets
-import time
 from collections import deque
-from collections.abc import Awaitable, Container, Iterator, Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.runs.activation_services import ActivationServices
-from streammesh.agent.runs.execution_cache import ParkedExecution, parsed_size
+from streammesh.agent.runs.execution_cache import ParkedExecution
 from streammesh.agent.runs.inherited_state import InheritedState
+from streammesh.agent.runs.journal_loader import UNBUDGETED_BYTES, JournalLoader
 from streammesh.agent.runs.local_steps import LocalSteps
-from streammesh.agent.runs.mismatched_runs import Mismatch
-from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, record_suffix
-from streammesh.errors import (
-    HistoryFull,
-    MeshError,
-    NonDeterminism,
-    PayloadError,
-    StorageUnavailable,
-    WorkflowRunaway,
-)
+from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects
+from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
-from streammesh.runs.engine.execution import RECORDS_PER_SLICE, Execution
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named, read_record
+from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.replay_cursor import IdlePoint
-from streammesh.runs.large_records import store_large_values
-from streammesh.runs.run_store import Commit, value_bytes
+from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
-from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
-from streammesh.serialization.large_reference import MARK, LargeValue
 from streammesh.store.reply_listener import Answer
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.rewording import current_wording
-from streammesh.wire.text_checks import is_text, truncated
+from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import iso
 from streammesh.wire.work_key import IN_WORKFLOW, current_work
 
-#: New records of up to this size are read without a memory reservation.
-UNBUDGETED_BYTES = 64 * 1024
 #: How often a mismatched run may return to this agent while others may have matching code, and the longest delay.
 MAX_HANDOVERS, MAX_HANDOVER_DELAY_S = 100, 5.0
 #: How long running steps may delay the read of the records that arrived between the claim and the replay.
@@ -110,35 +96,18 @@ class RunActivation:
         self._wakeup = TimedEvent()
         #: For each announced record: the journal's length, and the record itself if it is short.
         self._announcements: deque[tuple[int, str | None]] = deque()
+        self._loader = JournalLoader(services, claim, self._id)
         self._use(self._new_execution())
         # Start at a random number: after data loss, another execution may have the same attempt number.
         self._commit_number = random.getrandbits(40)
-        self._last_suffix = self._suffix_at_claim = b""
         self._warned_of_length = False
         self._unchecked_commands = min(WARN_COMMANDS, MAX_COMMANDS)
-        #: The journal's large values by SHA-256, which need not be stored again.
-        self._large_values: dict[str, LargeValue] = {}
         #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
         self.last_commit: Commit | None = None
-        #: Whether the activation waits for the storage, and must not be dropped because it has uncommitted work.
-        self._storing = False
         #: Whether an operator has paused the run.
         self._paused = False
         #: In a test that replays every step: the number of notifications that the replay has delivered.
         self._replayed: int | None = None
-        #: The bytes reserved for a long journal, and the size of announced records that have not been read.
-        self._reserved_bytes = self._announced_bytes = 0
-        #: Whether the reservation includes large values, so that it must last until the activation ends.
-        self._holds_values = False
-        self._journal_bytes = 0
-        self._inherited: InheritedState | None = None
-        #: The run's cached execution and the records that it has not seen, if it can continue.
-        self._cached: tuple[ParkedExecution, list[str]] | None = None
-        #: If the execution came from the cache: its token, and the commands that it was waiting for.
-        self._former_token = ""
-        self._parked_waits: Container[str] = ()
-        #: For metrics: 'hits', 'misses', or '' if the cache does not cover the run.
-        self._cache_result = ""
         #: Set once the run has parked, if the cache is to keep the execution.
         self._parked: ParkedExecution | None = None
 
@@ -171,6 +140,12 @@ class RunActivation:
             chunks=services.chunks,
             limited=bool(workflow.limits),
         )
+        self._loader.use(execution, self._steps)
+
+    def _switch(self, cached: Execution | None) -> None:
+        """Close the execution, and continue with a ``cached`` one or a new one."""
+        self._execution.close()
+        self._use(self._new_execution() if cached is None else cached)
 
     async def execute(self) -> bool:
         """Execute until the run is parked, finished, stuck or lost. Return True to restart with a final claim."""
@@ -181,12 +156,7 @@ class RunActivation:
         )
         try:
             await self._services.suspects.begin(claim)
-            if (parked := self._services.cache.peek(self._id)) is not None:
-                await self._read_unseen(parked)
-            if claim.length and self._cached is None:
-                await self._reserve_memory()
-            elif MARK in "".join(claim.journal):
-                await self._reserve_for_values(claim.journal)
+            await self._loader.prepare()
             await (self._run_with_middleware() if self._services.around else self._run_until_idle())
         except Raised:
             # The middleware failed, so the run is retried.
@@ -207,24 +177,21 @@ class RunActivation:
         """Replay the journal. Raises NonDeterminism on a mismatch."""
         # Subscribe only after the memory was reserved, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._on_notification)
-        self._inherited = InheritedState()
+        inherited = InheritedState()
         async with self._services.long_replays if self._claim.length else contextlib.nullcontext():
             try:
-                resumed = self._cached is not None and await self._catch_up(*self._cached, self._inherited)
-                found = None if resumed else await self._replay()
+                found = await self._loader.load(inherited, self._switch)
             except NonDeterminism:
                 # Prefer the more specific error about an update without a handler.
                 await self._check_updates()
                 raise
         if found is not None:
             # Release the memory and the turn during the delay.
-            self._release_memory()
+            self._loader.release_memory()
             self._services.suspects.end(self._claim)
             found.handovers += 1
             await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.handovers, 10)))
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
-        if self._services.cache.covers(self._execution):
-            self._cache_result = "hits" if resumed else "misses"
         if self._mesh.store.replays_every_step:
             self._replayed = self._execution.cursor.consumed
         self._services.suspects.limit(self._claim)
@@ -324,11 +291,8 @@ class RunActivation:
             if self._announcements:
                 await self._deliver_announced()
             peek = self._has_missed_record()
-            if peek and self._announced_bytes > UNBUDGETED_BYTES and not (self._claim.length or self._holds_values):
-                # Many runs may get large results at once. Release the reservation first, or they could deadlock.
-                self._release_memory()
-                await self._services.journal_memory.reserve(self._announced_bytes)
-                self._reserved_bytes, self._announced_bytes = self._announced_bytes, 0
+            if peek:
+                await self._loader.reserve_for_announced()
 
     async def _stop_steps(self) -> None:
         """Cancel the steps of a run with limits and wait for them, because the run's end starts the next run."""
@@ -371,6 +335,7 @@ class RunActivation:
         This is `_run_until_idle` without the checks that cannot apply. Anything unusual is left to that method.
         """
         execution, claim, retention = self._execution, self._claim, self._workflow.retention
+        loader, committer = self._loader, self._services.committer
         outbox, cursor, root = execution.outbox, execution.cursor, execution.lifecycle.root
         assert root is not None
         while len(outbox.starts) == 1 and not (outbox.starts[0].once or outbox.records or root.done()):
@@ -392,35 +357,30 @@ class RunActivation:
                 claim.attempt,
                 number,
                 cursor.seen,
-                self._last_suffix,
+                loader.last_suffix,
                 "continue",
                 "",
                 (text,),
                 effects,
                 retention,
             )
-            status, tail = await self._services.committer.send(claim, commit)
+            status, tail = await committer.send(claim, commit)
             if status == "fenced":
                 return False
-            await self._feed_committed(commit, records, tail)
+            await loader.feed_committed(commit, records, tail)
         return True
 
     async def _park(self) -> bool:
         """Park the run. Return False if it has to continue, because records have arrived or remain to be committed."""
-        execution, cache = self._execution, self._services.cache
-        parked, notes = None, list[Effect]()
-        if cache.covers(execution) and self._inherited and not self._large_values:
-            token = secrets.token_hex(8)
-            parked = ParkedExecution(execution, token, self._journal_bytes, self._last_suffix, self._inherited)
-            notes += [Effect("cached", "", (token, self._former_token))] if cache.accepts(parked) else []
-        status, _ = await self._commit("park", waits := encode_waits(execution), notes)
+        parked, notes = self._loader.for_cache()
+        status, _ = await self._commit("park", waits := encode_waits(self._execution), notes)
         if status in ("more", "part"):
             return False
         self._log_unhandled()
         if waits.startswith('"'):
             await self._log_if_stuck()
             return True
-        self._parked = parked if notes and status == "ok" else None
+        self._parked = parked if status == "ok" else None
         return True
 
     async def _log_if_stuck(self) -> None:
@@ -434,7 +394,8 @@ class RunActivation:
         execution = self._execution
         waits = (*execution.commands.pending, *execution.commands.timers)
         known, given_up = execution.cursor.known, execution.outbox.given_up
-        former = [path for path in waits if (path in known or path in self._parked_waits) and path not in given_up]
+        parked_waits = self._loader.parked_waits
+        former = [path for path in waits if (path in known or path in parked_waits) and path not in given_up]
         if not former or execution.cursor.fork:
             return ""
         return next(iter(await self._mesh.journal.closed(self._id, "open", former)), "")
@@ -467,7 +428,7 @@ class RunActivation:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
         # A queued at-most-once step is already recorded as started.
-        busy = self._steps.uncommitted or self._claim.settling or self._storing or bool(self._steps.stopping)
+        busy = self._steps.uncommitted or self._claim.settling or self._loader.storing or bool(self._steps.stopping)
         self._steps.take_back_queued()
         return busy
 
@@ -490,99 +451,6 @@ class RunActivation:
         self._services.slots.stop(self._claim, StopReason.RELEASE)
         await asyncio.sleep(0)
 
-    async def _reserve_memory(self) -> None:
-        """Reserve memory for a long journal until the activation ends."""
-        async with self._services.long_replays:
-            weight = await self._mesh.journal.weigh(self._id, self._claim.length, self._services.journal_memory.size)
-        await self._services.journal_memory.reserve(weight)
-        self._reserved_bytes = weight
-
-    async def _reserve_for_values(self, texts: list[str]) -> None:
-        """Reserve memory for the large values of these records until the activation ends."""
-        weight = value_bytes(texts)
-        if self._reserved_bytes:
-            self._services.journal_memory.grow(weight)
-        else:
-            await self._services.journal_memory.reserve(weight)
-        self._reserved_bytes += weight
-        self._holds_values = True
-
-    def _release_memory(self) -> None:
-        if self._reserved_bytes:
-            self._services.journal_memory.release(self._reserved_bytes)
-            self._reserved_bytes = 0
-
-    async def _read_unseen(self, parked: ParkedExecution) -> None:
-        """Read the records that the run's cached execution lacks, or evict it if it cannot continue."""
-        services, claim = self._services, self._claim
-        if claim.length:
-            await services.journal_memory.reserve(weight := parked.weight)
-            self._reserved_bytes = weight
-        async with services.long_replays if claim.length else contextlib.nullcontext():
-            texts = await parked.read_unseen(self._mesh.journal, claim)
-        if texts is None:
-            self._release_memory()
-            services.cache.evict(self._id)
-        else:
-            self._cached = parked, texts
-
-    async def _catch_up(self, parked: ParkedExecution, texts: list[str], inherited: InheritedState) -> bool:
-        """Continue the run's cached execution with ``texts``. Return False if the run has to be replayed."""
-        cache, execution, self._cached = self._services.cache, parked.execution, None
-        # The cache may have evicted the execution meanwhile, or an abandoned step may have added its outcome.
-        if cache.peek(self._id) is not parked or not execution.can_catch_up:
-            cache.evict(self._id)
-            return False
-        cache.take(self._id)
-        self._execution.close()
-        self._use(execution)
-        waits = {*execution.commands.pending, *execution.commands.timers}
-        # A replay finds a real mismatch too, and then reports it like any other.
-        with contextlib.suppress(NonDeterminism):
-            if inherited.replace(parked.inherited, execution.loop.unfinished(), read_only=cache.read_only_context):
-                await self._services.loop_budget.work(execution.catching_up([*map(read_record, texts)]))
-                self._former_token, self._parked_waits, self._claim.journal = parked.token, waits, []
-                self._journal_bytes = parked.journal_bytes + parsed_size(texts)
-                self._last_suffix = self._suffix_at_claim = record_suffix(texts[-1]) if texts else parked.last_suffix
-                return True
-        execution.close()
-        self._use(self._new_execution())
-        return False
-
-    async def _replay(self) -> Mismatch | None:
-        """Replay the journal as of the claim, or return the mismatch if one is already known."""
-        claim, execution = self._claim, self._execution
-        texts, claim.journal = claim.journal, []
-        last = texts[-1] if texts else ""
-        self._journal_bytes = parsed_size(texts)
-        replay = execution.loading(texts)
-        records: list[dict[str, Any]] = []
-        if MARK in "".join(texts):
-            records += map(read_record, texts)
-            replay = execution.replaying(records, is_text(texts[0]))
-        if claim.length:
-            # Parse the records as they arrive. Keeping their JSON as well would double the memory.
-            input_is_utf8, since = True, time.monotonic()
-            async for page in self._mesh.journal.pages(self._id, claim.length):
-                self._journal_bytes += parsed_size(page)
-                for last in page:
-                    input_is_utf8 = input_is_utf8 and (bool(records) or is_text(last))
-                    records.append(read_record(last))
-                    if len(last) > UNBUDGETED_BYTES or not len(records) % RECORDS_PER_SLICE:
-                        since = await give_way(since)
-            replay = execution.replaying(records, input_is_utf8)
-        if not last:
-            raise MeshError(f"run {self._id} has no journal: it was deleted, or Redis lost data")
-        self._last_suffix = self._suffix_at_claim = record_suffix(last)
-        found = None if claim.final else self._services.mismatches.find(self._id, self._last_suffix)
-        if found is not None:
-            return found
-        if records:
-            with self._services.journal_memory.loading():
-                await self._mesh.journal.values.for_agent.fill(records, self._large_values)
-        await self._services.loop_budget.work(replay)
-        return None
-
     async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:  # noqa: C901
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
@@ -600,15 +468,15 @@ class RunActivation:
             encoded = [*map(codec.encode_record, written)]
         suspected = self._steps.suspected(records)
         notes = head_effects(execution, then, alone=bool(effects) and not (records or part), suspected=suspected)
-        if self._cache_result and then != "continue":
-            notes.append(Effect("wake_up", "", (self._cache_result,)))
+        if self._loader.cache_result and then != "continue":
+            notes.append(Effect("wake_up", "", (self._loader.cache_result,)))
         self._commit_number += 1
         commit = Commit(
             self._id,
             self._claim.attempt,
             self._commit_number,
             execution.cursor.seen,
-            self._last_suffix,
+            self._loader.last_suffix,
             then,
             value,
             encoded,
@@ -616,7 +484,7 @@ class RunActivation:
             self._workflow.retention,
         )
         if commit.weight > codec.MAX_BYTES:
-            await self._store_large_values(commit, written)
+            await self._loader.store_large_values(commit, written)
         check_size(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
             self.last_commit = commit
@@ -627,13 +495,13 @@ class RunActivation:
         if status == "more":
             # Nothing was written. Send these records and effects again after the missed notifications.
             execution.outbox.put_back(records, effects)
-            await self._deliver(tail)
+            await self._loader.feed(tail)
             return status, True
         consumed = execution.cursor.consumed
         if then in ("continue", "park"):
             if effects:
                 self._watch_timers(effects)
-            await self._feed_committed(commit, records, tail)
+            await self._loader.feed_committed(commit, records, tail)
             if records and not suspected:
                 self._services.suspects.end(self._claim)
         elif then == "failed":
@@ -641,54 +509,10 @@ class RunActivation:
             _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
         return "part" if part else status, part or execution.cursor.consumed != consumed
 
-    async def _feed_committed(self, commit: Commit, records: list[dict[str, Any]], tail: list[str]) -> None:
-        """Feed the ``tail`` that others appended before a commit, and then the commit's own ``records``."""
-        if tail:
-            try:
-                await self._deliver(tail)
-            except UnreadInvalidValue:
-                # The restarted activation must read these records too.
-                self._execution.cursor.seen += len(records)
-                raise
-        if records:
-            self._last_suffix = record_suffix(commit.records[-1])
-            self._journal_bytes += parsed_size(commit.records)
-            await self._services.loop_budget.work(self._execution.committing(records))
-
     def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
         # Never go back before the last event, even if the Redis clock has jumped.
         at = max(self._services.now_iso(), iso(self._execution.loop.now * 1000))
         return self._execution.next_generation(input, at)
-
-    async def _store_large_values(self, commit: Commit, records: list[dict[str, Any]]) -> None:
-        with self._waiting_for_storage(commit.weight):
-            values, pairs = self._mesh.journal.values.for_agent, zip(records, commit.records, strict=True)
-            commit.value, commit.records, commit.effects = await store_large_values(
-                values, self._claim.shard, self._large_values, commit.value, pairs, commit.effects
-            )
-
-    @contextlib.contextmanager
-    def _waiting_for_storage(self, size: int) -> Iterator[None]:
-        size += sum(large.size for large in self._large_values.values())
-        self._storing = True
-        try:
-            with self._services.storage_waits.waiting(self._claim, size):
-                yield
-        finally:
-            self._storing = False
-
-    async def _fetch_large_values(self, records: list[dict[str, Any]]) -> None:
-        """Fill new records. Wait for the storage if a replay would run a local step again."""
-        with self._waiting_for_storage(codec.MAX_BYTES):
-            while True:
-                try:
-                    with self._services.journal_memory.loading():
-                        return await self._mesh.journal.values.for_agent.fill(records, self._large_values)
-                except StorageUnavailable:
-                    uncommitted = self._steps.busy or self._steps.tasks or self._execution.outbox.records
-                    if not uncommitted or self._mesh.store.external is None:
-                        raise
-                await asyncio.sleep(1.0)
 
     def _watch_timers(self, effects: list[Effect]) -> None:
         """Wake this agent for new timers, which its periodic sweep would find up to a second late."""
@@ -697,16 +521,6 @@ class RunActivation:
             now = self._services.clock.now()
             left = min(due - now if span == "" else span for due, span in times)
             self._services.wakeup.within(max(0.0, left / 1000))
-
-    async def _deliver(self, texts: list[str]) -> None:
-        if texts:
-            records = [*map(read_record, texts)] if MARK in "".join(texts) else []
-            if records:
-                await self._reserve_for_values(texts)
-                await self._fetch_large_values(records)
-            self._last_suffix = record_suffix(texts[-1])
-            self._journal_bytes += parsed_size(texts)
-            await self._services.loop_budget.work(self._execution.telling(records or texts))
 
     def _next_state(self) -> tuple[str, Any]:
         """Return how the workflow has ended, or 'continue'. Raises HistoryFull."""
@@ -744,7 +558,7 @@ class RunActivation:
         )
         if others:
             # Warn once per journal. The run keeps returning until another agent takes it or the others have died.
-            fresh = self._services.mismatches.add(self._id, self._suffix_at_claim, reason, unread)
+            fresh = self._services.mismatches.add(self._id, self._loader.suffix_at_claim, reason, unread)
             _log.log(
                 logging.WARNING if fresh else logging.DEBUG,
                 "agent=%s run=%s does not match this agent's code, and is left to %s: %s",
@@ -773,7 +587,7 @@ class RunActivation:
             self._claim.attempt,
             self._commit_number + 1,
             execution.cursor.seen,
-            self._last_suffix,
+            self._loader.last_suffix,
             "stuck",
             reason,
             [],
@@ -786,7 +600,7 @@ class RunActivation:
     def _on_notification(self, answer: Answer) -> None:
         _, _, details = answer.state.partition(" ")
         count, _, size = details.partition(" ")
-        self._announced_bytes += int(size or 0)
+        self._loader.announced_bytes += int(size or 0)
         if count == "pause":
             self._paused = True
             self._steps.take_back_queued()
@@ -806,7 +620,7 @@ class RunActivation:
                     break
                 texts.append(text)
             self._announcements.popleft()
-        await self._deliver(texts)
+        await self._loader.feed(texts)
         return bool(texts)
 
     def _has_missed_record(self) -> bool:
@@ -822,7 +636,7 @@ class RunActivation:
     def close(self) -> None:
         """Free the activation's memory."""
         self._mesh.replies.unwatch(f"run {self._id}", self._on_notification)
-        self._release_memory()
+        self._loader.release_memory()
         self._services.suspects.end(self._claim)
         self._steps.close()
         if self._parked is None:
