@@ -14,7 +14,7 @@ import random
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from streammesh.agent.claiming.claimed_entry import RunClaim, StopReason
 from streammesh.agent.runs.activation_services import ActivationServices
@@ -236,15 +236,15 @@ class RunActivation:
             if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
-    async def _run_until_idle(self) -> None:  # noqa: C901
+    async def _run_until_idle(self) -> None:
         """Replay the journal, then commit the workflow's commands and feed it the answers until the run is idle."""
         # The workflow copies its context variables in the replay, so that must happen inside the middleware.
         await self._load()
-        execution = self._execution
+        execution, outbox = self._execution, self._execution.outbox
         # The journal is as old as the claim: read it once more before waiting.
         peek = may_delay_peek = fully_committed = True
         while True:
-            if fully_committed and not peek and execution.outbox.starts and not await self._step_by_step():
+            if fully_committed and not peek and outbox.starts and not await self._step_by_step():
                 return
             if fully_committed and self._must_release():
                 await self._release()
@@ -252,16 +252,16 @@ class RunActivation:
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
-            deferred = await self._steps.start_new() if execution.outbox.starts or execution.outbox.given_up else []
+            deferred = await self._steps.start_new() if outbox.starts or outbox.given_up else []
             if then != "continue" and self._workflow.limits:
                 await self._stop_steps()
-            has_news = execution.outbox.records or execution.outbox.effects or then != "continue"
-            if may_delay_peek:
-                may_delay_peek = False
-                if self._steps.tasks and not (has_news or deferred):
-                    # The commit of a quick step reads the journal too.
-                    await self._wakeup.wait(PEEK_DELAY_S)
-                    continue
+            has_news = outbox.records or outbox.effects or then != "continue"
+            delays_peek = may_delay_peek and self._steps.tasks and not (has_news or deferred)
+            may_delay_peek = False
+            if delays_peek:
+                # The commit of a quick step reads the journal too.
+                await self._wakeup.wait(PEEK_DELAY_S)
+                continue
             if has_news or peek:
                 status, delivered = await self._commit(then, value)
                 fully_committed = status == "ok"
@@ -272,27 +272,35 @@ class RunActivation:
                     await self._steps.start_deferred(deferred, committed=fully_committed)
                 if delivered:
                     continue
-            if self._announcements and await self._deliver_announced():
-                continue
-            if execution.commands.holds and not self._steps.tasks:
-                await self._mark_stuck(self._failed_compensation())
+            if (action := await self._wait_or_park()) == "stop":
                 return
-            if not await self._wait():
-                if dead_wait := await self._find_dead_wait():
-                    status, delivered = await self._commit("continue", "")
-                    if status == "fenced":
-                        return
-                    if delivered:
-                        # The answer may have just arrived.
-                        continue
-                    raise self._dead_wait_error(dead_wait)
-                if await self._park():
-                    return
-            if self._announcements:
-                await self._deliver_announced()
-            peek = self._has_missed_record()
-            if peek:
-                await self._loader.reserve_for_announced()
+            peek = action == "peek"
+
+    async def _wait_or_park(self) -> Literal["continue", "peek", "stop"]:
+        """Wait for the next event, or park the run if none comes. Return 'peek' if the journal has to be read."""
+        if self._announcements and await self._deliver_announced():
+            return "continue"
+        if self._execution.commands.holds and not self._steps.tasks:
+            await self._mark_stuck(self._failed_compensation())
+            return "stop"
+        if not await self._wait():
+            if dead_wait := await self._find_dead_wait():
+                status, delivered = await self._commit("continue", "")
+                if status == "fenced":
+                    return "stop"
+                if delivered:
+                    # The answer may have just arrived.
+                    return "continue"
+                raise self._dead_wait_error(dead_wait)
+            if await self._park():
+                return "stop"
+        if self._announcements:
+            await self._deliver_announced()
+        if self._announcements and self._announcements[0][0] > self._execution.cursor.seen:
+            # A notification is missing, or came without its record.
+            await self._loader.reserve_for_announced()
+            return "peek"
+        return "continue"
 
     async def _stop_steps(self) -> None:
         """Cancel the steps of a run with limits and wait for them, because the run's end starts the next run."""
@@ -451,7 +459,9 @@ class RunActivation:
         self._services.slots.stop(self._claim, StopReason.RELEASE)
         await asyncio.sleep(0)
 
-    async def _commit(self, then: str, value: Any, more_notes: Sequence[Effect] = ()) -> tuple[str, bool]:  # noqa: C901
+    async def _commit(  # noqa: C901 (a hot path, whose halves would have to share six values)
+        self, then: str, value: Any, more_notes: Sequence[Effect] = ()
+    ) -> tuple[str, bool]:
         """Commit the outbox. Return the status ('part' if work remains) and whether a notification was delivered."""
         execution = self._execution
         if execution.commands.tracker:
@@ -622,10 +632,6 @@ class RunActivation:
             self._announcements.popleft()
         await self._loader.feed(texts)
         return bool(texts)
-
-    def _has_missed_record(self) -> bool:
-        """Return whether a notification announced a record that has to be read from the journal."""
-        return bool(self._announcements) and self._announcements[0][0] > self._execution.cursor.seen
 
     def _wait(self) -> Awaitable[bool]:
         """Wait for an event. Return False if the linger time passes while no step is running."""
