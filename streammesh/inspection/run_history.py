@@ -16,7 +16,7 @@ from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.large_value_sizes import sized_field, sized_run
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import OLD_WAY, RETRY_MARKS, is_told, read_record
+from streammesh.runs.engine.journal_records import FENCES, OLD_WAY, is_told, read_record
 from streammesh.runs.model_steps import Reply, is_adapter_step, output_of, reply_of, result_of
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
@@ -200,7 +200,7 @@ def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecor
             ends = [earlier for earlier in records[:index] if earlier.get("was") == "end"]
             error = ends[-1].get("error", "") if ends else ""
             steps.append(step("retry", f"by {record['by']}", "", "received", error=error, began=at))
-        elif what == "patched" and record["path"] not in RETRY_MARKS:
+        elif what == "patched" and record["path"] not in FENCES:
             state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
             steps.append(step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
         elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):

@@ -56,6 +56,8 @@ MAX_RECORDS_FOR_SIGNALS = 100_000
 _LARGE_RECORD_SUFFIX = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
 #: The number of records, and the bytes of large records, that one round trip reads.
 PAGE_RECORDS, PAGE_BYTES = 500, 4 * 1024 * 1024
+#: The steps of a retry that one script checks or applies.
+RETRY_STEPS_PER_CALL = 400
 #: The memory that a parsed record uses in addition to its text.
 RECORD_OVERHEAD_BYTES = 1000
 #: An effect is small but takes many commands. This weight keeps a batch of commits to about 500 effects.
@@ -266,7 +268,7 @@ class Journal:
         return bool(await self._store.command("EXISTS", self._keys.releases(self._keys.shard_of(id))))
 
     async def finish_releases(self, shard: int) -> None:
-        """Cancel the tasks and children that were too many for the scripts that ended their runs."""
+        """Do the work that was too much for the scripts that ended or retried runs."""
         while await self._store.run("run_release", [self._keys.prefix(shard)], []):
             pass
 
@@ -383,12 +385,21 @@ class Journal:
                 inherited.append(await self.values.moved(texts[place], shard))
         return WithReference.of(upload, first) if upload else first, inherited
 
-    async def reopen(self, id: str, by: str, token: str, runs: Sequence[Mapping[str, Any]]) -> str:
-        """Apply a retry that `runs.retry.reopen` has planned, or check it if ``token`` is ''. See `run_retry.lua`."""
-        prefix = self._keys.prefix(self._keys.shard_of(id))
-        script, args = ("run_retry", [by, token]) if token else ("run_retry_check", [])
-        reply: str = await self._store.run(script, [prefix], [*args, json.dumps(runs)])
-        return reply
+    async def reopen(self, id: str, token: str, steps: Sequence[Mapping[str, Any]]) -> str:
+        """Apply the steps of a retry, or only check them if ``token`` is ''. See `run_retry.lua`."""
+        prefix = [self._keys.prefix(self._keys.shard_of(id))]
+        for start in range(RETRY_STEPS_PER_CALL if token else 0, len(steps), RETRY_STEPS_PER_CALL):
+            piece = json.dumps(steps[start : start + RETRY_STEPS_PER_CALL])
+            if (reply := await self._store.run("run_retry_check", prefix, [piece])) != "ok":
+                return str(reply)
+        if not token:
+            return "ok"
+        later = [f"retry {id} {token} {json.dumps(step)}" for step in steps[RETRY_STEPS_PER_CALL:]]
+        first = json.dumps(steps[:RETRY_STEPS_PER_CALL])
+        reply = await self._store.run("run_retry", prefix, [token, first, json.dumps(later)])
+        if reply == "ok" and later:
+            await self.finish_releases(self._keys.shard_of(id))
+        return str(reply)
 
     async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:
         """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`."""

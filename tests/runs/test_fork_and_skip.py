@@ -351,3 +351,26 @@ async def test_explain_reports_why_an_awaited_child_has_not_started(mesh: Mesh, 
     child = (await run.head()).open["nowhere.0"].split()[1]
     await run.terminate()
     await mesh.run(child).terminate()
+
+
+async def test_a_fork_cancels_a_task_that_it_has_sent_again(mesh: Mesh, serve: Serve) -> None:
+    agent = Agent("flows")
+
+    @agent.workflow("parent")
+    async def parent(run: Run) -> None:
+        call = asyncio.ensure_future(run.call("unserved"))
+        await run.sleep(0.01)
+        await run.step(str)
+        call.cancel()
+        await run.signal("never")
+
+    async def is_past_the_step(run: Any) -> bool:
+        return "waits" in (await run.head()).fields
+
+    await serve(agent)
+    run = await mesh.start("parent")
+    await eventually(lambda: is_past_the_step(run))
+    fork = await run.fork(from_step="str.0")
+    await eventually(lambda: is_past_the_step(fork))
+    assert (await fork.head()).open == {}
+    await asyncio.gather(run.terminate(), fork.terminate())

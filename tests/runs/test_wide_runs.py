@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
-from streammesh.errors import RunFailed
+from streammesh import Agent, Mesh, Run, RunHandle
+from streammesh.errors import RunConflict, RunFailed
 from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually
@@ -36,6 +36,8 @@ def wide_agent(lease: float = 30) -> Agent:
             await run.signal("never")
         if kind == "task":
             work = [run.call("unserved", n=n) for n in range(WIDTH)]
+        elif kind == "ask":
+            work = [run.ask(f"Approve {n}?") for n in range(WIDTH)]
         else:
             work = [run.child("kid", id=str(n), close="terminate", wait=kind == "child") for n in range(WIDTH)]
         waiting = asyncio.gather(*work)
@@ -100,6 +102,36 @@ def test_pieces_are_bounded_and_keep_the_order_in_which_the_workflow_issued_them
             taken[0].extend(records)
             taken[1].extend(effects)
         assert taken == issued
+
+
+def test_each_piece_of_a_retry_notes_exactly_the_commands_that_it_sends() -> None:
+    dice = random.Random(SEED)
+    for _ in range(30):
+        outbox, again, after = Outbox(), [], 0
+        for number in range(dice.randrange(200, 1200)):
+            kind, path = dice.choice(("recorded", "new", "new", "mark", "drop")), f"p.{number}"
+            after += dice.random() < 0.01
+            if kind in ("new", "mark"):
+                outbox.records.append({"what": "call" if kind == "new" else "patched", "path": path, "after": after})
+            if kind == "drop":
+                outbox.effects.append(Effect("drop", path, (), after))
+            elif kind != "mark":
+                again.append(Effect("vote", path))
+        paths, noted, last = [effect.path for effect in again], [], []
+        outbox.put_back([{"what": "resent", "paths": paths}], again)
+        while outbox.records or outbox.effects:
+            new = {record["path"] for record in outbox.records if record["what"] == "call"}
+            records, _, effects = outbox.take_commit(10**9)
+            sent = {effect.path for effect in effects if effect.verb == "vote"}
+            notes = [record for record in records if record["what"] == "resent"]
+            assert len(effects) <= 256
+            assert {path for note in notes for path in note["paths"]} == sent
+            assert {record["path"] for record in records if record["what"] == "call"} == sent & new
+            dropped = [effect.after for effect in outbox.effects if effect.verb == "drop"]
+            assert max((record.get("after", 0) for record in records), default=0) <= min(dropped, default=after)
+            noted += sent
+            last += ["more" not in note for note in notes]
+        assert (sorted(noted), last) == (sorted(paths), [False] * (len(last) - 1) + [True])
 
 
 @pytest.mark.sharded
@@ -289,16 +321,124 @@ async def test_the_failed_children_of_a_succeeded_parent_get_their_own_retention
     await eventually(longest)
 
 
+async def test_a_termination_withdraws_questions_in_pieces(mesh: Mesh, serve: Serve) -> None:
+    async with at_work(mesh, wide_agent()):
+        await reaches(await mesh.start("parent", id="p", kind="ask"), "parked")
+    await mesh.store.run("run_act", [mesh.keys.prefix(0)], ["p", "terminate", "test", 60_000])
+    assert await mesh.store.command("ZCARD", mesh.keys.asks(0)) == WIDTH - 400
+    await mesh.journal.finish_releases(0)
+    assert await mesh.store.command("ZCARD", mesh.keys.asks(0)) == 0
+
+
+def failing_agent(lease: float = 30, *, fixed: bool = False) -> Agent:
+    """The parent starts work that no agent serves, and then a step that fails until it is `fixed`."""
+    agent = Agent("wide", lease=lease)
+
+    def check() -> None:
+        if not fixed:
+            raise ValueError("not yet")
+
+    @agent.workflow("parent")
+    async def parent(run: Run, kind: str) -> int:
+        async def one(n: int) -> int:
+            if kind == "child":
+                return await run.child("kid", id=str(n), n=n, close="terminate")
+            return await run.call("add", n=n)
+
+        work = [asyncio.ensure_future(one(n)) for n in range(WIDTH)]
+        await run.signal("go")
+        await run.step(check)
+        run.emit("fixed")
+        work.pop().cancel()
+        return sum(await asyncio.gather(*work))
+
+    return agent
+
+
+def adder(ran: list[int]) -> Agent:
+    agent = Agent("adder", lease=30)
+
+    @agent.capability("add")
+    async def add(n: int) -> int:
+        ran.append(n)
+        return n
+
+    @agent.workflow("kid")
+    async def kid(run: Run, n: int) -> int:
+        await run.step(lambda: ran.append(n))
+        return n
+
+    return agent
+
+
+async def failed_parent(mesh: Mesh, kind: str) -> RunHandle[Any]:
+    async with at_work(mesh, failing_agent()):
+        await reaches(run := await mesh.start("parent", id="p", kind=kind), "parked")
+        await run.signal("go")
+        await reaches(run, "failed")
+    await mesh.journal.try_to_finish_releases("p")
+    return run
+
+
+async def interrupted_retry(run: RunHandle[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    async def died(self: Journal, shard: int) -> None: ...
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Journal, "finish_releases", died)
+        await run.retry()
+    assert (await run.head()).state == "failed"
+
+
+@pytest.mark.sharded
+@pytest.mark.parametrize("kind", ["task", "child"])
+async def test_an_agent_finishes_the_retry_of_a_client_that_died(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    run, ran = await failed_parent(mesh, kind), list[int]()
+    await interrupted_retry(run, monkeypatch)
+    await serve(failing_agent(fixed=True))
+    await reaches(run, "parked")
+    await serve(adder(ran))
+    assert await run.result(120) == sum(range(WIDTH - 1))
+    assert sorted(ran) == [*range(WIDTH - 1)]
+
+
+async def test_a_run_is_stuck_if_a_child_disappears_between_two_pieces_of_its_retry(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, last = await failed_parent(mesh, "child"), f"p:{WIDTH - 1}"
+    await interrupted_retry(run, monkeypatch)
+    await mesh.store.command("DEL", mesh.keys.run(last))
+    await run.retry()
+    head = await run.head()
+    assert (head.state, f"run {last} expired or changed" in head.fields["error"]) == ("stuck", True)
+    await run.terminate()
+    assert await mesh.runs(state="paused") == []
+
+
+async def test_a_wide_retry_is_rejected_without_a_change_if_its_last_step_is_unknown(mesh: Mesh) -> None:
+    run = await failed_parent(mesh, "task")
+    history = await run.history()
+    path = [record["path"] for record in history if record["what"] == "call"][-1]
+    task = (await mesh.store.command("HGET", f"{mesh.keys.prefix(0)}large:p", f"late {path}")).split()[1]
+    await mesh.store.command("HDEL", f"{mesh.keys.prefix(0)}large:p", f"late {path}")
+    await mesh.store.command("DEL", mesh.keys.task(task))
+    with pytest.raises(RunConflict, match="has expired"):
+        await run.retry()
+    assert await run.history() == history
+
+
 KILLED_AFTER_ONE_PIECE = """
 import os, signal, sys
 from streammesh.runs.run_store import Journal
-from tests.runs.test_wide_runs import wide_agent
+from tests.runs.test_wide_runs import failing_agent, wide_agent
 commit = Journal.commit
 async def once(*arguments):
     await commit(*arguments)
     os.kill(os.getpid(), signal.SIGKILL)
 Journal.commit = once
-wide_agent(lease=1).run(sys.argv[1], namespace=sys.argv[2])
+agent = failing_agent(lease=1, fixed=True) if sys.argv[3:] else wide_agent(lease=1)
+agent.run(sys.argv[1], namespace=sys.argv[2])
 """
 
 
@@ -312,3 +452,25 @@ async def test_a_fan_out_is_completed_after_its_agent_is_killed_between_two_piec
     await reaches(run, "parked")
     assert await states(mesh, list((await run.head()).open.values())) == {"queued": WIDTH}
     assert await mesh.store.command("XLEN", mesh.keys.tasks("unserved")) == WIDTH
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("how", ["retry", "fork"])
+async def test_open_steps_are_sent_again_once_if_the_agent_is_killed_between_two_pieces(
+    mesh: Mesh, serve: Serve, how: str
+) -> None:
+    run = await failed_parent(mesh, "task")
+    if how == "retry":
+        await run.retry()
+    else:
+        run = await run.fork(from_step="check.0")
+    command = [sys.executable, "-c", KILLED_AFTER_ONE_PIECE, mesh.url, mesh.namespace, "fixed"]
+    assert await asyncio.to_thread(subprocess.call, command, timeout=120) == -signal.SIGKILL
+    assert 0 < len((await run.head()).open) < WIDTH - 1
+    await serve(failing_agent(fixed=True))
+    await reaches(run, "parked")
+    assert len((await run.head()).open) == WIDTH - 1
+    assert [record for record in await run.history() if record["what"] == "failed"] == []
+    await serve(adder(ran := []))
+    assert (await run.result(120), sorted(ran)) == (sum(range(WIDTH - 1)), [*range(WIDTH - 1)])
+    assert [chunk.value async for chunk in run.stream()] == ["fixed"]

@@ -1,10 +1,11 @@
 -- The budget for ending runs in one script. The remaining work waits in a list, which `run_release` empties in pieces.
--- The caller that ended the run does that immediately. If the caller dies, any agent's sweep does it.
+-- The caller that ended the run does that immediately. If the caller dies, any agent's sweep does it. The steps of a
+-- wide retry wait in the same list.
 --
 -- An entry is `<kind> <run> <arguments>`. The run's `releasing` field keeps a later generation, life or retry of the
 -- run from reusing the IDs of its tasks and children until the list is empty.
 
--- How many more tasks and children this script may cancel or update, and whether it has deferred any.
+-- How many more commands and children this script may release or update, and whether it has deferred any.
 local RELEASES = {left = 400, deferred = false}
 
 local function releases_key() return TAG .. 'started:~releases' end

@@ -18,17 +18,16 @@ local function late_result(run, id, path, kind)
   return nil, 'missing ' .. run .. ' ' .. path
 end
 
--- Returns what prevents the retry of `runs`, or nil. Sets the `result` of their work. See run_retry.lua.
-local function retry_problem(runs)
-  for _, run in ipairs(runs) do
-    if redis.call('HGET', TAG .. 'run:' .. run.id, 'state') ~= run.state
-      or redis.call('LLEN', TAG .. 'journal:' .. run.id) ~= run.length then
-      return 'changed'
-    end
-    for _, work in ipairs(run.work) do
-      local result, problem = late_result(run.id, work[1], work[2], work[3])
+-- Returns what prevents the `steps` (see lib/retry_steps.lua), or nil. Sets the `result` of each `work` step.
+local function retry_problem(steps)
+  for _, step in ipairs(steps) do
+    if step.type == 'work' then
+      local result, problem = late_result(step.id, step.target, step.path, step.kind)
       if problem then return problem end
-      work.result = result
+      step.result = result
+    elseif step.type == 'rewrite' and (redis.call('HGET', TAG .. 'run:' .. step.id, 'state') ~= step.state
+      or redis.call('LLEN', TAG .. 'journal:' .. step.id) ~= step.length) then
+      return 'changed'
     end
   end
 end

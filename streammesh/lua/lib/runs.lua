@@ -227,7 +227,7 @@ local function release_command(id, path, target, now)
   end
 end
 
--- Releases every open command in the run's `head`. Tasks and children beyond the script's budget are deferred.
+-- Releases every open command in the run's `head`. The work beyond the script's budget is deferred.
 local function release_all(id, head, now)
   local key, closed, timers, late, later = TAG .. 'run:' .. id, {}, {}, {}, {}
   for name, target in pairs(head) do
@@ -235,10 +235,10 @@ local function release_all(id, head, now)
     local kind, rest = string.match(path and target or '', '^(%a+) ?(.*)$')
     if kind == 'timer' then
       closed[#closed + 1], timers[#timers + 1] = name, 'run ' .. id .. ' ' .. path
-    elseif (kind == 'task' or kind == 'child') and not may_release_now() then
-      closed[#closed + 1], later[#later + 1] = name, kind .. ' ' .. id .. ' ' .. rest
-      -- The task may succeed before it is cancelled.
-      if kind == 'task' then late[#late + 1], late[#late + 2] = 'late ' .. path, target end
+    elseif kind and kind ~= 'operator' and not may_release_now() then
+      closed[#closed + 1], later[#later + 1] = name, kind .. ' ' .. id .. ' ' .. (kind == 'ask' and path or rest)
+      -- The work may succeed before it is cancelled.
+      if kind == 'task' or kind == 'auction' then late[#late + 1], late[#late + 2] = 'late ' .. path, target end
     elseif path then
       redis.call('HDEL', key, name)
       release_command(id, path, target, now)

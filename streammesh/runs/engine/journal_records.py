@@ -40,6 +40,10 @@ ANSWERS = frozenset(("done", "failed", "fired", "signal", "cancel"))
 OLD_WAY = "unpatched/"
 #: The paths of the marks that keep agents of earlier releases from executing a retried run. 0.3 wrote the first.
 RETRY_MARKS = ("retry/", "retry/2")
+#: The path of the mark that stops agents of 0.4, which take any ``resent`` or ``reissued`` record for the last one.
+PIECES_MARK = "resend/"
+#: The marks that no workflow code issues.
+FENCES = (*RETRY_MARKS, PIECES_MARK)
 _SILENT = frozenset(("start", "reissued", "retry", "resent", "superseded"))
 
 

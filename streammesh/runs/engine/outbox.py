@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
+from streammesh.runs.engine.journal_records import PIECES_MARK
 from streammesh.runs.engine.plain_steps import PlainStep
 from streammesh.runs.engine.step_state.tracking import StateTracker
 from streammesh.serialization import codec
@@ -102,7 +103,7 @@ class StepStart:
 class Outbox:
     """Collects new work until the caller takes it."""
 
-    __slots__ = ("effects", "given_up", "records", "starts")
+    __slots__ = ("_is_fenced", "effects", "given_up", "records", "starts")
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
@@ -110,6 +111,7 @@ class Outbox:
         self.starts: list[StepStart] = []
         #: The paths of commands that nothing awaits any more. The caller stops the local steps among them.
         self.given_up: set[str] = set()
+        self._is_fenced = False
 
     def add_effect(self, effect: Effect) -> None:
         """Append an effect. A status replaces the previous one, and consecutive chunks share one stream entry."""
@@ -168,15 +170,42 @@ class Outbox:
         """
         if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
             return self._take(max_bytes)
+        resent = self.records.pop(0) if self.records and "paths" in self.records[0] else None
+        issued = {record["path"]: record["after"] for record in self.records} if resent else {}
+
+        def turn(effect: Effect) -> int:
+            """When the effect was issued, or -1 if it sends a command of the journal again."""
+            return issued.get(effect.path, -1) if effect.after is None else effect.after
+
+        if resent:
+            self.effects.sort(key=turn)
         self._regroup(ended)
         record_count, effect_count = self._piece()
-        records, effects = self.records[record_count:], self.effects[effect_count:]
+        effects = self.effects[effect_count:]
+        if resent and effects and turn(effects[0]) < 0:
+            record_count = 0
+        records = self.records[record_count:]
         del self.records[record_count:], self.effects[effect_count:]
+        unsent = self._note_resent(resent) if resent else []
         try:
             return self._take(max_bytes)
         finally:
-            self.records += records
+            self.records = [*unsent, *self.records, *records]
             self.effects += effects
+
+    def _note_resent(self, resent: dict[str, Any]) -> list[dict[str, Any]]:
+        """Record which commands this piece sends again for a retry or fork. Return the record for the rest, if any."""
+        sent = {effect.path for effect in self.effects}
+        rest = [path for path in resent["paths"] if path not in sent]
+        if not rest:
+            self.records.insert(0, resent)
+            return []
+        self.records.insert(0, {**resent, "paths": [path for path in resent["paths"] if path in sent], "more": True})
+        if not self._is_fenced:
+            self._is_fenced = True
+            name = "a wide retry or fork, which needs a newer agent"
+            self.records.insert(0, {"what": "patched", "path": PIECES_MARK, "name": name, "after": 0})
+        return [{**resent, "paths": rest}]
 
     def _regroup(self, ended: bool) -> None:
         """Make the effects adjacent that must share a commit.
@@ -213,9 +242,6 @@ class Outbox:
         A replay assumes that whatever preceded a recorded command was committed, so the order must be kept.
         """
         records, effects, cost = self.records, self.effects, 0
-        if records and "paths" in records[0]:
-            # This record says that a retry or a fork has sent all its open commands again.
-            return len(records), len(effects)
         for count, effect in enumerate(effects):
             if cost >= MAX_COMMIT_COST and effect.path != effects[count - 1].path:
                 break

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Self
 
 from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import ANSWERS, COMMANDS, OLD_WAY, RETRY_MARKS, is_told, named
+from streammesh.runs.engine.journal_records import ANSWERS, COMMANDS, FENCES, OLD_WAY, RETRY_MARKS, is_told, named
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 from streammesh.runs.engine.step_identity import StepNumbers
@@ -86,7 +86,8 @@ class ReplayCursor:
             if record["what"] in COMMANDS:
                 self.known[record["path"]] = record
                 self.last_command_after = max(self.last_command_after, record["after"])
-        if [self.known.pop(mark) for mark in RETRY_MARKS if mark in self.known]:
+        fences = [path for path in FENCES if self.known.pop(path, None)]
+        if any(path in RETRY_MARKS for path in fences):
             self.retry = RetryHistory(self.id, records)
             self.step_numbers.read_retries(records, self.retry.calls)
         self.step_numbers.read(self.known.values())
@@ -112,7 +113,7 @@ class ReplayCursor:
         Raises NonDeterminism if only a replay from the start can interpret them.
         """
         commands = {record["path"]: record for record in records if record["what"] in COMMANDS}
-        if any(record["after"] <= self.consumed or path in RETRY_MARKS for path, record in commands.items()):
+        if any(record["after"] <= self.consumed or path in FENCES for path, record in commands.items()):
             raise NonDeterminism(
                 "the cached workflow state is stale, because the run was retried or gained an earlier step while it "
                 "was parked; the run must be replayed from the start"

@@ -38,7 +38,9 @@ class RetryHistory:
         last_index, last = retries[-1] if retries else (0, {})
         self.calls = calls = read_calls(records)
         self.count = len(retries)
-        self._resent = any(record["what"] == "resent" for record in records[last_index:])
+        pieces = [record for record in records[last_index:] if record["what"] == "resent"]
+        self._resent = any("more" not in piece for piece in pieces)
+        self._sent_again = {path for piece in pieces for path in piece["paths"]}
         #: The failed steps that release 0.3 left in place, until they are resent.
         self.rerun: set[str] = set() if self._resent or "kept" in last else set(last.get("steps", ()))
         self._children: dict[str, bool] = next(
@@ -123,7 +125,7 @@ class RetryHistory:
 
     def may_send(self, path: str) -> bool:
         """Return whether the recorded command at ``path`` may have to be sent again."""
-        return not self._resent and path not in self._answered
+        return not (self._resent or path in self._answered or path in self._sent_again)
 
     # -- new commands
 

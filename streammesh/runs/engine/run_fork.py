@@ -7,7 +7,7 @@ A fork's journal begins with a record that names the original run, followed by t
 
 ``records`` counts the inherited records, including the first. ``seed`` seeded their random numbers and UUIDs. Each
 ``clock`` entry is a number of notifications and the time of the fork, to which the clock jumps there. Commands that
-were open at the fork point are sent again under the new run's IDs, which a ``reissued`` record notes.
+were open at the fork point are sent again under the new run's IDs, which ``reissued`` records note.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARKS, is_told
+from streammesh.runs.engine.journal_records import COMMANDS, FENCES, is_told
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, encode_with_reference
@@ -40,7 +40,7 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
     """
     order: dict[str, tuple[int, int]] = {}
     for index, record in enumerate(records):
-        if record["what"] in COMMANDS and record["path"] not in RETRY_MARKS:
+        if record["what"] in COMMANDS and record["path"] not in FENCES:
             order.setdefault(record["path"], (record["after"], index))
     if path not in order:
         listed = ", ".join(list(order)[:_MAX_LISTED_PATHS]) or "none"
@@ -124,7 +124,7 @@ class ForkHistory:
         }
         self._answered = {record["of"] for record in past if "of" in record}
         self._clock = [(after, datetime.fromisoformat(at).timestamp()) for after, at in first["clock"]]
-        self._reissued = any(record["what"] == "reissued" for record in records)
+        self._reissued = any(record["what"] == "reissued" and "more" not in record for record in records)
         self._sent_again = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
         self._open: dict[str, Effect] = {}
 
@@ -170,11 +170,14 @@ class ForkHistory:
 
     def closed(self, path: str) -> bool:
         """Note that a command has ended. Return True if it belongs to the original run, which must not be affected."""
-        return self._open.pop(path, None) is not None and not self._reissued
+        return self._open.pop(path, None) is not None and not (self._reissued or path in self._sent_again)
 
     def again(self) -> list[Effect] | None:
         """Return the commands to reissue, or None if the journal shows that they were reissued."""
-        return None if self._reissued else list(self._open.values())
+        if self._reissued:
+            return None
+        self._reissued = True
+        return [effect for path, effect in self._open.items() if path not in self._sent_again]
 
     def child(self, path: str, recorded: str, id: str) -> str:
         """Return the ID of the child at ``path``: the original run's child if it had ended or was abandoned."""

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 
 from streammesh.runs.engine.earlier_calls import Record, is_task, parents_of, scope_of
-from streammesh.runs.engine.journal_records import COMMANDS, RETRY_MARKS, is_told
+from streammesh.runs.engine.journal_records import COMMANDS, FENCES, is_told
 
 
 class JournalIndex:
@@ -27,7 +27,7 @@ class JournalIndex:
         self.commands = {
             index: record
             for index, record in enumerate(records)
-            if record["what"] in COMMANDS and record["path"] not in RETRY_MARKS
+            if record["what"] in COMMANDS and record["path"] not in FENCES
         }
         self.work = {record["path"]: record for record in self.commands.values() if record["what"] != "patched"}
         self.outcomes = {path: index for index in told if (path := self.path(index)) in self.work}

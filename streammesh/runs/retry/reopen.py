@@ -48,11 +48,13 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             )
         try:
             run = await _reopening(journal, head, await journal.history(id))
-            verdict, _, about = (await journal.reopen(id, by, token, run.items())).partition(" ")
+            verdict, _, about = (await journal.reopen(id, token, run.steps(by))).partition(" ")
             if verdict == "ok":
                 return "ok" if run.repeats_a_step else "ok nothing"
         except _Stopping as error:
             verdict, about = "stopping", str(error)
+            if token:
+                await journal.try_to_finish_releases(id)
         if verdict == "missing":
             owner, path = about.split(" ")
             raise rejection(
@@ -80,24 +82,25 @@ class _Reopening:
     #: By ID: the children that the workflow must find again. None stands for one that was retried by itself.
     children: dict[str, _Reopening | None] = field(default_factory=dict)
 
-    def items(self) -> list[dict[str, Any]]:
-        """Return the script's items for this run and its descendants, the run itself first."""
-        plan = self.plan
+    def steps(self, by: str, *, is_root: bool = True) -> list[dict[str, Any]]:
+        """Return the steps for this run and its descendants, as `lib/retry_steps.lua` describes them."""
+        plan, id = self.plan, self.head.id
         children = {id: child is None or child.has_results for id, child in self.children.items()}
-        members = {"steps": [*plan.steps], "kept": plan.kept, "children": children}
+        members = {"by": by, "steps": [*plan.steps], "kept": plan.kept, "children": children}
         if plan.interrupted:
             members["interrupted"] = plan.interrupted
-        item = {
-            "id": self.head.id,
+        rewrite = {
+            "type": "rewrite",
+            "id": id,
             "state": self.head.state,
             "length": self.length,
             "superseded": sorted(plan.superseded),
-            "read": plan.index,
-            "number": plan.number,
             "members": codec.encode_record(members)[1:-1].decode(),
-            "work": self.work,
         }
-        return [item, *(item for child in self.children.values() if child for item in child.items())]
+        work = [{"type": "work", "id": id, "target": to, "path": path, "kind": kind} for to, path, kind in self.work]
+        restart = {"type": "restart", "id": id, "by": by, "read": plan.index, "number": plan.number}
+        below = [step for child in self.children.values() if child for step in child.steps(by, is_root=False)]
+        return [rewrite, *work, *below, restart] if is_root else [rewrite, *work, restart, *below]
 
 
 async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record]) -> _Reopening:
