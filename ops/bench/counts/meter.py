@@ -62,7 +62,8 @@ class Meter:
         # Compiling modules under valgrind would take minutes.
         for words in (["compileall", "-q", str(tree / "streammesh")], ["ops.bench.counts.app"]):
             subprocess.run([sys.executable, "-P", "-m", *words], env=self._env, check=True)
-        command = [*callgrind.wrapper, server, "--hz", "1", "--dynamic-hz", "no"]
+        # Under valgrind, the machine's load would decide which commands the slow log copies.
+        command = [*callgrind.wrapper, server, "--hz", "1", "--dynamic-hz", "no", "--slowlog-log-slower-than", "-1"]
         self._server = stack.enter_context(Server(command, patience=TIMEOUT))
         self._counts = ServerCounts(self._server.client)
         self._stack = stack
