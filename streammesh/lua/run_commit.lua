@@ -92,15 +92,14 @@ local function exact_reply(value, at)
   return redis.call('GET', ARGV[at + 2])
 end
 
--- The commands that a workflow may commit, by required key type.
-local WRITES = {
-  string = ' SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY ',
-  hash = ' HSET HSETNX HDEL HINCRBY HINCRBYFLOAT ', list = ' LPUSH RPUSH LREM LTRIM ', set = ' SADD SREM ',
-  zset = ' ZADD ZINCRBY ZREM ', stream = ' XADD ', any = ' DEL EXPIRE PEXPIRE PERSIST ',
-}
-
 -- Applies a workflow's Redis writes and returns their journal record. Checks all key types before the first write.
 local function apply_writes(path, args_at)
+  -- The commands that a workflow may commit, by required key type.
+  local WRITES = {
+    string = ' SET SETNX SETEX PSETEX APPEND INCR INCRBY INCRBYFLOAT DECR DECRBY ',
+    hash = ' HSET HSETNX HDEL HINCRBY HINCRBYFLOAT ', list = ' LPUSH RPUSH LREM LTRIM ', set = ' SADD SREM ',
+    zset = ' ZADD ZINCRBY ZREM ', stream = ' XADD ', any = ' DEL EXPIRE PEXPIRE PERSIST ',
+  }
   local place, failure, replies = args_at + 3, nil, {}
   local after, digests, count = ARGV[args_at], ARGV[args_at + 1], tonumber(ARGV[args_at + 2])
   for n = 1, count do

@@ -153,13 +153,11 @@ local function bids_of(id)
   return list, refused, dead
 end
 
-local TERMS = {eta = -1, cost = -1, quality = 1, free = 1}
-
 -- Computes the default score, a weighted sum of terms. Each term is scaled from 0 (worst or omitted) to 1 (best) across
 -- the bids, and is 0 if all bids are equal. The failure rate times the `history` weight is subtracted.
 local function score(auction, list, now)
   for _, bid in ipairs(list) do bid.score = 0 end
-  for term, sign in pairs(TERMS) do
+  for term, sign in pairs({eta = -1, cost = -1, quality = 1, free = 1}) do
     local weight = number_in(auction.weights, term)
     local low, high
     for _, bid in ipairs(list) do

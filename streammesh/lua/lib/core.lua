@@ -42,18 +42,19 @@ local iso_ms, iso_text
 -- date algorithms".
 local function iso(ms)
   if ms == iso_ms then return iso_text end
-  local s = math.floor(ms / 1000)
-  local z = math.floor(s / 86400) + 719468
-  local era = math.floor(z / 146097)
+  local floor = math.floor
+  local s = floor(ms / 1000)
+  local z = floor(s / 86400) + 719468
+  local era = floor(z / 146097)
   local doe = z - era * 146097
-  local yoe = math.floor((doe - math.floor(doe / 1460) + math.floor(doe / 36524) - math.floor(doe / 146096)) / 365)
-  local doy = doe - (365 * yoe + math.floor(yoe / 4) - math.floor(yoe / 100))
-  local mp = math.floor((5 * doy + 2) / 153)
+  local yoe = floor((doe - floor(doe / 1460) + floor(doe / 36524) - floor(doe / 146096)) / 365)
+  local doy = doe - (365 * yoe + floor(yoe / 4) - floor(yoe / 100))
+  local mp = floor((5 * doy + 2) / 153)
   local month = mp < 10 and mp + 3 or mp - 9
   local year = yoe + era * 400 + (month <= 2 and 1 or 0)
   local r = s % 86400
-  iso_text = string.format('%04d-%02d-%02dT%02d:%02d:%02d.%03dZ', year, month, doy - math.floor((153 * mp + 2) / 5) + 1,
-    math.floor(r / 3600), math.floor(r % 3600 / 60), r % 60, ms % 1000)
+  iso_text = string.format('%04d-%02d-%02dT%02d:%02d:%02d.%03dZ', year, month, doy - floor((153 * mp + 2) / 5) + 1,
+    floor(r / 3600), floor(r % 3600 / 60), r % 60, ms % 1000)
   iso_ms = ms
   return iso_text
 end

@@ -61,14 +61,12 @@ end
 -- The largest payload that a record holds, and room for about a thousand IDs of merged calls.
 local MAX_PAYLOAD_BYTES, MAX_JOINED_IDS_BYTES = 1048576, 24000
 
--- Record fields that describe the call, apart from its headers.
-local CALL_FIELDS = {priority = true, to = true, chosen = true, key = true, cost = true, correlation = true,
-  causation = true, hops = true, via = true, traceparent = true, by = true, inherited_deadline = true}
-
-local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
-
 -- Replaces the headers and options of the record `task`, stored at `key`, with those in the flat list `extra`.
 local function replace_call(key, task, extra)
+  -- Record fields that describe the call, apart from its headers.
+  local CALL_FIELDS = {priority = true, to = true, chosen = true, key = true, cost = true, correlation = true,
+    causation = true, hops = true, via = true, traceparent = true, by = true, inherited_deadline = true}
+  local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
   for name in pairs(task) do
     if belongs_to_call(name) then redis.call('HDEL', key, name) end
   end

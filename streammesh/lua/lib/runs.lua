@@ -50,7 +50,6 @@ end
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
 -- `path`, on which its limits depend.
-local finish_run
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive')
@@ -307,7 +306,7 @@ end
 
 -- Finishes a run: records the outcome, releases open commands, notifies the parent and waiters, and sets the expiry. A
 -- retention given at the start overrides `retention_ms`. Returns true if the expiry has to wait for the archive.
-finish_run = function(id, state, value, retention_ms, now)
+local function finish_run(id, state, value, retention_ms, now)
   local key = TAG .. 'run:' .. id
   local head = fields(redis.call('HGETALL', key))
   local at = iso(now)
