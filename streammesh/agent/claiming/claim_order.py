@@ -6,7 +6,6 @@ fewest claimed entries comes first. A stream earns no credit while it is empty.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -55,9 +54,11 @@ class ClaimOrder:
 
     def __init__(self, first: Sequence[Source]) -> None:
         self._first = first
-        self._lanes: dict[str, list[Source]] = {}
+        self._sources: dict[str, Source] = {}
+        #: The streams of each lane, in order.
+        self._lanes: dict[str, list[str]] = {}
         #: The lanes with several streams, and the entries that each stream is charged with.
-        self._shared: list[list[Source]] = []
+        self._shared: list[list[str]] = []
         self._claimed: dict[str, int] = {}
         self._turn = 0
         #: By the lane that comes first.
@@ -65,13 +66,14 @@ class ClaimOrder:
 
     def use(self, sources: Iterable[Source]) -> None:
         """Replace the streams. A new one is served next."""
-        least = {lane: self._claimed[own[0].stream] for lane, own in self._lanes.items()}
+        least = {lane: self._claimed[own[0]] for lane, own in self._lanes.items()}
+        self._sources = {source.stream: source for source in sources}
         self._lanes, claimed = {}, {}
-        for source in sources:
-            self._lanes.setdefault(source.lane, []).append(source)
-            claimed[source.stream] = self._claimed.get(source.stream, least.get(source.lane, 0) - 1)
+        for stream, source in self._sources.items():
+            self._lanes.setdefault(source.lane, []).append(stream)
+            claimed[stream] = self._claimed.get(stream, least.get(source.lane, 0) - 1)
         for own in self._lanes.values():
-            own.sort(key=lambda source: claimed[source.stream])
+            own.sort(key=claimed.__getitem__)
         self._shared = [own for own in self._lanes.values() if len(own) > 1]
         self._claimed, self._orders = claimed, {}
 
@@ -81,7 +83,8 @@ class ClaimOrder:
         order = self._orders.get(first)
         if order is None:
             lanes = (self._lanes.get(lane, ()) for lane in (first, *(other for other in LANES if other != first)))
-            order = self._orders[first] = ReadOrder.of([*self._first, *(source for own in lanes for source in own)])
+            sources = (self._sources[stream] for own in lanes for stream in own)
+            order = self._orders[first] = ReadOrder.of([*self._first, *sources])
         return order
 
     def advance(self, streams: Iterable[str]) -> None:
@@ -89,16 +92,21 @@ class ClaimOrder:
         self._turn = (self._turn + 1) % len(PRIORITY_ROTATION)
         if not self._shared:
             return
-        counts, claimed = Counter(streams), self._claimed
+        # For a small claim, creating a Counter would cost more than the rest of this method.
+        counts: dict[str, int] = {}
+        for stream in streams:
+            counts[stream] = counts.get(stream, 0) + 1
+        claimed = self._claimed
         for own in self._shared:
-            served = [at for at, source in enumerate(own) if source.stream in counts]
-            if not served:
+            if counts.keys().isdisjoint(own):
                 continue
+            reached = own.copy()
+            while reached[-1] not in counts:
+                reached.pop()
             # The claim went past the earlier streams, so they are empty now.
-            level = claimed[own[served[-1]].stream]
-            for source in own[: served[-1] + 1]:
-                claimed[source.stream] = max(level, claimed[source.stream] + counts.get(source.stream, 0))
-            before = own.copy()
-            own.sort(key=lambda source: claimed[source.stream])
-            if own != before:
-                self._orders = {}
+            level = claimed[reached[-1]]
+            for stream in reached:
+                claimed[stream] = max(level, claimed[stream] + counts[stream]) if stream in counts else level
+            ordered = sorted(own, key=claimed.__getitem__)
+            if ordered != own:
+                own[:], self._orders = ordered, {}

@@ -52,8 +52,8 @@ local function claim()
   end
   for s = 2, #KEYS do
     if has_limits(s) then return {given = given, stream = s} end
-    -- XLEN costs a quarter of an XREADGROUP that finds nothing.
-    local more = left > 0 and try('XLEN', KEYS[s]) ~= (started[s] or 0)
+    -- XLEN costs a quarter of an XREADGROUP that finds nothing. The fair order puts a lone busy stream last.
+    local more = left > 0 and (s == #KEYS and not items[1] or try('XLEN', KEYS[s]) ~= (started[s] or 0))
     while more do
       local wanted = math.min(left, page)
       local got = try('XREADGROUP', 'GROUP', 'agents', agent, 'COUNT', wanted, 'STREAMS', KEYS[s], '>')
