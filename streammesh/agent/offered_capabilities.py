@@ -17,7 +17,7 @@ from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.client.mesh import Mesh
-from streammesh.declarations.input_schema import accepted_schema, input_schema, legacy_schema, output_schema
+from streammesh.declarations.input_schema import accepted_schema, input_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler, check_failure_hook
 from streammesh.limits.limit import Limit, gates_word
@@ -42,7 +42,6 @@ def _interface(kind: Kind, name: str, declared: Handler | Workflow) -> Interface
         takes.usage(),
         output,
         accepted=accepted_schema(function, takes),
-        legacy=legacy_schema(function, takes),
     )
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, get_args, get_origin
 
 from streammesh.declarations.declaration_checks import signature_of
@@ -13,7 +12,6 @@ from streammesh.serialization import codec
 from streammesh.serialization.accepted_schema import AcceptedWriter
 from streammesh.serialization.content import Content
 from streammesh.serialization.interface_schema import SchemaWriter, nullable
-from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.value_builders import shape_of
 
 
@@ -36,20 +34,6 @@ def accepted_schema(function: Callable[..., Any], takes: Arguments) -> dict[str,
         if (built := shape_of(payload)) and not built.unresolved:
             schema["allOf"] = [writer.write(payload)]
     return _without_private_defaults(writer.document(schema))
-
-
-def legacy_schema(function: Callable[..., Any], takes: Arguments) -> dict[str, Any]:
-    """Return the schema for gateways of release 0.3. They enforce the schema that they show, so it must not grow."""
-    writer = _LegacyWriter()
-    schema = _parameters(function, replace(takes, rest=None), writer, takes.allowed)
-    return _without_private_defaults(writer.document(schema))
-
-
-class _LegacyWriter(SchemaWriter):
-    def write(self, annotation: Any) -> dict[str, Any]:
-        schema = schema_of(annotation)
-        self._definitions |= schema.pop("$defs", {})
-        return schema
 
 
 def _batch_payload(function: Callable[..., Any]) -> Any:

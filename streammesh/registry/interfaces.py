@@ -3,7 +3,7 @@
 Agents write them at startup, in separate keys, so heartbeats and capability lists never carry them. If agents disagree,
 the one that started last wins.
 
-The input has three fields. Callers see `described`, gateways enforce `accepted`, and release 0.3 uses `input` for both.
+Callers see the input schema `described`, and gateways enforce `accepted`. Release 0.3 stored one for both, as `input`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ Kind = Literal["capability", "workflow"]
 #: A larger schema is not published.
 MAX_SCHEMA_BYTES = 256 * 1024
 MAX_DESCRIPTION_CHARS = 16_000
-#: Release 0.3 published no larger schema, so its gateways did not validate such input.
-_MAX_LEGACY_BYTES = 16 * 1024
-#: Ends the JSON in `input`. An agent of 0.3 overwrites that field without it, which marks the newer fields as outdated.
+#: The end of `input` if the newer fields are valid. An agent of 0.3 overwrote `input` without it.
 _CURRENT = "\n"
 
 _log = logger("streammesh.agent")
@@ -47,8 +45,6 @@ class Interface:
     published: bool = False
     #: The input schema that gateways enforce. Unlike ``input``, it allows coercions.
     accepted: dict[str, Any] | None = None
-    #: The input schema for release 0.3. It is only written.
-    legacy: dict[str, Any] | None = None
 
 
 async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> None:
@@ -56,7 +52,7 @@ async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> 
     commands = []
     for interface in interfaces:
         schemas = (
-            *("input", _encoded_legacy(interface) + _CURRENT.encode()),
+            *("input", _CURRENT),
             *("described", _encoded(interface, "input", MAX_SCHEMA_BYTES)),
             # Aliases and scalar rules make this schema several times as long.
             *("accepted", _encoded(interface, "accepted", 4 * MAX_SCHEMA_BYTES)),
@@ -96,12 +92,6 @@ async def read_interfaces(store: Store, keys: Keys, names: Sequence[tuple[Kind, 
         description, takes = fields.get("description", ""), fields.get("takes", "")
         interfaces.append(Interface(kind, name, input, description, takes, output, published, accepted))
     return interfaces
-
-
-def _encoded_legacy(interface: Interface) -> bytes:
-    with suppress(PayloadError):
-        return codec.encode(interface.legacy or {}, limit=_MAX_LEGACY_BYTES)
-    return b"{}"
 
 
 def _encoded(interface: Interface, part: Literal["input", "accepted", "output"], limit: int) -> bytes:

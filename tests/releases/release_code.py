@@ -14,6 +14,8 @@ from tests.support.skips import NO_HISTORY, NOT_APPLICABLE
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+#: The only release whose agents and clients can share a live mesh with the current code.
+PREVIOUS_RELEASE = "2e11b89d"
 
 
 def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:

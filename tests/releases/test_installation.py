@@ -12,10 +12,9 @@ import pytest
 
 import streammesh
 from tests.docs.test_pages import Page, save, type_into
-from tests.releases.release_code import ROOT, git, require_commit, unpack_release
+from tests.releases.release_code import PREVIOUS_RELEASE, ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
-LAST_RELEASE = "2e11b89d"
 #: Without these variables, nothing leads a program back to the checkout or to another Redis.
 CLEAN = {name: value for name, value in os.environ.items() if not re.match("STREAMMESH_|REDIS|PYTEST|PYTHON", name)}
 
@@ -76,14 +75,14 @@ def package_files(package: Path) -> dict[Path, bytes]:
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["wheel", "git URL"])
 def test_an_upgrade_replaces_the_last_release(source: str, venv: Path, tmp_path: Path) -> None:
-    require_commit(LAST_RELEASE)
+    require_commit(PREVIOUS_RELEASE)
     old: str | Path
     new: str | Path
     if source == "wheel":
-        unpack_release(LAST_RELEASE, tmp_path / "release")
+        unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
         old, new = build_wheel(tmp_path / "release", tmp_path / "old"), build_wheel(ROOT, tmp_path / "new")
     else:
-        commits = git("rev-parse", LAST_RELEASE, "HEAD").stdout.decode().split()
+        commits = git("rev-parse", PREVIOUS_RELEASE, "HEAD").stdout.decode().split()
         old, new = (f"streammesh @ git+file://localhost{ROOT}@{commit}" for commit in commits)
     install(venv, old)
     assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.4.0\n"
