@@ -158,7 +158,6 @@ def rebuilt(head: Mapping[str, Any]) -> BaseException:
     vars(error)["streammesh_detail"] = detail = head["detail"]
     cause = rebuilt({**head["cause"], "detail": detail}) if head.get("cause") else InItsProcess(f"\n{detail}")
     BaseException.__setattr__(error, "__cause__", cause)
-    # Workers of older releases send no frames.
     BaseException.with_traceback(error, _traceback(head.get("frames", ())))
     return error
 

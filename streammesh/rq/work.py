@@ -109,8 +109,7 @@ class Order(Job):
             if os.fstat(pipe).st_ino != inode:
                 raise OSError
             os.write(pipe, f"{state} {self.id}\n".encode())
-        except (KeyError, OSError):
-            # An agent from an earlier release does not provide the pipe.
+        except OSError:
             via_redis(self, self.connection)
 
     def _load_handler(self, order: Mapping[str, Any]) -> tuple[Handler, bool]:
@@ -294,8 +293,7 @@ def main() -> None:
         # Handlers get an empty stdin.
         os.dup2(devnull.fileno(), 0)
     settings = _read_settings(pipe)
-    if "pipe" in settings:
-        os.set_inheritable(settings["pipe"][0], False)
+    os.set_inheritable(settings["pipe"][0], False)
     os.environ[MARK] = mark
     faulthandler.enable()
     settle_in(settings)
@@ -309,8 +307,3 @@ def main() -> None:
     client = blocking_client(url, patient=True)
     queues = [Queue(queue, connection=client, serializer="json", job_class=Order)]
     PrivateWorker(queues, mark, connection=client, serializer="json", job_class=Order).work(logging_level="WARNING")
-
-
-if __name__ == "__main__":
-    # Agents from earlier releases start this module directly.
-    main()

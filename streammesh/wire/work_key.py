@@ -22,7 +22,6 @@ IN_BATCH = (
     "deduplicate each item by a field of its payload"
 )
 IN_MESSAGE = "a message handler is not a task; enqueue a task with an id=, and make the call in that task"
-OLD_AGENT = "an agent of an earlier streammesh release sent this task to the worker; upgrade that agent"
 ENDED = (
     "the attempt that started this code has ended; await the call in the handler or step, or start background work "
     "that serves many tasks in a lifespan"

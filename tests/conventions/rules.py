@@ -32,9 +32,6 @@ LAYERS = tuple(frozenset(layer.split()) for layers in GROUPS.values() for layer 
 #: The layers within the agent package, lowest first. Modules outside these subpackages are above all of them.
 AGENT_LAYERS = ("claiming", "tasks", "runs", "messages", "liveness", "collaboration")
 
-#: Modules that only forward to their new location. Running agents start them by name.
-FORMER_LOCATIONS = {"handlers.worker_process", "handlers.orphan_killer"}
-
 #: Pure modules need no Redis. They import neither the store nor any module that imports it.
 PURE = re.compile(
     r"text|wire|serialization|runtime|declarations|gossip|runs\.(engine|step_arguments|child_ids)"
@@ -163,7 +160,7 @@ def imports_follow_the_layer_order(root: Path) -> list[str]:
                 upwards = layer.get(target, len(LAYERS)) >= layer.get(package, len(LAYERS))
             else:
                 upwards = package == "agent" and agent_layer(target_inside) > agent_layer(inside)
-            if upwards and module not in FORMER_LOCATIONS:
+            if upwards:
                 violations.append(f"{name}:{line}: {module} imports {other}, which is not below it")
     return violations
 
@@ -403,7 +400,7 @@ def dunder_all_matches_the_defined_names(root: Path) -> list[str]:
             if module == "__init__":
                 violations.append(f"{name}: has no __all__")
             continue
-        bound = set(top_level_names(tree, with_imports=name.endswith("/__init__.py") or module in FORMER_LOCATIONS))
+        bound = set(top_level_names(tree, with_imports=name.endswith("/__init__.py")))
         violations += [f"{name}: __all__ names {word}, which is not defined" for word in sorted(set(names) - bound)]
         if module == "__init__":
             hidden = {word for word in bound if not word.startswith("_")} - set(names)

@@ -89,25 +89,6 @@ async def test_task_fails_if_no_rq_worker_can_start(mesh: Mesh, monkeypatch: pyt
             await mesh.call("rq", timeout=30)
 
 
-async def test_worker_processes_can_still_be_started_by_their_old_streammesh_handlers_module_paths(
-    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # An agent that was running during an upgrade uses these names.
-    command_for, started = process_pool.command_for, []
-
-    def former_command(module: str, *args: str) -> list[str]:
-        started.append(module.replace(".isolation.", ".handlers."))
-        return command_for(started[-1], *args)
-
-    monkeypatch.setattr(process_pool, "command_for", former_command)
-    agent = Agent("mailer", slots=1)
-    agent.capability("where", isolation="process")(where)
-    async with working(mesh, agent):
-        assert await mesh.call("where", timeout=30) != os.getpid()
-    assert set(started) == {"streammesh.handlers.worker_process", "streammesh.handlers.orphan_killer"}
-    subprocess.run(command_for("streammesh.handlers.orphan_killer", f"unused-{mesh.namespace}"), check=True)
-
-
 async def test_isolated_task_times_out_if_middleware_hangs(mesh: Mesh) -> None:
     agent = Agent("mailer")
     agent.capability("where", isolation="process", timeout=0.05)(where)
