@@ -264,7 +264,7 @@ async def test_unknown_task_fails_after_the_timeout_which_a_dead_letter_retry_re
     assert (await backend.aget_result(task.id)).errors[0].exception_class is LookupError
 
 
-async def test_tasks_pass_between_this_release_and_0_3(shop: SimpleNamespace, serve: Serve, tmp_path: Path) -> None:
+async def test_task_enqueued_by_release_0_3_runs(shop: SimpleNamespace, serve: Serve, tmp_path: Path) -> None:
     released = unpack_release("a1d1212c", tmp_path / "release")
     code = (
         f"import django; django.setup(); from {APP}.tasks import add; print(add.using(queue_name='mail').enqueue(1).id)"
@@ -272,11 +272,6 @@ async def test_tasks_pass_between_this_release_and_0_3(shop: SimpleNamespace, se
     id = subprocess.check_output(release_python("-c", code), env=released, text=True, timeout=60).strip()
     await serve(shop.adapter.create_agent(queues=["mail"]))
     assert (await finished(await shop.backend.aget_result(id))).return_value["sum"] == 1
-    with worker_process({"SHOP_OLD_RELEASE": "1"}):
-        refused = await shop.tasks.export.aenqueue()
-        await finished(await shop.tasks.add.aenqueue(1))
-        with worker_process(released):
-            assert (await finished(refused)).return_value == "exported"
 
 
 async def test_task_finished_reports_the_stored_outcome(shop: SimpleNamespace, serve: Serve) -> None:

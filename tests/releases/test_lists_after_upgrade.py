@@ -1,10 +1,9 @@
-"""Lists show what an agent of 53baeb4f starts and finishes, although that agent knows no indexes."""
+"""Lists show the runs that earlier releases stored, although 0.1 and 0.2 wrote no indexes."""
 
 from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
@@ -14,8 +13,6 @@ from streammesh.runs.bulk_actions import belongs_to_parent
 from tests.cli.conftest import Cli
 from tests.inspection.test_complete_lists import all_pages, sweep
 from tests.releases.stored_meshes import NAMESPACE, restore
-from tests.releases.test_running_releases import released_agent
-from tests.support.eventually import eventually
 
 
 async def check_lists(mesh: Mesh) -> None:
@@ -57,23 +54,3 @@ async def test_end_time_and_error_filters_find_runs_ended_by_an_earlier_release(
             assert await all_pages(mesh.runs, ended_since=recorded_at) == []
             assert len(await all_pages(mesh.runs, top_level=True)) == len(every) - len(children)
             await sweep(mesh)
-
-
-@pytest.mark.full
-async def test_run_lists_include_changes_made_by_a_running_0_2_agent(url: str, tmp_path: Path) -> None:
-    async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
-        with released_agent("53baeb4f", tmp_path / "release", url):
-            for batch in range(3):
-                parent = await mesh.start("parent", id=f"parent-{batch}")
-                failing = await mesh.start("failing", id=f"failing-{batch}")
-                parked = await mesh.start("parked", id=f"parked-{batch}", version=2)
-                await parent.result(60)
-
-                async def settled(handles: tuple = (failing, parked)) -> bool:
-                    return [(await run.head()).state for run in handles] == ["failed", "parked"]
-
-                await eventually(settled, timeout=60)
-                await check_lists(mesh)
-                await sweep(mesh)
-                await check_lists(mesh)
-        assert sum(counts.failed for counts in await mesh.runlist.by_workflow()) == 3

@@ -1,4 +1,4 @@
-"""Limits on runs, with the clients, agents and ACL users of release 0.3 in the same mesh."""
+"""Limits on runs, with the runs and ACL users that release 0.3, which had no such limits, has left in a mesh."""
 
 from __future__ import annotations
 

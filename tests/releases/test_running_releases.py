@@ -16,7 +16,7 @@ import pytest
 
 from streammesh import Mesh
 from tests.cli.conftest import Cli
-from tests.releases.release_code import release_python, unpack_release
+from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
 from tests.releases.stored_checks import RUNS, finish, serving
 from tests.releases.stored_meshes import (
     NAMESPACE,
@@ -116,10 +116,7 @@ async def test_doctor_reports_an_agent_that_is_too_old_to_report_its_version(url
             assert f"{old.id} runs a release before 0.4.0" in (await asyncio.to_thread(cli, "doctor")).out
 
 
-@pytest.mark.parametrize(
-    "release", [*(pytest.param(older, marks=pytest.mark.slow) for older in ("53baeb4f", "a1d1212c")), "2e11b89d"]
-)
-async def test_released_and_current_agents_serve_one_mesh_together(release: str, url: str, tmp_path: Path) -> None:
+async def test_agents_of_the_previous_and_the_current_release_serve_one_mesh(url: str, tmp_path: Path) -> None:
     waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
     workflows = (*waiting, "decisions", "saga", "parent", "busy")
     expected = RUNS | {"parked-parent": [1, 4]}
@@ -149,7 +146,7 @@ async def test_released_and_current_agents_serve_one_mesh_together(release: str,
     async with Mesh.connect(url, namespace=NAMESPACE, shards=3) as mesh:
         async with serving(mesh):
             await start(mesh, "main")
-        with released_agent(release, tmp_path / "release", url) as old:
+        with released_agent(PREVIOUS_RELEASE, tmp_path / "release", url) as old:
             await agents(mesh, 1)
             await complete(mesh, "main")
             await start(mesh, "old")

@@ -18,10 +18,9 @@ import pytest
 from streammesh import Agent, Mesh, Run, sync
 from streammesh.errors import InvalidPayload, PayloadConflict, PayloadTooLarge, TaskDead
 from streammesh.serialization import codec
-from streammesh.serialization.large_reference import LargeValue, reference_in
+from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.storage import large_values
 from streammesh.testing import working
-from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.large_values_app import text_of
 from tests.support.serving import Serve
@@ -317,49 +316,3 @@ async def test_large_payload_and_result_stay_intact_if_a_concurrency_limit_moves
             assert await mesh.call("echo", text=TEXT, id=mesh.keys.new_id(1), timeout=30) == TEXT
         await expire(mesh, "task:work*")
         assert {key.partition("}")[0] for key in await remaining(mesh)} == {mesh.keys.prefix(1).partition("}")[0]}
-
-
-OLD = """
-import asyncio, sys
-from streammesh import Agent, Mesh, Run
-agent = Agent("old")
-@agent.capability("measure")
-async def measure(**fields): return 0
-@agent.workflow("book")
-async def book(run: Run, **fields): return 0
-async def main():
-    async with Mesh.connect(sys.argv[1], namespace=sys.argv[2]) as mesh:
-        try:
-            print(await mesh.task("done").result(timeout=30), flush=True)
-        except Exception as error:
-            print(repr(error), flush=True)
-        await agent.serve(mesh)
-asyncio.run(main())
-"""
-
-
-@pytest.mark.full
-async def test_previous_release_asks_for_an_upgrade_when_it_reads_a_large_value(
-    mesh: Mesh, serve: Serve, tmp_path: Path
-) -> None:
-    agent = Agent("new")
-
-    @agent.capability("write")
-    async def write() -> str:
-        return TEXT
-
-    await serve(agent)
-    await mesh.call("write", id="done", timeout=30)
-    assert reference_in((await mesh.queue.record("done")).fields["result"])
-    task, run = await mesh.enqueue("measure", text=TEXT), await mesh.start("book", text=TEXT)
-    command, env = release_python("-c", OLD, mesh.url, mesh.namespace), unpack_release("53baeb4f", tmp_path / "old")
-    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as old:
-        try:
-            assert old.stdout
-            assert "upgrade streammesh" in await asyncio.to_thread(old.stdout.readline)
-            with pytest.raises(TaskDead, match="upgrade streammesh"):
-                await task.result(timeout=30)
-            assert "upgrade streammesh" in (await reaches(run, "stuck")).fields["error"]
-        finally:
-            old.kill()
-    assert (await task.record()).payload == {"text": TEXT}

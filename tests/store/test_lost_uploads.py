@@ -334,33 +334,25 @@ async def test_run_fork_raises_invalid_payload_if_a_large_value_of_the_original_
 
 OLD = """
 import asyncio, sys
-from streammesh import Agent, Mesh
-agent = Agent("old")
-@agent.capability("old-echo")
-async def echo(text): return text
+from streammesh import Mesh
 async def main():
     async with Mesh.connect(sys.argv[1], namespace=sys.argv[2]) as mesh:
         await mesh.start("book", how="known", text="ab" * 530_000, id="old", signals=[("go", None)])
-        await agent.serve(mesh)
 asyncio.run(main())
 """
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["redis", "storage"], indirect=True)
-async def test_current_and_v0_3_processes_read_each_others_large_values_without_a_second_upload(
+async def test_large_value_stored_by_release_0_3_is_used_without_a_second_upload(
     place: None, mesh: Mesh, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     command, env = release_python("-c", OLD, mesh.url, mesh.namespace), unpack_release("a1d1212c", tmp_path / "old")
     if mesh.store.external:
         env = {**env, "STREAMMESH_STORAGE_URL": mesh.store.external.url}
-    with subprocess.Popen(command, env=env) as old:
-        try:
-            assert await mesh.call("old-echo", text=TEXT, timeout=60) == TEXT
-            async with working(mesh, press(Counter())):
-                assert await mesh.run("old").result(timeout=WAIT) == TEXT
-        finally:
-            old.kill()
+    await asyncio.to_thread(subprocess.run, command, env=env, check=True, timeout=60)
+    async with working(mesh, press(Counter())):
+        assert await mesh.run("old").result(timeout=WAIT) == TEXT
     assert "uploading it again" not in caplog.text
 
 
