@@ -1,9 +1,10 @@
-"""Names from earlier releases. They emit a DeprecationWarning that names the replacement, and are never removed."""
+"""Names from earlier releases, which are never removed. The public ones emit a DeprecationWarning."""
 
 from __future__ import annotations
 
 import warnings
 from importlib import import_module
+from operator import attrgetter
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -19,6 +20,19 @@ RENAMED = {
     "streammesh.errors.Reject": "streammesh.Reject",
     "streammesh.errors.Retry": "streammesh.Retry",
     "streammesh.movable.MeshClock": "streammesh.testing.MeshClock",
+}
+#: Earlier name -> current name. `Mesh.store` is internal, but programs written for earlier releases may use it.
+_RENAMED_IN_STORE = {
+    "about": "server_info",
+    "ahead": "clock_offset_ms",
+    "genuine": "is_real_server",
+    "home": "process_guard",
+    "judge": "check_servers",
+    "lacking": "record_forbidden",
+    "meaning": "translate",
+    "named": "server_name",
+    "over": "closed_event",
+    "switched": "failover_event",
 }
 
 
@@ -40,3 +54,10 @@ def renamed_argument(old: str, old_value: T | None, new: str, new_value: T | Non
         raise TypeError(f"{old}= is the former name of {new}=; pass only {new}=")
     warnings.warn(f"{old}= is deprecated; use {new}=", DeprecationWarning, stacklevel=3)
     return old_value
+
+
+def with_former_store_names(store: type[T]) -> type[T]:
+    """Add the earlier attribute names to the class `Store`."""
+    for earlier, current in _RENAMED_IN_STORE.items():
+        setattr(store, earlier, property(attrgetter(current)))
+    return store
