@@ -2,6 +2,9 @@
 
 A script runs with its caller's permissions. A denial in the middle of a script does not roll back earlier writes, so a
 role must include every permission that its scripts can need.
+
+Redis users keep the rule of the release that created them. The roles therefore grant spare prefixes in advance, so that
+a later release can add keys without a new rule. Each prefix names the lowest role that may write its keys.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ class Role:
     """The permissions of a role. `about` describes what its users do.
 
     The role calls `scripts` (empty means all) and needs `commands`, directly or inside scripts. `writes` and `reads`
-    are key patterns without the mesh prefix.
+    are key patterns without the mesh prefix. The spare patterns are granted too, but no key uses them yet.
     """
 
     about: str
@@ -31,6 +34,8 @@ class Role:
     commands: tuple[str, ...]
     writes: tuple[str, ...]
     reads: tuple[str, ...] = ()
+    spare_writes: tuple[str, ...] = ()
+    spare_reads: tuple[str, ...] = ()
 
 
 #: Every connection uses these to identify itself, route keys and check the server.
@@ -99,6 +104,8 @@ ROLES = {
         _PRODUCER_PERMISSIONS,
         tuple(_PRODUCER_KEYS.split()),
         _READ_BY_CLIENTS,
+        spare_writes=("by-producer:*",),
+        spare_reads=("by-agent:*",),
     ),
     "caller": Role(
         "is a producer that also sends messages, publishes, subscribes, answers questions, opens votes and auctions",
@@ -106,6 +113,8 @@ ROLES = {
         (*_PRODUCER_PERMISSIONS, *_CALLER_COMMANDS.split()),
         (*_PRODUCER_KEYS.split(), *_CALLER_KEYS.split()),
         (*_READ_BY_CLIENTS, "rate:*"),
+        spare_writes=("by-producer:*", "by-caller:*"),
+        spare_reads=("by-agent:*",),
     ),
     "agent": Role("runs tasks and workflows", (), _AGENT_PERMISSIONS, ("*",)),
     "operator": Role("administers and repairs the mesh", (), (*_AGENT_PERMISSIONS, *_names(LOOKING)), ("*",)),
@@ -121,9 +130,10 @@ def acl_rule(role: str, namespace: str, version: tuple[int, ...] = (7, 2)) -> st
     unsupported = _SINCE_7_2 if version < (7, 2) else ()
     commands = sorted({*_CONNECTION, *grant.commands} - set(unsupported))
     rule = ["resetkeys", "resetchannels", "clearselectors", "-@all", *(f"+{command}" for command in commands)]
+    writes = (*grant.writes, *grant.spare_writes)
     # The bare prefix is the first key of every script.
-    rule += _patterns("~", namespace, grant.writes if "*" in grant.writes or not grant.writes else ("", *grant.writes))
-    rule += _patterns("%R~", namespace, grant.reads)
+    rule += _patterns("~", namespace, writes if "*" in writes or not writes else ("", *writes))
+    rule += _patterns("%R~", namespace, (*grant.reads, *grant.spare_reads))
     if "*" in grant.writes:
         # `run.redis` may use more commands, but only on user keys.
         own = " ".join([*(f"+{name}" for name in sorted(_names(COMMANDS))), *_patterns("~", namespace, ("user:*",))])
@@ -145,35 +155,44 @@ async def examine_roles(store: Store, keys: Keys) -> list[Finding]:
         for name, error in zip(_names(commands), await _refusals(store, calls(prefixes[0], commands)), strict=True)
         if error and "access" not in error
     }
-    words = {word for role in ROLES.values() for word in (*role.writes, *role.reads)}
-    probes = {
-        (kind, f"{prefix}{word}"): [*command, f"{prefix}{word.replace('*', 'nothing')}", *arguments]
-        for word in sorted(words)
-        for prefix in prefixes
-        for kind, command, arguments in (("~", ("EVAL", "return 1", 1), ()), ("%R~", ("HGET",), ("x",)))
-    }
-    denied = {
-        probe for probe, error in zip(probes, await _refusals(store, probes.values()), strict=True) if "access" in error
-    }
-    found = []
+    denied = await _denied_patterns(store, prefixes)
+    found, outdated = [], ""
     for name, role in ROLES.items():
         missing = [f"+{command}" for command in role.commands if command in refused]
-        for kind, suffixes in (("~", role.writes), ("%R~", role.reads)):
-            missing += [
-                f"{kind}{prefix}{word}"
-                for word in suffixes
-                for prefix in prefixes
-                if (kind, f"{prefix}{word}") in denied
-            ]
-        text = f"this user lacks {', '.join(missing[:8])}" + (
-            f" and {len(missing) - 8} more" if len(missing) > 8 else ""
-        )
-        cure = f"streammesh acl --role {name} prints the full rule"
-        found.append(Finding(name, "note", text, cure) if missing else Finding(name, "ok", f"this user {role.about}"))
+        missing += [pattern for pattern in _in_shards(prefixes, role.writes, role.reads) if pattern in denied]
+        if missing:
+            more = f" and {len(missing) - 8} more" if len(missing) > 8 else ""
+            cure = f"streammesh acl --role {name} prints the full rule"
+            found.append(Finding(name, "note", f"this user lacks {', '.join(missing[:8])}{more}", cure))
+            continue
+        found.append(Finding(name, "ok", f"this user {role.about}"))
+        if denied.intersection(_in_shards(prefixes, role.spare_writes, role.spare_reads)):
+            outdated = name
     if all(finding.verdict == "note" for finding in found):
         cure = "ask your Redis administrator to apply a rule from streammesh acl"
         found.append(Finding("rights", "fault", "this user's permissions are not enough for any role", cure))
+    if outdated:
+        text = "this user lacks the spare key prefixes, which this release does not need but a later one may"
+        cure = f"apply the rule from streammesh acl --role {outdated} again before the next upgrade"
+        found.append(Finding("spare keys", "note", text, cure))
     return found
+
+
+def _in_shards(prefixes: Sequence[str], writes: Iterable[str], reads: Iterable[str]) -> list[str]:
+    """Build the ACL key patterns for the shards with these prefixes."""
+    kinds = ("~", writes), ("%R~", reads)
+    return [f"{kind}{prefix}{word}" for kind, words in kinds for word in words for prefix in prefixes]
+
+
+async def _denied_patterns(store: Store, prefixes: Sequence[str]) -> set[str]:
+    """Return the key patterns of all roles that the current user lacks."""
+    probes: dict[str, tuple[Any, ...]] = {}
+    for role in ROLES.values():
+        for pattern in _in_shards(prefixes, (*role.writes, *role.spare_writes), (*role.reads, *role.spare_reads)):
+            kind, _, key = pattern.replace("*", "nothing").partition("~")
+            probes[pattern] = ("HGET", key, "x") if kind == "%R" else ("EVAL", "return 1", 1, key)
+    errors = await _refusals(store, probes.values())
+    return {pattern for pattern, error in zip(probes, errors, strict=True) if "access" in error}
 
 
 async def _refusals(store: Store, commands: Iterable[Sequence[Any]]) -> list[str]:

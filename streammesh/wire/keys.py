@@ -17,7 +17,8 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
     r1f2e~1764322000123-0          a raw XADD without an ID: four hex digits of the stream key, (.shard), the entry ID
 
 The registry, membership, control, broadcast and limits are in shard 0. Scripts receive a shard's prefix (``{mesh}:``)
-and build the same names.
+and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for future keys
+(see `inspection/acl_roles.py`).
 
     {mesh}:meta                    HASH    layout, shards, tags, created_at, epoch (the last one assigned)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`

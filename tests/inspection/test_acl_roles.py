@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -15,6 +17,8 @@ from streammesh.inspection.acl_roles import ROLES, acl_rule
 from streammesh.store.scripts import load_script
 from streammesh.testing import working
 from tests.cli.conftest import Cli
+from tests.releases.release_code import HERE as RELEASES
+from tests.releases.release_code import PREVIOUS_RELEASE
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.servers import Server
@@ -30,6 +34,17 @@ def users(each_server: Server) -> Iterator[Users]:
     finally:
         users.close()
         each_server.clear()
+
+
+def user_of(users: Users, release: str, role: str, namespace: str) -> str:
+    """Return the URL of a new user with the rule that ``release`` printed for a role."""
+    if release == "current":
+        return users.role(role, namespace)
+    return users(*released_rule(release, role).replace("NAMESPACE", namespace).split())
+
+
+def released_rule(release: str, role: str) -> str:
+    return str(json.loads((RELEASES / "acl_rules" / f"{release}.json").read_text(encoding="utf-8"))[role])
 
 
 # -- the table
@@ -65,6 +80,16 @@ def test_each_acl_role_allows_every_command_and_key_used_by_its_lua_scripts(role
     assert commands - set(ROLES[role].commands) == set()
     keys = {f"{word}*" if word.endswith(":") else word for word in re.findall(r"TAG \.\. '([a-z-]+:?)'", text)}
     assert "*" in ROLES[role].reads or keys - {*ROLES[role].writes, *ROLES[role].reads} == set()
+
+
+@pytest.mark.parametrize("release", sorted(path.stem for path in (RELEASES / "acl_rules").iterdir()))
+def test_released_rules_lack_only_the_permissions_that_the_upgrading_page_names(release: str) -> None:
+    gateway_permissions = {"producer": {"attached:*"}, "caller": {"attached:*", "+pttl"}}
+    for role in ROLES:
+        lacks = set(acl_rule(role, "NAMESPACE", (7, 0)).split()) - set(released_rule(release, role).split())
+        spare = {*ROLES[role].spare_writes, *ROLES[role].spare_reads}
+        needed = {word.rpartition("}:")[2] for word in lacks} - spare
+        assert needed == (gateway_permissions.get(role, set()) if release == "53baeb4f" else set()), role
 
 
 # -- their work
@@ -109,10 +134,16 @@ def crew() -> Agent:
     return agent
 
 
-async def test_every_role_can_do_its_work_without_a_permission_error(users: Users, namespace: str) -> None:
+@pytest.mark.parametrize("release", ["current", PREVIOUS_RELEASE])
+async def test_every_role_can_do_its_work_without_a_permission_error(
+    users: Users, namespace: str, release: str
+) -> None:
     agent = crew()
-    async with Mesh.connect(users.role("agent", namespace), namespace=namespace) as own, working(own, agent):
-        async with Mesh.connect(users.role("producer", namespace), namespace=namespace) as mesh:
+    async with (
+        Mesh.connect(user_of(users, release, "agent", namespace), namespace=namespace) as own,
+        working(own, agent),
+    ):
+        async with Mesh.connect(user_of(users, release, "producer", namespace), namespace=namespace) as mesh:
             assert await mesh.call("count", text="four", timeout=30) == 4
             later = await mesh.enqueue("count", id="later", delay=60, priority="high", headers={"a": "b"})
             assert await later.cancel() == "ok"
@@ -124,7 +155,7 @@ async def test_every_role_can_do_its_work_without_a_permission_error(users: User
             second = await mesh.start("sale", id="r2")
             await second.signal("go", 1)
             await second.cancel()
-        async with Mesh.connect(users.role("caller", namespace), namespace=namespace) as mesh:
+        async with Mesh.connect(user_of(users, release, "caller", namespace), namespace=namespace) as mesh:
             await eventually(lambda: _asked(mesh))
             (question,) = await mesh.inbox.questions()
             await mesh.inbox.answer(question.id, "yes", by="ada")
@@ -182,6 +213,38 @@ def test_each_role_gets_a_permission_error_for_commands_and_keys_that_it_does_no
                 client.execute_command(*command)
 
 
+#: Role -> its access to `by-producer:`, `by-caller:` and `by-agent:`.
+SPARE_ACCESS = {
+    "observer": ["r", "r", "r"],
+    "producer": ["rw", "", "r"],
+    "caller": ["rw", "rw", "r"],
+    "agent": ["rw", "rw", "rw"],
+    "operator": ["rw", "rw", "rw"],
+}
+
+
+def test_spare_prefixes_are_writable_only_from_their_role_upward(users: Users, namespace: str) -> None:
+    def access(client: redis.Redis, key: str) -> str:
+        allowed = ""
+        with suppress(NoPermissionError):
+            client.hget(key, "field")
+            allowed += "r"
+        with suppress(NoPermissionError):
+            client.hset(key, "field", "value")
+            allowed += "w"
+        return allowed
+
+    for role in ROLES:
+        with redis.Redis.from_url(users.role(role, namespace)) as client:
+            for tag, expected in (
+                (namespace, SPARE_ACCESS[role]),
+                (f"{namespace}/1b", SPARE_ACCESS[role]),
+                (f"{namespace}2", ["", "", ""]),
+            ):
+                keys = [f"{{{tag}}}:by-{writer}:x" for writer in ("producer", "caller", "agent")]
+                assert [access(client, key) for key in keys] == expected, (role, tag)
+
+
 # -- the command line
 
 
@@ -222,3 +285,19 @@ def test_doctor_reports_the_roles_for_which_the_redis_user_has_enough_permission
     )("doctor", "--acl")
     assert poor.code == 1
     assert "streammesh acl --role producer" in poor.out
+
+
+@pytest.mark.parametrize("role", ["producer", "caller"])
+def test_doctor_accepts_a_rule_without_the_spare_prefixes_and_suggests_the_new_rule(
+    users: Users, namespace: str, role: str
+) -> None:
+    Cli(users.url, namespace).ok("enqueue", "x", "-q")
+
+    def findings(release: str) -> dict[str, Any]:
+        report = Cli(user_of(users, release, role, namespace), namespace).ok("doctor", "--acl", "--json").json
+        return {finding["subject"]: finding for finding in report["findings"]}
+
+    released = findings("2e11b89d")
+    assert (released[role]["verdict"], released["spare keys"]["verdict"]) == ("ok", "note")
+    assert f"streammesh acl --role {role}" in released["spare keys"]["cure"]
+    assert "spare keys" not in findings("current")

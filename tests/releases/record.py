@@ -22,6 +22,11 @@ from tests.support.servers import Server
 
 CORPUS = ROOT / "tests" / "runs" / "corpus"
 SHARDS = 3
+ACL_RULES = """
+import json
+from streammesh.inspection.acl_roles import ROLES, acl_rule
+print(json.dumps({role: acl_rule(role, "NAMESPACE", (7, 0)) for role in ROLES}, indent=0))
+"""
 
 
 class Recorder:
@@ -59,6 +64,10 @@ class Recorder:
 
     def surface(self) -> bytes:
         return self.python(HERE / "public_surface.py").encode()
+
+    def acl_rules(self) -> bytes:
+        """The rule of each role, in the form that every supported server accepts."""
+        return subprocess.check_output(release_python("-c", ACL_RULES), env=self.environment, cwd=self.folder)
 
     def snapshot(self, url: str) -> dict[str, object]:
         wait_until_leases_expire(url)
@@ -117,6 +126,7 @@ class Recorder:
     def record(self) -> None:
         for path, content in {
             HERE / "surface" / f"{self.commit}.json": self.surface,
+            HERE / "acl_rules" / f"{self.commit}.json": self.acl_rules,
             HERE / "meshes" / f"{self.commit}-{SHARDS}.json": lambda: self.mesh("stored_writer.py", SHARDS),
             HERE / "llm_runs" / f"{self.commit}.json": lambda: self.mesh("llm_runs_writer.py"),
             HERE / "archives" / f"{self.commit}.json.gz": self.archive,
