@@ -36,6 +36,14 @@ def test_doctor_lists_agents_whose_streammesh_version_is_different_or_unknown() 
     ]
 
 
+def test_doctor_says_that_only_agents_before_the_previous_release_must_stop() -> None:
+    cards = {"previous.1": {"version": "0.4.0"}, "old.2": {}}
+    previous, old = examine_versions(AgentInfo.of(id, card, whole_card=True) for id, card in cards.items())
+    assert "can share a mesh only with 0.4 or later" in old.text
+    assert old.cure.startswith("stop all agents and clients of 0.3")
+    assert "share a mesh" not in previous.text
+
+
 def test_doctor_shortens_a_long_list_of_old_agents() -> None:
     [finding] = examine_versions(AgentInfo.of(f"old.{number}", {}, whole_card=True) for number in range(10, 35))
     assert "old.19 and 15 more run" in finding.text
