@@ -63,7 +63,7 @@ class TaskStatistics:
         """Return the last `count` intervals, oldest first. `interval` is `SLOT` or `FINE_SLOT`."""
         first = int(now_ms) // (interval * 1000) - count + 1
         hours = [iso(now_ms - 3_600_000 * ago)[:13] for ago in range(math.ceil(interval * count / 3600), -1, -1)]
-        # Older releases write only the five-minute snapshots, so a fine chart reads those too.
+        # Older releases wrote only the five-minute snapshots, so a fine chart reads those too.
         hashes = [(hour, suffix) for hour in hours for suffix in (("",) if interval == SLOT else ("", ":fine"))]
         deltas: dict[int, Counter[str]] = {first + n: Counter() for n in range(count)}
         for shard in range(self._keys.shards):

@@ -77,7 +77,7 @@ local function fire(member)
     task = fields(task)
     if task.state ~= 'delayed' then return false end
     if is_unfinished(task.debounce_after) then
-      -- The end of that task makes this one due again. The recheck covers tasks that an earlier release ends.
+      -- The end of that task makes this one due again. The recheck covers tasks that an earlier release ended.
       redis.call('ZADD', due, text(horizon + 5000), member)
       return false, true
     end

@@ -41,7 +41,7 @@ end
 
 local function set_full_at(limit, bucket, full, now)
   local state = bucket_state(bucket)
-  -- A pause ends with one token, so that no burst follows it. This also pauses agents of earlier releases.
+  -- A pause ends with one token, so that no burst follows it.
   if state.paused > now then full = math.max(full, state.paused + (limit.burst - 1) * limit.gap) end
   FULL_AT[bucket] = full
   if full > now then

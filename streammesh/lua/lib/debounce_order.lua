@@ -3,10 +3,10 @@
 -- The unfinished tasks of a key form a list through the record fields `debounce_after` and `debounce_next`. The field
 -- `debounce` names the Redis key that points at the newest of them.
 
--- The waiter that makes a task call `leave_debounce` when it ends. Agents of earlier releases fail on a new kind of
--- waiter, but they read this one as a unique key that no task holds.
+-- The waiter that makes a task call `leave_debounce` when it ends. It is stored in the form of a unique key that no
+-- task holds.
 local DEBOUNCE_WAITER = 'unique=debounce'
--- The key is deleted when its last task ends. The TTL, in ms, is for tasks that an earlier release ends.
+-- The key is deleted when its last task ends. The TTL, in ms, is for tasks that an earlier release ended.
 local DEBOUNCE_TTL = 30 * 86400000
 
 local function is_unfinished(id)

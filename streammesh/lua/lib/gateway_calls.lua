@@ -1,8 +1,8 @@
 -- Tasks and runs that a gateway started for an outside caller.
 -- Uses streams, enqueue, record_index, progress_watchers
 --
--- The marks are entries of `waiters`, which every script that ends a task or run reads anyway. Agents of earlier
--- releases fail on a new kind of waiter, but they read these as unique keys that no task holds.
+-- The marks are entries of `waiters`, which every script that ends a task or run reads anyway. They are stored in
+-- the form of unique keys that no task holds.
 --   unique=~call/<ms>  the record is a call, and is kept for at least that long after its end
 --   unique=~notify     enqueue a delivery when the call ends or asks its caller a question
 

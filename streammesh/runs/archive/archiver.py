@@ -185,7 +185,7 @@ class Archiver:
         head, id = await self._head(member), member.removeprefix("replaced ")
         if head is None:
             return ""
-        # A client of an earlier release queues every run.
+        # Release 0.3 queued every run, even if its workflow had opted out.
         workflow = f"{head.workflow}@{head.fields.get('version', '1')}".removesuffix("@1")
         excluded, length = await asyncio.gather(
             self._store.look("HEXISTS", self._keys.archive_excluded(shard), workflow),
