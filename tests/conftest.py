@@ -231,7 +231,7 @@ async def serve(mesh: Mesh) -> AsyncIterator[Serve]:
 
     async def work(agent: Agent) -> None:
         async with Mesh.connect(mesh.url, namespace=mesh.namespace, patience=None) as connection:
-            connection.store.replays_every_step = mesh.store.replays_every_step
+            connection.testing_hooks.replays_every_step = mesh.testing_hooks.replays_every_step
             await agent.serve(connection)
 
     async def start(agent: Agent) -> str:

@@ -681,7 +681,7 @@ class Agent:
         declared.check()
         if self._pool is not None:
             declared = declared.serving_only(self._pool)
-        if mesh.store.skips_isolation:
+        if mesh.testing_hooks.skips_isolation:
             declared = replace(declared, handlers={name: item.unisolated() for name, item in declared.handlers.items()})
         serving = self._serving = AgentRuntime(mesh, declared)
         if self._stop_pending:

@@ -77,7 +77,7 @@ class Mesh(Services):
     The other attributes are internal. They remain for existing programs, but do not use them in new code: ``asking``,
     ``at_work``, ``auctions``, ``bulk``, ``created_at``, ``edges``, ``journal``, ``keys``, ``messages``, ``queue``,
     ``registry``, ``replies``, ``roster``, ``runlist``, ``schedules``, ``spans``, ``status``, ``store``, ``tasklist``,
-    ``timers``, ``topics`` and ``votes``.
+    ``testing_hooks``, ``timers``, ``topics`` and ``votes``.
     """
 
     # -- tasks

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 from streammesh.client.default_clients import default_clients
 from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.settings import from_env
+from streammesh.client.testing_hooks import TestingHooks
 from streammesh.errors import ConfigError, MeshMismatch
 from streammesh.migration.layout1 import IN_PROGRESS
 from streammesh.registry.registry import Registry
@@ -122,6 +123,7 @@ class Services:
         """Create the store, discarding the connections and agents of an earlier process or event loop."""
         #: The agents that run on this client.
         self.at_work: set[RunningAgent] = set()
+        self.testing_hooks = TestingHooks()
         # Reuse the resolved directory, because a forked child may have changed its working directory.
         self._embedded = self._embedded and Embedded(self._embedded.folder, port=self._embedded.port)
         self.url = self._embedded.url if self._embedded else self._configured_url

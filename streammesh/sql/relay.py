@@ -63,13 +63,13 @@ class OutboxRelay:
     async def running(self) -> AsyncIterator[None]:
         """Run the relay during the block."""
         task = background_task(self._run())
-        self._mesh.store.outside_backlogs.append(self._backlog)
+        self._mesh.testing_hooks.outside_backlogs.append(self._backlog)
         try:
             # An agent in burst mode exits if it finds no work, so the backlog goes first.
             await _wait(self._idle, STARTUP_S)
             yield
         finally:
-            self._mesh.store.outside_backlogs.remove(self._backlog)
+            self._mesh.testing_hooks.outside_backlogs.remove(self._backlog)
             self._stopping = True
             self._wake.set()
             try:

@@ -157,7 +157,7 @@ async def mesh(mesh_url: str) -> AsyncIterator[Mesh]:
 
     with _isolated_environment(mesh_url):
         async with Mesh.connect() as mesh:
-            mesh.store.in_test = True
+            mesh.testing_hooks.in_test = True
             yield mesh
             await _clear(mesh)
 

@@ -77,14 +77,14 @@ async def run_until_idle(
 
 @contextmanager
 def _switched(mesh: Mesh, replay_every_step: bool, isolation: bool) -> Iterator[None]:
-    store = mesh.store
-    before = store.replays_every_step, store.skips_isolation
-    store.replays_every_step |= replay_every_step
-    store.skips_isolation = not isolation
+    hooks = mesh.testing_hooks
+    before = hooks.replays_every_step, hooks.skips_isolation
+    hooks.replays_every_step |= replay_every_step
+    hooks.skips_isolation = not isolation
     try:
         yield
     finally:
-        store.replays_every_step, store.skips_isolation = before
+        hooks.replays_every_step, hooks.skips_isolation = before
 
 
 async def _django_transaction() -> AbstractContextManager[None]:
@@ -154,7 +154,7 @@ async def _start(mesh: Mesh, agents: tuple[Agent, ...]) -> list[asyncio.Task[Non
     from streammesh.isolation.django_test_databases import describe_databases, test_databases
     from streammesh.runtime.callers_thread import draw, forget_caller
 
-    mesh.store.in_test = True
+    mesh.testing_hooks.in_test = True
     context = copy_context()
     # Django's test runners create this outbox.
     if hasattr(sys.modules.get("django.core.mail"), "outbox"):
@@ -244,7 +244,7 @@ async def _fire_everything(mesh: Mesh, timers: bool) -> int:
 async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
     # Work moves from an outbox to a stream, so look in that order.
-    outside = [await backlog() for backlog in [*mesh.store.outside_backlogs]]
+    outside = [await backlog() for backlog in [*mesh.testing_hooks.outside_backlogs]]
     keys = mesh.keys
     capabilities = await mesh.registry.capabilities()
     streams = {

@@ -193,7 +193,7 @@ def test_django_guide_produces_the_documented_output(folder, url, namespace):
 def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, folder, url, namespace, monkeypatch):
     # This also reaches the meshes that a guide's own program connects.
     always = property(lambda _: True, lambda *_: None)
-    monkeypatch.setattr("streammesh.store.store.Store.replays_every_step", always, raising=False)
+    monkeypatch.setattr("streammesh.client.testing_hooks.TestingHooks.replays_every_step", always)
     # One guide turns tracing off for the whole process.
     monkeypatch.setattr("agents.set_tracing_disabled", bool)
     import_module("agents").set_trace_processors([])

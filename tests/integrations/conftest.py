@@ -45,7 +45,7 @@ def short_backoff(monkeypatch):
 @pytest.fixture(params=[False, True], ids=["live", "replayed"])
 def replayed(request, mesh):
     """Runs a test twice. The second time, its agents replay each run after every step."""
-    mesh.store.replays_every_step = request.param
+    mesh.testing_hooks.replays_every_step = request.param
     return request.param
 
 

@@ -38,7 +38,7 @@ def _collect_streams() -> Iterator[None]:
 
 @pytest.fixture(params=[False, True], ids=["live", "replayed"])
 async def _panel(request: pytest.FixtureRequest, mesh: Mesh, serve: Serve) -> None:
-    mesh.store.replays_every_step = request.param
+    mesh.testing_hooks.replays_every_step = request.param
     await serve(panel.create_agent(scripted_model.MODEL))
 
 

@@ -192,7 +192,7 @@ class RunActivation:
             found.handovers += 1
             await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.handovers, 10)))
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
-        if self._mesh.store.replays_every_step:
+        if self._mesh.testing_hooks.replays_every_step:
             self._replayed = self._execution.cursor.consumed
         self._services.suspects.limit(self._claim)
         if self._claim.deaths:

@@ -77,7 +77,7 @@ class RunExecutor:
         self._settler = settler
         self.slots = settler.slots
         # Tests replay every wake-up, so that they find code that is not deterministic.
-        in_test = mesh.store.movable or mesh.store.in_test
+        in_test = mesh.store.movable or mesh.testing_hooks.in_test
         cache_size = DEFAULT_SIZE_BYTES if memory.run_cache is None else memory.run_cache
         self.services = ActivationServices(
             mesh,
