@@ -48,6 +48,7 @@ PEEK_DELAY_S = 0.02
 #: Records and effects are committed in parts of about this size.
 COMMIT_PART_BYTES = 8 * 1024 * 1024
 
+_NO_LIMIT = contextlib.nullcontext()
 _log = logging.getLogger("streammesh.agent")
 
 
@@ -155,7 +156,8 @@ class RunActivation:
             {"agent": self._services.me, "run": self._id, "workflow": claim.capability, "attempt": claim.attempt}
         )
         try:
-            await self._services.suspects.begin(claim)
+            if claim.deaths:
+                await self._services.suspects.begin(claim)
             await self._loader.prepare()
             await (self._run_with_middleware() if self._services.around else self._run_until_idle())
         except Raised:
@@ -178,7 +180,7 @@ class RunActivation:
         # Subscribe only after the memory was reserved, because notifications need memory too.
         self._mesh.replies.watch(f"run {self._id}", self._on_notification)
         inherited = InheritedState()
-        async with self._services.long_replays if self._claim.length else contextlib.nullcontext():
+        async with self._services.long_replays if self._claim.length else _NO_LIMIT:
             try:
                 found = await self._loader.load(inherited, self._switch)
             except NonDeterminism:
