@@ -26,7 +26,7 @@ COLUMNS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/
 @command(looks=True, epilog="WAITING is an exact count. IN/s and OUT/s are measured over --sample.")
 @click.option("--sample", type=DURATION, default="500ms", show_default=True, help="How long to measure rates. 0 skips.")
 @click.option("--all", "everything", is_flag=True, help="Include capabilities that have no tasks and no agents.")
-async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:  # noqa: C901
+async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:
     """Show the status of the server, agents and queues."""
     first = await mesh.status.overview()
     if sample and first.capabilities:
@@ -45,17 +45,7 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
             out.line(status.capability)
         return
     out.line(headline(mesh, server, second))
-    shown = [status for status in second.capabilities if everything or not status.idle]
-    if shown:
-        out.table(COLUMNS, [row(status, rates) for status in shown], right=COLUMNS[1:9])
-    elif second.capabilities:
-        count = len(second.capabilities)
-        out.line(
-            f"no tasks and no agents: {count} {'capability is' if count == 1 else 'capabilities are'} "
-            "known (--all shows them)"
-        )
-    elif not runs.any:
-        out.line("nothing here yet: start an agent (streammesh agent --app …) or enqueue a task (streammesh enqueue …)")
+    _print_capabilities(out, second, rates, runs, everything)
     if tail := footer(second):
         out.line(tail)
     if runs.any:
@@ -68,6 +58,23 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
         out.line(
             out.state(f"! {len(second.unreadable)} unreadable: {' '.join(second.unreadable)}; see: streammesh doctor")
         )
+
+
+def _print_capabilities(
+    out: Output, seen: Overview, rates: dict[str, Rates] | None, runs: RunNumbers, everything: bool
+) -> None:
+    """Print the table of capabilities, or the reason why it is empty."""
+    shown = [status for status in seen.capabilities if everything or not status.idle]
+    if shown:
+        out.table(COLUMNS, [row(status, rates) for status in shown], right=COLUMNS[1:9])
+    elif seen.capabilities:
+        count = len(seen.capabilities)
+        out.line(
+            f"no tasks and no agents: {count} {'capability is' if count == 1 else 'capabilities are'} "
+            "known (--all shows them)"
+        )
+    elif not runs.any:
+        out.line("nothing here yet: start an agent (streammesh agent --app …) or enqueue a task (streammesh enqueue …)")
 
 
 def runs_line(runs: RunNumbers) -> str:

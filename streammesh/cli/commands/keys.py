@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -120,15 +120,44 @@ READ_COMMANDS_BY_SUFFIX = {
     epilog="Placeholders in <> are replaced with real names from this mesh, so you can paste the commands as they are.",
 )
 @click.argument("word", required=False, metavar="[WORD]")
-async def keys(mesh: Mesh, out: Output, word: str | None) -> None:  # noqa: C901
+async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
     """List the mesh's Redis keys, with redis-cli commands to read them.
 
     With WORD, list only the keys that contain it.
     """
-    from streammesh.wire.keys import __doc__ as layout
-
     cli = redis_cli(mesh.url)
     named = await _example_names(mesh)
+    listed = _listed_keys(mesh, cli, named, word)
+    recipes = [] if word else _cookbook(mesh, cli, named)
+    if out.json:
+        out.lines([*listed, *({"about": about, "lines": [line]} for about, line in recipes)])
+        return
+    if out.quiet:
+        for entry in listed:
+            out.line(entry["key"])
+        return
+    for entry in listed:
+        out.line(f"{out.style(entry['key'], bold=True)}  {entry['type']}  {entry['about']}")
+        for line in entry["lines"]:
+            out.line(f"    {out.style(line, fg='cyan')}")
+    for about, line in recipes:
+        out.line(out.style(about, bold=True))
+        out.line(f"    {out.style(line, fg='cyan')}")
+    if mesh.keys.shards > 1:
+        out.note(
+            f"this mesh has {mesh.keys.shards} shards: {mesh.keys.prefix()} is the first, {mesh.keys.prefix(1)} the "
+            "next"
+        )
+    if not cli:
+        out.note(f"{mesh.store.where} is an in-process server, which redis-cli cannot reach")
+    elif auth := redis_auth(mesh.url):
+        out.note(f"the commands omit the password; run {auth} first")
+
+
+def _listed_keys(mesh: Mesh, cli: str, named: dict[str, str], word: str | None) -> list[dict[str, Any]]:
+    """Describe each key of the layout that contains ``word``, with the commands that read it."""
+    from streammesh.wire.keys import __doc__ as layout
+
     listed = []
     for key, kind, about in _ROW.findall(layout or ""):
         if word and word not in key:
@@ -144,32 +173,7 @@ async def keys(mesh: Mesh, out: Output, word: str | None) -> None:  # noqa: C901
         )
         lines = [f"{cli} {template.format(key=shlex.quote(example))}" for template in templates] if cli else []
         listed.append({"key": key, "type": kind, "about": about, "lines": lines})
-    if out.json:
-        out.lines(
-            [*listed, *({"about": about, "lines": [line]} for about, line in _cookbook(mesh, cli, named) if not word)]
-        )
-        return
-    if out.quiet:
-        for entry in listed:
-            out.line(str(entry["key"]))
-        return
-    for entry in listed:
-        out.line(f"{out.style(str(entry['key']), bold=True)}  {entry['type']}  {entry['about']}")
-        for line in entry["lines"]:
-            out.line(f"    {out.style(line, fg='cyan')}")
-    if not word:
-        for about, line in _cookbook(mesh, cli, named):
-            out.line(f"{out.style(about, bold=True)}")
-            out.line(f"    {out.style(line, fg='cyan')}")
-    if mesh.keys.shards > 1:
-        out.note(
-            f"this mesh has {mesh.keys.shards} shards: {mesh.keys.prefix()} is the first, {mesh.keys.prefix(1)} the "
-            "next"
-        )
-    if not cli:
-        out.note(f"{mesh.store.where} is an in-process server, which redis-cli cannot reach")
-    elif auth := redis_auth(mesh.url):
-        out.note(f"the commands omit the password; run {auth} first")
+    return listed
 
 
 def _cookbook(mesh: Mesh, cli: str, named: dict[str, str]) -> list[tuple[str, str]]:
