@@ -55,10 +55,10 @@ class SchemaWriter:
         """Add the definitions to the top-level schema."""
         return {**root, "$defs": self._definitions} if self._definitions else root
 
-    def write(self, annotation: Any) -> Schema:  # noqa: C901
+    def write(self, annotation: Any) -> Schema:
         """Return the schema of an annotation. {} allows any value."""
         kind, args = typing.get_origin(annotation) or annotation, typing.get_args(annotation)
-        if lacks_a_name(annotation) or is_bare_model(kind):
+        if lacks_a_name(annotation) or is_bare_model(kind) or annotation is typing.Annotated:
             return {}
         if isinstance(kind, typing.TypeVar):
             return self._any_of(kind.__constraints__) if kind.__constraints__ else self.write(kind.__bound__ or Any)
@@ -67,12 +67,8 @@ class SchemaWriter:
         # The codec writes a value by its runtime type, so markers do not affect a result.
         if kind is typing.Annotated and not self._output and any(is_pydantic(type(arg)) for arg in args[1:]):
             return self._by_pydantic(annotation)
-        if kind is typing.Annotated or builders.is_qualifier(kind):
-            return self.write(args[0] if args else Any)
-        if isinstance(kind, typing.NewType):
-            return self.write(kind.__supertype__)
-        if isinstance(kind, dataclasses.InitVar):
-            return self.write(kind.type)
+        if (inner := builders.unwrapped(annotation)) is not annotation:
+            return self.write(inner)
         if kind in (typing.Union, UnionType):
             return self._any_of(args)
         if isinstance(kind, type):
@@ -81,8 +77,6 @@ class SchemaWriter:
             if is_pydantic(annotation):
                 return self._by_pydantic(annotation)
             return self._named(annotation, lambda: self.write(alias[args] if args else alias))
-        if kind is typing.LiteralString:
-            return schema_of(str)
         return schema_of(type(None) if kind is None else annotation)
 
     def write_fields(self, annotation: Any) -> Schema:

@@ -49,7 +49,7 @@ class PydanticRules:
     def schema(self) -> Schema:
         return self._write(self._root, {})
 
-    def _write(self, node: Any, config: Config) -> Schema:  # noqa: C901
+    def _write(self, node: Any, config: Config) -> Schema:  # noqa: C901 (one case per type of node)
         match node:
             case {"on_error": "omit" | "default"}:
                 return {}

@@ -132,7 +132,7 @@ class _ShapeCompiler:
         is_model = isinstance(annotation, type) and hasattr(annotation, "__pydantic_root_model__")
         return Shape(by_pydantic(annotation), model=annotation if is_model else None)
 
-    def _shape(self, annotation: Any) -> Shape | None:  # noqa: C901
+    def _shape(self, annotation: Any) -> Shape | None:
         if annotation in _ANYTHING:
             return None
         if lacks_a_name(annotation):
@@ -149,16 +149,10 @@ class _ShapeCompiler:
         if annotation is None or annotation is type(None):
             return Shape(partial(exactly, (type(None),), "null"), type(None), plain=True)
         origin, args = typing.get_origin(annotation), typing.get_args(annotation)
-        if origin is typing.Annotated:
-            if any(is_pydantic(type(extra)) for extra in args[1:]):
-                return self._by_pydantic(annotation)
-            return self._shape(args[0])
-        if is_qualifier(origin):
-            return self._shape(args[0])
-        if isinstance(annotation, typing.NewType):
-            return self._shape(annotation.__supertype__)
-        if isinstance(annotation, dataclasses.InitVar):
-            return self._shape(annotation.type)
+        if origin is typing.Annotated and any(is_pydantic(type(extra)) for extra in args[1:]):
+            return self._by_pydantic(annotation)
+        if (inner := unwrapped(annotation)) is not annotation:
+            return self._shape(inner)
         alias = getattr(origin or annotation, "__value__", None)
         if alias is not None and not isinstance(annotation, type):
             if is_pydantic(annotation):
@@ -169,11 +163,14 @@ class _ShapeCompiler:
         if origin in (typing.Union, types.UnionType):
             return self._union(annotation, args)
         if origin is typing.Literal:
-            try:
-                return self._one_of({codec.encode(arg): arg for arg in args}, None)
-            except PayloadError:
-                raise self._unsupported(annotation) from None
+            return self._literal(annotation, args)
         return self._class(annotation, origin or annotation, args)
+
+    def _literal(self, annotation: Any, args: tuple[Any, ...]) -> Shape:
+        try:
+            return self._one_of({codec.encode(arg): arg for arg in args}, None)
+        except PayloadError:
+            raise self._unsupported(annotation) from None
 
     def _alias(self, key: Any, annotation: Any) -> Shape:
         if key in self._cells:
@@ -185,9 +182,7 @@ class _ShapeCompiler:
         cell.append(found.build)
         return found
 
-    def _class(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Shape | None:  # noqa: C901
-        if kind is typing.LiteralString:
-            kind = str
+    def _class(self, annotation: Any, kind: Any, args: tuple[Any, ...]) -> Shape | None:
         if kind in _SCALARS:
             types_of = (float, int) if kind is float else (kind,)
             return Shape(partial(exactly, types_of, KINDS[kind]), kind, plain=True)
@@ -212,6 +207,10 @@ class _ShapeCompiler:
         if is_named_tuple(kind):
             self._note_constructor(kind)
             return self._once(annotation, lambda: self._named_tuple(kind, args))
+        return self._without_fields(annotation, kind, args)
+
+    def _without_fields(self, annotation: Any, kind: type, args: tuple[Any, ...]) -> Shape:
+        """Compile a class such as UUID or Path, or a subclass of str, int, float or OrderedDict."""
         simple = SIMPLE.get(kind) or (partial(of_text, kind.__name__, kind) if issubclass(kind, PurePath) else None)
         if simple is not None:
             return Shape(simple)
@@ -596,8 +595,19 @@ def _is_built_without_fields(kind: Any) -> bool:
     return fields_of(kind) is None and not is_typed_dict(kind)
 
 
-def is_qualifier(origin: Any) -> bool:
-    """Return whether ``origin[X]`` has the same values as X."""
+def unwrapped(annotation: Any) -> Any:
+    """Return X for an annotation that has the same values as X, such as ``Final[X]``, or else the annotation itself."""
+    origin = typing.get_origin(annotation)
+    if origin is typing.Annotated or _is_qualifier(origin):
+        return typing.get_args(annotation)[0]
+    if isinstance(annotation, typing.NewType):
+        return annotation.__supertype__
+    if isinstance(annotation, dataclasses.InitVar):
+        return annotation.type
+    return str if annotation is typing.LiteralString else annotation
+
+
+def _is_qualifier(origin: Any) -> bool:
     return origin in (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar) or _is_read_only(origin)
 
 
