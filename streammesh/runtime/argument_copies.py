@@ -458,7 +458,15 @@ class _Copies:
         if kind in (set, dict) and len(value) >= LARGE_ITEMS and (clone := self._tables.flat_copy(value)) is not None:
             known[id(value)] = value, clone
             return clone
-        return self._copy_parts(value, pure)
+        if isinstance(value, dict):
+            return self._copy_dict(value, pure)
+        if isinstance(value, list | deque):
+            return self._copy_sequence(value, pure)
+        if isinstance(value, set | bytearray) or kind in _SHALLOW_COPYABLE:
+            return self._copy_set_or_buffer(value, pure)
+        if isinstance(value, tuple):
+            return self._copy_tuple(value, pure)
+        return self._copy_other(value, pure)
 
     def _copy_plain(self, value: Any, pure: bool) -> Any:
         """Copy a list or dict. Most arguments are nested lists and dicts, so one loop handles them all."""
@@ -523,56 +531,62 @@ class _Copies:
                 parent.clear()
                 parent.update(pairs)
 
-    def _copy_parts(self, value: Any, pure: bool) -> Any:  # noqa: C901
-        """Copy a collection, object or function that has no copy yet."""
-        kind, known = type(value), self._known
+    def _copy_dict(self, value: Any, pure: bool) -> Any:
+        clone = copy.copy(value)
+        self._known[id(value)] = value, clone
+        if not _SCALARS.issuperset(map(type, value)):
+            # Keys may be hashed by identity, so they must be the same copies that the step looks up.
+            clone.clear()
+            clone.update((self._copy(key, pure), self._copy(item, pure)) for key, item in value.items())
+        elif not _SCALARS.issuperset(map(type, dict.values(value))):
+            # Bypass the methods of a subclass. Those of a MultiValueDict return only a key's last value.
+            for key, item in dict.items(value):
+                dict.__setitem__(clone, key, self._copy(item, pure))
+        return self._with_attributes(value, clone, pure)
+
+    def _copy_sequence(self, value: Any, pure: bool) -> Any:
+        clone = copy.copy(value)
+        self._known[id(value)] = value, clone
+        if not _SCALARS.issuperset(map(type, value)):
+            for index, item in enumerate(value):
+                clone[index] = self._copy(item, pure)
+        return self._with_attributes(value, clone, pure)
+
+    def _copy_set_or_buffer(self, value: Any, pure: bool) -> Any:
+        kind = type(value)
         clone: Any
-        if isinstance(value, dict):
-            clone = copy.copy(value)
-            known[id(value)] = value, clone
-            if not _SCALARS.issuperset(map(type, value)):
-                # Keys may be hashed by identity, so they must be the same copies that the step looks up.
-                clone.clear()
-                clone.update((self._copy(key, pure), self._copy(item, pure)) for key, item in value.items())
-            elif not _SCALARS.issuperset(map(type, dict.values(value))):
-                # Bypass the methods of a subclass. Those of a MultiValueDict return only a key's last value.
-                for key, item in dict.items(value):
-                    dict.__setitem__(clone, key, self._copy(item, pure))
-            return self._with_attributes(value, clone, pure)
-        if isinstance(value, list | deque):
-            clone = copy.copy(value)
-            known[id(value)] = value, clone
-            if not _SCALARS.issuperset(map(type, value)):
-                for index, item in enumerate(value):
-                    clone[index] = self._copy(item, pure)
-            return self._with_attributes(value, clone, pure)
-        if isinstance(value, set | bytearray) or kind in _SHALLOW_COPYABLE:
-            reseed = kind is Random and self._seed and self._owners.share(value)
-            if isinstance(value, set) and kind is not set and not _is_third_party(kind):
-                # `copy.copy` would pass the items to the subclass's constructor, which may take other arguments.
-                set.update(clone := set.__new__(kind), value)
-            else:
-                clone = Random(f"{self._seed} {value.getstate()}") if reseed else copy.copy(value)
-            known[id(value)] = value, clone
-            if not isinstance(value, set | Random):
-                self.buffers.add(id(value))
-            if isinstance(value, set) and not _SCALARS.issuperset(map(type, value)):
-                clone.clear()
-                clone.update(self._copy(item, pure) for item in value)
-            return self._with_attributes(value, clone, pure)
-        if isinstance(value, tuple):
-            items = [self._copy(item, pure) for item in value]
-            if all(map(lambda copied_item, other: copied_item is other, items, value)):
-                return value
-            clone = getattr(kind, "_make", kind)(items)
-            known[id(value)] = value, clone
-            return clone
+        reseed = kind is Random and self._seed and self._owners.share(value)
+        if isinstance(value, set) and kind is not set and not _is_third_party(kind):
+            # `copy.copy` would pass the items to the subclass's constructor, which may take other arguments.
+            set.update(clone := set.__new__(kind), value)
+        else:
+            clone = Random(f"{self._seed} {value.getstate()}") if reseed else copy.copy(value)
+        self._known[id(value)] = value, clone
+        if not isinstance(value, set | Random):
+            self.buffers.add(id(value))
+        if isinstance(value, set) and not _SCALARS.issuperset(map(type, value)):
+            clone.clear()
+            clone.update(self._copy(item, pure) for item in value)
+        return self._with_attributes(value, clone, pure)
+
+    def _copy_tuple(self, value: Any, pure: bool) -> Any:
+        kind = type(value)
+        items = [self._copy(item, pure) for item in value]
+        if all(map(lambda copied_item, other: copied_item is other, items, value)):
+            return value
+        clone = getattr(kind, "_make", kind)(items)
+        self._known[id(value)] = value, clone
+        return clone
+
+    def _copy_other(self, value: Any, pure: bool) -> Any:
+        """Copy an object or function. Return anything else as it is, and note it if it is stateful."""
+        kind = type(value)
         if _is_attribute_only(kind):
             return self._copy_object(value, pure)
         if isinstance(value, _FUNCTIONS):
             # For example, a lambda in one of the workflow's dicts.
             within, self._nested_stateful = self._nested_stateful, []
-            known[id(value)] = value, (clone := self.detached(value))
+            self._known[id(value)] = value, (clone := self.detached(value))
             self._nested_stateful = within
             return clone
         if isinstance(value, _ASYNCIO_TYPES) or (isinstance(value, Iterator) and kind.__module__ in _ITERATOR_MODULES):

@@ -325,7 +325,7 @@ class _CallReader:
             return self._own_value(value)
         return kind.__qualname__, _UNKNOWN
 
-    def _own_value(self, value: Any) -> _Description:  # noqa: C901
+    def _own_value(self, value: Any) -> _Description:  # noqa: C901 (one case per type, in an order that digests depend on)
         kind = type(value)
         if kind in (list, dict) and (text := _as_json(value)):
             return _digest(text), ""

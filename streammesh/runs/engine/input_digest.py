@@ -21,6 +21,7 @@ from uuid import UUID
 from zlib import crc32
 
 from streammesh.errors import PayloadError
+from streammesh.runtime.argument_copies import content_of
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_models import holds_classes, without_defaults
 
@@ -35,6 +36,8 @@ MAX_USED_NAMES = 20
 _SIMPLE = frozenset((type(None), bool, float))
 _SCALARS = _SIMPLE | {str, int}
 _JSON_TYPES = _SCALARS | {list, dict}
+#: The types that a sketch covers by value.
+_LEAVES = (int, float, str, bytes, bytearray, date, UUID, Decimal, PurePath)
 _MAX_EXACT_INT = 1 << 53
 #: The types that identify a step. Times and paths may harmlessly differ between processes.
 _FIXED = (str, int, bytes, UUID, Decimal)
@@ -142,7 +145,7 @@ def _digest(text: bytes) -> str:
     return crc32(text).to_bytes(4)[1:].hex()
 
 
-def _sketch(value: Any, level: int) -> str:  # noqa: C901
+def _sketch(value: Any, level: int) -> str:
     """Summarize a value in bounded time. Objects that may differ between processes are reduced to their type.
 
     The result is the `ascii` of a scalar or of nested lists. A dict is its length and the sorted strings of its pairs.
@@ -153,16 +156,8 @@ def _sketch(value: Any, level: int) -> str:  # noqa: C901
     if kind is not dict and kind is not list:
         if kind in _SIMPLE or (kind is str and len(value) <= SKETCH_CHARS):
             return ascii(value)
-        if isinstance(value, int):
-            return str(hash(value))
-        if isinstance(value, float):
-            return ascii(float(value))
-        if isinstance(value, str):
-            return ascii([len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]])
-        if isinstance(value, bytes | bytearray):
-            return ascii([len(value), crc32(value[:SKETCH_CHARS])])
-        if isinstance(value, date | UUID | Decimal | PurePath):
-            return ascii(str(value))
+        if isinstance(value, _LEAVES):
+            return _leaf_sketch(value)
     if level == SKETCH_DEPTH:
         return "None"
     level += 1
@@ -181,6 +176,19 @@ def _sketch(value: Any, level: int) -> str:  # noqa: C901
         pairs.sort()
         return f"[{len(value)}, [{', '.join(map(_quoted, pairs))}]]"
     return ascii(kind.__name__)
+
+
+def _leaf_sketch(value: Any) -> str:
+    """Summarize an instance of one of `_LEAVES`, which may be large or belong to a subclass."""
+    if isinstance(value, int):
+        return str(hash(value))
+    if isinstance(value, float):
+        return ascii(float(value))
+    if isinstance(value, str):
+        return ascii([len(value), value[:SKETCH_CHARS], value[-SKETCH_CHARS:]])
+    if isinstance(value, bytes | bytearray):
+        return ascii([len(value), crc32(value[:SKETCH_CHARS])])
+    return ascii(str(value))
 
 
 def _quoted(text: str) -> str:
@@ -212,7 +220,7 @@ def _alike(known: str, now: str) -> bool:
     return was <= given or given <= was
 
 
-def _collect(function: Any, words: set[str], seen: set[int]) -> None:  # noqa: C901
+def _collect(function: Any, words: set[str], seen: set[int]) -> None:
     if id(function) in seen:
         return
     seen.add(id(function))
@@ -230,15 +238,11 @@ def _collect(function: Any, words: set[str], seen: set[int]) -> None:  # noqa: C
             words.update(filter(None, map(_plain, function.__defaults__ or ())))
             if type(inner := getattr(function, "__wrapped__", None)) is FunctionType:
                 _collect(inner, words, seen)
-        if function.__closure__:
-            own = around.co_cellvars if around is not None else ()
-            named = zip(function.__code__.co_freevars, function.__closure__, strict=True)
-            for name, cell in named:
-                for captured in _contents(cell) if name in own else ():
-                    if word := _plain(captured):
-                        words.add(f"{name}={word}")
-                    else:
-                        values.append(captured)
+        for name, captured in _captured(function, around):
+            if word := _plain(captured):
+                words.add(f"{name}={word}")
+            else:
+                values.append(captured)
     for value in values:
         if isinstance(value, FunctionType | partial):
             words.add(getattr(value, "__name__", "partial").strip("<>"))
@@ -247,12 +251,16 @@ def _collect(function: Any, words: set[str], seen: set[int]) -> None:  # noqa: C
             words.add(word)
 
 
-def _contents(cell: Any) -> tuple[Any, ...]:
-    try:
-        return (cell.cell_contents,)
-    except ValueError:
-        # Its variable has no value yet.
-        return ()
+def _captured(function: FunctionType, around: CodeType | None) -> list[tuple[str, Any]]:
+    """Return the names and values of the variables that a function captures from the code ``around`` it."""
+    if around is None or not function.__closure__:
+        return []
+    own, found = around.co_cellvars, []
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__, strict=True):
+        # The cell is empty if its variable has no value yet.
+        if name in own and (content := content_of(cell)) is not cell:
+            found.append((name, content))
+    return found
 
 
 @lru_cache(1000)

@@ -71,18 +71,13 @@ def _serialized(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
     return found
 
 
-def _generated_fields(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:  # noqa: C901
+def _generated_fields(given: Any, built: Any, again: Any, place: Place) -> Iterator[tuple[Place, Any, Any]]:
     """Yield the path of each generated field, and its values in two objects built from ``given``."""
     fields = fields_of(type(built))
     if fields is None:
-        if isinstance(given, dict) and isinstance(built, dict) and isinstance(again, dict):
-            for key, item in built.items():
-                if (name := codec.key_of(key)) is not None and name in given:
-                    yield from _generated_fields(given[name], item, again.get(key), (*place, name))
-        elif isinstance(given, list) and isinstance(built, ARRAYS) and isinstance(again, ARRAYS):
-            for index, items in enumerate(zip(given, built, again, strict=False) if len(given) == len(built) else ()):
-                yield from _generated_fields(*items, (*place, index))
-        elif place and isinstance(built, set | frozenset) and makes_defaults(built):
+        for step, items in _matched_items(given, built, again):
+            yield from _generated_fields(*items, (*place, step))
+        if place and isinstance(built, set | frozenset) and makes_defaults(built):
             # A set's items cannot be matched to the input, so journal the whole set.
             yield place, built, again
         return
@@ -99,6 +94,16 @@ def _generated_fields(given: Any, built: Any, again: Any, place: Place) -> Itera
             yield from inner
         elif differs_at(value, other):
             yield (*place, key), value, other
+
+
+def _matched_items(given: Any, built: Any, again: Any) -> Iterator[tuple[str | int, tuple[Any, Any, Any]]]:
+    """Yield each key or index of a JSON object or array, with its item in all three collections."""
+    if isinstance(given, dict) and isinstance(built, dict) and isinstance(again, dict):
+        for key, item in built.items():
+            if (name := codec.key_of(key)) is not None and name in given:
+                yield name, (given[name], item, again.get(key))
+    elif isinstance(given, list) and isinstance(built, ARRAYS) and isinstance(again, ARRAYS):
+        yield from enumerate(zip(given, built, again, strict=False) if len(given) == len(built) else ())
 
 
 def _aliases(field: Any) -> list[str]:

@@ -41,11 +41,12 @@ def _kinds() -> set[type]:
 
 #: Objects that run code of their own when they are freed.
 _FRAMES = frozenset((CoroutineType, GeneratorType, AsyncGeneratorType))
-#: Objects that may lead to such an object: context managers, containers and awaitables.
+#: Context managers that refer back to their task, with the attribute that does.
+_TASK_ATTRIBUTES: dict[type, str] = {asyncio.Timeout: "_task", asyncio.TaskGroup: "_parent_task"}
+#: Objects that may lead to one of `_FRAMES`: context managers, containers and awaitables.
 _TRAVERSED_TYPES = _FRAMES | {
     MethodType,
-    asyncio.Timeout,
-    asyncio.TaskGroup,
+    *_TASK_ATTRIBUTES,
     CellType,
     tuple,
     list,
@@ -87,7 +88,7 @@ def drop(tasks: Iterable[asyncio.Task[Any]], generators: Iterable[Any]) -> bool:
     return True
 
 
-def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:  # noqa: C901
+def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:
     """Return the coroutines and generators reachable from ``pending``, and break their cycles with tasks.
 
     Empties ``pending``. Adds the open ``with`` blocks that affect the whole process to ``blocks``, outermost first.
@@ -98,11 +99,8 @@ def _frames(pending: list[Any], blocks: list[Any]) -> list[Any]:  # noqa: C901
         kind = type(way)
         if kind in _FRAMES:
             frames.append(way)
-        elif kind is asyncio.Timeout:
-            way._task = None
-            continue
-        elif kind is asyncio.TaskGroup:
-            way._parent_task = None
+        elif kind in _TASK_ATTRIBUTES:
+            setattr(way, _TASK_ATTRIBUTES[kind], None)
             continue
         elif kind in _COLLECTIONS and len(way) > _MAX_COLLECTION_SIZE:
             continue

@@ -200,7 +200,7 @@ class Encoder:
         self.lost += trial.lost
         return bool(trial.lost)
 
-    def _encoded(self, value: Any) -> Any:  # noqa: C901
+    def _encoded(self, value: Any) -> Any:
         kind = type(value)
         if kind is str or kind is bytes:
             self._chars += len(value)
@@ -224,13 +224,13 @@ class Encoder:
             return ["at", *map(self._encoded, path)]
         if id(value) in self._numbers:
             return ["again", self._numbers[id(value)]]
-        if not self._classes.is_data(kind):
-            raise NotPlainData(kind.__name__)
-        self._numbers[id(value)] = len(self._numbers)
         return self._new_object(value)
 
     def _new_object(self, value: Any) -> list[Any]:
         kind = type(value)
+        if not self._classes.is_data(kind):
+            raise NotPlainData(kind.__name__)
+        self._numbers[id(value)] = len(self._numbers)
         contents = self._contents(value)
         if kind not in COLLECTIONS.values():
             return ["object", self._classes.name_of(kind), {key: self._encoded(item) for key, item in contents.items()}]
@@ -254,7 +254,7 @@ class Decoder:
         self._state = state
         self._created: list[Any] = []
 
-    def value(self, encoded: Any) -> Any:  # noqa: C901
+    def value(self, encoded: Any) -> Any:  # noqa: C901 (one case per tag of the format)
         """Decode a value. Raises LookupError, TypeError or ValueError if the state's classes no longer fit."""
         match encoded:
             case ["at", *path]:
