@@ -186,7 +186,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             raise TaskResultDoesNotExist(f"{result_id}: {error}") from None
 
 
-def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:  # noqa: C901
+def create_agent(name: str = "django", *, queues: Collection[str] | None = None, **options: Any) -> Agent:
     """Set up Django, import its tasks, and return an agent for every `Backend` in ``settings.TASKS``.
 
     ``queues`` restricts the agent to those queues. The other options are those of `Agent`. By default, ``slots`` is 1
@@ -216,19 +216,23 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
 
     @agent.lifespan
     async def check_settings(mesh: Mesh) -> AsyncIterator[None]:
-        for backend in served:
-            for option, actual, flag in (("URL", mesh.url, "--url"), ("NAMESPACE", mesh.namespace, "--namespace")):
-                if backend.options.get(option) not in (None, actual):
-                    message = "the agent's %s differs from TASKS[%r], so it may get no tasks; pass the same with %s"
-                    _log.warning(message, option, backend.alias, flag)
-        for alias, database in connections.settings.items():
-            for problem in _database_problems(database, agent.slots):
-                _log.warning("DATABASES[%r] %s", alias, problem)
+        _warn_about_settings(mesh, served, agent.slots)
         yield
 
     for backend in _relaying_backends(backends, served):
         agent.lifespan(_relay_of(backend))
     return agent
+
+
+def _warn_about_settings(mesh: Mesh, served: Sequence[Backend], slots: int) -> None:
+    for backend in served:
+        for option, actual, flag in (("URL", mesh.url, "--url"), ("NAMESPACE", mesh.namespace, "--namespace")):
+            if backend.options.get(option) not in (None, actual):
+                message = "the agent's %s differs from TASKS[%r], so it may get no tasks; pass the same with %s"
+                _log.warning(message, option, backend.alias, flag)
+    for alias, database in connections.settings.items():
+        for problem in _database_problems(database, slots):
+            _log.warning("DATABASES[%r] %s", alias, problem)
 
 
 def __getattr__(name: str) -> Agent:

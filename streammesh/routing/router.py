@@ -134,7 +134,7 @@ class Router:
                 # Prefer agents with a free slot, because a task waits in the inbox of a full agent.
                 return two_choices([peer for peer in available if not peer.full] or available)
 
-    async def request(  # noqa: C901
+    async def request(
         self,
         type: str,
         payload: Any,
@@ -152,23 +152,7 @@ class Router:
         timeout = seconds_left(timeout, "timeout", least=0.001, error=InvalidPayload)
         retries, type, idempotent = whole(retries, "retries"), check_type(type), switch(idempotent, "idempotent")
         deadline = asyncio.get_running_loop().time() + timeout
-        if capability is None and (version is not None or metadata):
-            raise ConfigError(
-                "version= and metadata= require capability=, because they are properties of a capability; pass "
-                "capability= too"
-            )
-        failure = f"no live agent can answer {type!r}"
-        if capability is not None:
-            capability = check_name(capability, "capability")
-            failure += f" among those that offer {_described(capability, version, metadata)}"
-
-        def offers(peer: AgentInfo) -> bool:
-            if type not in peer.types:
-                return False
-            return capability is None or (
-                capability in peer.capabilities and peer.skill(capability).fits(version, metadata)
-            )
-
+        offers, failure = _request_filter(type, capability, version, metadata)
         tried: list[str] = []
         error: MeshError | None = None
         while True:
@@ -210,6 +194,30 @@ class Router:
             raise
         breaker.succeeded()
         return answer
+
+
+def _request_filter(
+    type: str, capability: Any, version: int | None, metadata: Mapping[str, str] | None
+) -> tuple[Callable[[AgentInfo], bool], str]:
+    """Return a test for the agents that may answer a request, and the error message for when there are none."""
+    if capability is None and (version is not None or metadata):
+        raise ConfigError(
+            "version= and metadata= require capability=, because they are properties of a capability; pass "
+            "capability= too"
+        )
+    failure = f"no live agent can answer {type!r}"
+    if capability is not None:
+        capability = check_name(capability, "capability")
+        failure += f" among those that offer {_described(capability, version, metadata)}"
+
+    def offers(peer: AgentInfo) -> bool:
+        if type not in peer.types:
+            return False
+        return capability is None or (
+            capability in peer.capabilities and peer.skill(capability).fits(version, metadata)
+        )
+
+    return offers, failure
 
 
 def _described(capability: str, version: int | None, metadata: Mapping[str, str] | None) -> str:

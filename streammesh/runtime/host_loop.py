@@ -28,7 +28,7 @@ from streammesh.runtime.to_thread_executor import warn_abandoned_calls
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
-def protect(loop: asyncio.AbstractEventLoop) -> None:  # noqa: C901
+def protect(loop: asyncio.AbstractEventLoop) -> None:
     """Wrap the methods of ``loop``. Tasks and threads that were not started by an agent are unaffected."""
     if hasattr(loop, "outlives_exits") or hasattr(loop, "hosts_agents"):
         return
@@ -63,17 +63,7 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:  # noqa: C901
         tasks = asyncio.all_tasks(loop) if asyncio.isfuture(future) and not loop.is_running() else set()
         if not tasks or not all(task.cancelling() for task in tasks):
             return run_until(future)
-        cleanup = asyncio.Task(_end_remaining_tasks(loop), loop=loop)
-        unlist(cleanup)
-        try:
-            result = run_until(future)
-            if not serves(loop):
-                run_until(cleanup)
-            return result
-        finally:
-            if cleanup.cancel():
-                with suppress(asyncio.CancelledError):
-                    run_until(cleanup)
+        return _run_teardown(loop, run_until, future)
 
     # Third-party loops may not allow new attributes.
     with suppress(AttributeError):
@@ -86,6 +76,21 @@ def _abandon(call: ThreadCall) -> None:
     call.abandon()
     if call in abandoned:
         warn_abandoned_calls(len(abandoned))
+
+
+def _run_teardown(loop: asyncio.AbstractEventLoop, run_until: Callable[[Any], Any], future: Any) -> Any:
+    """Run the loop until ``future`` is done, and meanwhile end the tasks that would block it."""
+    cleanup = asyncio.Task(_end_remaining_tasks(loop), loop=loop)
+    unlist(cleanup)
+    try:
+        result = run_until(future)
+        if not serves(loop):
+            run_until(cleanup)
+        return result
+    finally:
+        if cleanup.cancel():
+            with suppress(asyncio.CancelledError):
+                run_until(cleanup)
 
 
 async def _end_remaining_tasks(loop: asyncio.AbstractEventLoop) -> None:

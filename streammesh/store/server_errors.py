@@ -66,7 +66,7 @@ _TLS_HINTS = {
 }
 
 
-def translate_error(error: BaseException, where: str) -> MeshError:  # noqa: C901
+def translate_error(error: BaseException, where: str) -> MeshError:
     """Translate a redis-py error to a MeshError that gives the cause and the fix."""
     message = server_message(error)
     if isinstance(error, DataError):
@@ -83,20 +83,8 @@ def translate_error(error: BaseException, where: str) -> MeshError:  # noqa: C90
             f"the server at {where} rejected the login: {message}; check the username and password in the URL, and "
             "the ACL"
         )
-    if message.startswith("MISCONF"):
-        return StoreUnavailable(
-            f"the server at {where} cannot write to its disk and refuses writes; free disk space and check its log "
-            f"({message})"
-        )
-    if message.startswith("ASK "):
-        slot = message.split()[1]
-        # `streammesh doctor` matches on "half moved".
-        return StoreUnavailable(
-            f"slot {slot} of the cluster at {where} is half moved; finish the migration, or abort it with "
-            f"CLUSTER SETSLOT {slot} STABLE on both servers ({message})"
-        )
     if message.startswith(_TRANSIENT_PREFIXES):
-        return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}")
+        return _temporary_refusal(where, message)
     if _out_of_descriptors(error):
         return StoreUnavailable(
             f"no connection to the server at {where}: this process has too many open files; look for a leak in "
@@ -121,6 +109,22 @@ def translate_error(error: BaseException, where: str) -> MeshError:  # noqa: C90
     if isinstance(error, RedisConnectionError | RedisTimeoutError | OSError | TimeoutError):
         return _no_answer(error, where, message)
     return MeshError(f"the server at {where} answered: {message}")
+
+
+def _temporary_refusal(where: str, message: str) -> StoreUnavailable:
+    if message.startswith("MISCONF"):
+        return StoreUnavailable(
+            f"the server at {where} cannot write to its disk and refuses writes; free disk space and check its log "
+            f"({message})"
+        )
+    if message.startswith("ASK "):
+        slot = message.split()[1]
+        # `streammesh doctor` matches on "half moved".
+        return StoreUnavailable(
+            f"slot {slot} of the cluster at {where} is half moved; finish the migration, or abort it with "
+            f"CLUSTER SETSLOT {slot} STABLE on both servers ({message})"
+        )
+    return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}")
 
 
 def _no_answer(error: BaseException, where: str, message: str) -> StoreUnavailable:

@@ -93,7 +93,7 @@ class Guard:
         response = await self._intercept(request)
         await (response or self._app)(scope, receive, send_with_headers)
 
-    async def _intercept(self, request: Request) -> Response | None:  # noqa: C901
+    async def _intercept(self, request: Request) -> Response | None:
         """Return the response for a request that the guard handles itself, or None to pass the request on."""
         access, path = self._access, request.scope["path"].removeprefix(base_of(request)) or "/"
         if path == "/healthz" and request.method != "POST":
@@ -106,17 +106,27 @@ class Guard:
             return _error(405, "the console supports only GET, HEAD and POST")
         if path.startswith("/static/"):
             return None
-        if request.method == "POST":
-            if not access.same_origin(request):
-                return _error(403, "the request did not come from a console page, so nothing was done")
-            form = await _read_form(request)
-            if form is None:
-                return _error(413, f"a form may have at most {MAX_FORM_BYTES} bytes")
-            request.scope["streammesh.form"] = form
+        if request.method == "POST" and (rejection := await self._accept_form(request)) is not None:
+            return rejection
         if path.startswith(ANSWERS):
             return self._check_link(request, path.removeprefix(ANSWERS))
         if path == "/login" and access.identify is None:
             return await self._handle_login(request)
+        return await self._check_user(request, path)
+
+    async def _accept_form(self, request: Request) -> Response | None:
+        """Read the submitted form for `form_of`, or return an error response."""
+        if not self._access.same_origin(request):
+            return _error(403, "the request did not come from a console page, so nothing was done")
+        form = await _read_form(request)
+        if form is None:
+            return _error(413, f"a form may have at most {MAX_FORM_BYTES} bytes")
+        request.scope["streammesh.form"] = form
+        return None
+
+    async def _check_user(self, request: Request, path: str) -> Response | None:
+        """Identify the user and handle a logout. Return None if the user may make this request."""
+        access = self._access
         who = await access.who(request)
         if who is None:
             return await self._unauthenticated(request, path)
