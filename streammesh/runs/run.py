@@ -38,10 +38,11 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.failure_causes import blame
 from streammesh.runs.engine.input_digest import digested
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, with_type
+from streammesh.runs.engine.journal_records import MAX_COMMANDS
 from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
 from streammesh.runs.engine.plain_steps import MAX_NAME_CHARS, STEP_OPTIONS, plain_step
+from streammesh.runs.engine.recorded_errors import with_type
 from streammesh.runs.engine.sections import current_section, open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga

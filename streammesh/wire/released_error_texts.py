@@ -302,7 +302,7 @@ RELEASED_TEXTS = {
     ),
     # runs/engine/execution.py
     "question-timeout": "nobody has answered in time",
-    # runs/engine/journal_records.py
+    # runs/engine/recorded_errors.py
     "result-encoding": "its result holds bytes that are no UTF-8",
     # runtime/guarded_call.py
     "self-cancelled": "nobody asked for it: the code cancelled itself",

@@ -14,7 +14,7 @@ import pytest
 import streammesh
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidName, InvalidPayload, NonDeterminism, RunFailed, UpdateFailed
-from streammesh.runs.engine import journal_records
+from streammesh.runs.engine import journal_records, recorded_errors
 from streammesh.runs.replay import Replay, read, replay
 from streammesh.testing import run_until_idle, working
 from streammesh.wire import rewording
@@ -92,7 +92,7 @@ def test_workflow_code_sees_the_old_error_message_for_a_step_result_with_invalid
     record = journal_records.read_record('{"what":"step","path":"load.0","result":"\udcff"}')
     assert "not valid UTF-8" in record["error"]
     monkeypatch.setattr(rewording, "_in_workflow", lambda: True)
-    assert str(journal_records.error_of_step(record)) == RELEASED_TEXTS["result-encoding"]
+    assert str(recorded_errors.error_of_step(record)) == RELEASED_TEXTS["result-encoding"]
 
 
 async def test_failed_run_reports_the_new_error_wording_to_the_client(mesh: Mesh) -> None:

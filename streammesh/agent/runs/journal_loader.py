@@ -22,8 +22,9 @@ from streammesh.agent.runs.mismatched_runs import Mismatch
 from streammesh.agent.runs.run_committer import record_suffix
 from streammesh.errors import MeshError, NonDeterminism, StorageUnavailable
 from streammesh.runs.engine.execution import RECORDS_PER_SLICE, Execution
-from streammesh.runs.engine.journal_records import UnreadInvalidValue, read_record
+from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.large_records import store_large_values
 from streammesh.runs.run_store import Commit, value_bytes
 from streammesh.runtime.give_way import give_way

@@ -22,8 +22,8 @@ from streammesh.handlers.around import Around, Work
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import rejection_of
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
+from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.step_identity import identity_of, keyless_reason
 from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied

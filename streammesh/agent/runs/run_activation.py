@@ -26,8 +26,9 @@ from streammesh.agent.runs.run_committer import check_size, encode_waits, head_e
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, UnreadInvalidValue, named
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, named
 from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates

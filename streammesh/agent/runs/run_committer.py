@@ -12,8 +12,9 @@ from streammesh.agent.claiming.claimed_entry import RunClaim
 from streammesh.errors import HistoryFull, ServerFull, StepFailed
 from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import read_record, rejection_of
+from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal

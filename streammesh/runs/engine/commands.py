@@ -16,10 +16,11 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import sketched
-from streammesh.runs.engine.journal_records import OLD_WAY, UnreadInvalidValue, named
+from streammesh.runs.engine.journal_records import OLD_WAY, named
 from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
+from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentRecorder

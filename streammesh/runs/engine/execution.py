@@ -25,9 +25,10 @@ from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.cpython import stdlib_patches
 from streammesh.runs.engine.cpython.event_loop import SLICE_S, RunLoop
 from streammesh.runs.engine.failure_causes import blame
-from streammesh.runs.engine.journal_records import error_of, error_of_step, named, read_record
+from streammesh.runs.engine.journal_records import named, read_record
 from streammesh.runs.engine.lifecycle import Lifecycle, asked_again
 from streammesh.runs.engine.outbox import Effect, Outbox
+from streammesh.runs.engine.recorded_errors import error_of, error_of_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.run_fork import stopped
 from streammesh.runs.engine.signals import Signals

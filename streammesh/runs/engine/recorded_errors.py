@@ -1,0 +1,84 @@
+"""The exceptions that journal records raise in a workflow."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping
+from typing import Any
+
+from streammesh.errors import Declined, NoBids, NonDeterminism, StepFailed, StepInDoubt, TaskCancelled, TaskExpired
+from streammesh.runs.engine.journal_records import INVALID_UTF8
+from streammesh.runtime.task_control_exceptions import Reject
+from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
+from streammesh.wire.rewording import error_message
+
+
+class UnreadInvalidValue(NonDeterminism):
+    """A value failed validation, and no execution has read it before."""
+
+
+def error_of(record: Mapping[str, Any]) -> BaseException:
+    """The exception that a ``failed`` record raises where its command is awaited."""
+    message = _as_raised(record.get("error") or record["state"])
+    match record["state"]:
+        case "cancelled":
+            return TaskCancelled(message, id=record["of"])
+        case "expired":
+            return TaskExpired(message, id=record["of"])
+        case "no_bids" | "all_refused":
+            return NoBids(message, id=record["of"])
+        case "declined":
+            return Declined(message, path=record["of"], by=record.get("by", ""), note=record.get("note", ""))
+        case "failed":
+            # A task's handler rejected it with its own reason. For other commands, see `with_type`.
+            error = StepFailed(message, path=record["of"], **_about(record))
+            # Only the record of a task has an attempt count.
+            return _rejected(error, message if "attempts" in record else record.get("rejected"))
+        case _:
+            return StepFailed(message, path=record["of"], error_type=error_type_of(message), **_about(record))
+
+
+async def with_type(outcome: Awaitable[Any]) -> Any:
+    """Await the outcome of a child or an auction, and add the exception's class name to a failure."""
+    try:
+        return await outcome
+    except StepFailed as error:
+        error.error_type = error_type_of(error.reason)
+        raise
+
+
+def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
+    """Return the exception that a local step's record raises, or None if the step succeeded."""
+    if "doubt" in record:
+        return StepInDoubt(record["error"])
+    if "error" not in record:
+        return None
+    message = _as_raised(record["error"])
+    error = StepFailed(message, path=record["path"], error_type=error_type_of(message), **_about(record))
+    return _rejected(error, record.get("rejected"))
+
+
+def _as_raised(message: str) -> str:
+    """Records are decoded outside the workflow, so a message from the decoder gets its released text only here."""
+    return error_message("result-encoding", "{message}", message=message) if message == INVALID_UTF8 else message
+
+
+def _rejected(error: StepFailed, rejection: str | None) -> StepFailed:
+    if rejection is not None:
+        error._rejection = rejection
+    return error
+
+
+def rejection_of(error: BaseException | None) -> dict[str, str]:
+    """Return the record field ``rejected`` if ``error`` is a `Reject` or the failure of a step that raised one."""
+    # A TaskGroup wraps the failures of its tasks.
+    first, *others = leaves_of(error) if isinstance(error, BaseExceptionGroup) else [error]
+    if not all(map(rejection_of, others)):
+        return {}
+    if isinstance(first, Reject):
+        return {"rejected": reason_text(getattr(first, "reason", first))}
+    return {"rejected": first._rejection} if isinstance(first, StepFailed) and first._rejection is not None else {}
+
+
+def _about(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the optional details of a failure."""
+    return {name: record[name] for name in ("attempts", "detail", "data") if name in record}
