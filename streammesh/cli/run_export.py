@@ -20,7 +20,7 @@ from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavaila
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.archive.run_writer import RunLines, decoded
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import read_record, untyped
 from streammesh.runs.record import RunState
 from streammesh.runs.run_store import JournalChanged
 from streammesh.store.storage.value_chunks import UnreadableValue
@@ -118,7 +118,7 @@ async def print_journal(mesh: Mesh, id: str) -> None:
 
     async def lines(run: StreamedRun) -> AsyncIterator[str]:
         async for text in run.texts:
-            await mesh.journal.values.fill([record := read_record(text)])
+            await mesh.journal.values.fill([record := untyped(read_record(text))])
             yield json_text(record) + "\n"
 
     await mesh.journal.stream(id, lambda run: _print_if_complete(lines(run)))

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.inspection.run_history import RunSteps, Step
-from streammesh.runs.engine.earlier_calls import Record, scope_of
+from streammesh.runs.engine.earlier_calls import scope_of
 from streammesh.runs.engine.input_digest import digested
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.model_steps import (
     Reply,
     ToolCall,
@@ -56,7 +57,7 @@ def turn_of(step: Step, record: Record) -> Turn:
     return Turn(step, scope_of(step.path), is_model, model, tool_name(record), _prompt(shown), reply, superseded)
 
 
-def _prompt(shown: Record) -> list[tuple[str, Any]] | None:
+def _prompt(shown: dict[str, Any]) -> list[tuple[str, Any]] | None:
     if not isinstance(messages := shown.get("messages"), list):
         return None
     prompt = [("instructions", shown["instructions"])] if shown.get("instructions") else []

@@ -9,7 +9,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError
 from streammesh.runs.archive.file_format import read_record_at
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import Record, read_record, untyped
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.runs.token_usage import token_field
@@ -37,12 +37,12 @@ def sized_field(text: str) -> Any:
         return text
 
 
-async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[dict[str, Any]], Any]:
+async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[Record], Any]:
     """Return a run's record, journal and result, with a `LargeValue` in place of a large value. Raises RunNotFound."""
     if stored := await journal.in_redis(id):
         with legible(f"run {id}"):
             return stored.head, [*map(read_record, stored.texts)], sized_field(stored.head.fields.get("result", "null"))
-    records, kept = list[dict[str, Any]](), 0
+    records, kept = list[Record](), 0
     async with journal.archived(id) as run:
         offset = run.offset()
         async for text in run.texts:
@@ -53,7 +53,8 @@ async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[dict[str
                     digest, size = sha256(body).hexdigest(), size - len(body)
                     large = ArchivedValue(large_value=None, bytes=len(body), sha256=digest, stored_in="archive")
                     large.read = partial(_archived_value, journal, run.head, len(records), offset, name)
-                    record |= {name: large, **token_field(record)}
+                    record |= token_field(record)
+                    untyped(record)[name] = large
             records.append(record)
             offset, kept = run.offset(), kept + size
     # The last record repeats the result.
@@ -62,7 +63,7 @@ async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[dict[str
 
 async def _archived_value(journal: Journal, head: RunRecord, seq: int, offset: int, name: str) -> Any:
     assert journal.storage is not None
-    return read_record(await read_record_at(journal.storage, head, seq, offset))[name]
+    return untyped(read_record(await read_record_at(journal.storage, head, seq, offset)))[name]
 
 
 async def fetched(values: LargeValues, value: Any) -> Any:

@@ -16,7 +16,19 @@ from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.large_value_sizes import sized_field, sized_run
 from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.journal_records import FENCES, OLD_WAY, is_told, read_record
+from streammesh.runs.engine.earlier_releases import converted
+from streammesh.runs.engine.journal_records import (
+    AWAITED,
+    FENCES,
+    OLD_WAY,
+    OutcomeRecord,
+    Record,
+    inherited_count,
+    is_told,
+    of_kind,
+    read_record,
+    sent_again,
+)
 from streammesh.runs.model_steps import Reply, is_adapter_step, output_of, reply_of, result_of
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
@@ -59,7 +71,7 @@ class Step:
     #: The position of the step's record in the journal.
     index: int = 0
     #: For the step of a framework adapter: its record, and what its models have used.
-    record: Mapping[str, Any] | None = None
+    record: Record | None = None
     usage: TokenUsage = NO_USAGE
 
     @property
@@ -87,7 +99,7 @@ class RunSteps:
     """A run's record, journal, steps and waits. A run that has ended has no waits."""
 
     head: RunRecord
-    records: Sequence[Mapping[str, Any]]
+    records: Sequence[Record]
     steps: Sequence[Step]
     waits: Sequence[Wait]
     result: Any = None
@@ -124,18 +136,18 @@ class RunHistory:
         """Return the run with all its steps. Large values are fetched only with ``full``. Raises `RunNotFound`."""
         head, records, result = await (self._whole_run(id) if full else sized_run(self._journal, id))
         with legible(f"run {id}"):
-            steps = await self._join(head, _journal_steps(id, records, head))
+            steps = await self._join(head, _JournalSteps(id, converted(records), head).all())
             usage = UsageCounter()
             for record in records:
                 usage.add(record)
             return RunSteps(head, records, steps, _waits(head, steps, records), result, usage)
 
-    async def _whole_run(self, id: str) -> tuple[RunRecord, list[dict[str, Any]], Any]:
+    async def _whole_run(self, id: str) -> tuple[RunRecord, list[Record], Any]:
         while True:
             run = await self._journal.copy(id)
             with legible(f"run {id}"):
                 records = [*map(read_record, run.texts)]
-            end = {"result": sized_field(run.head.fields.get("result", "null"))}
+            end: Record = {"result": sized_field(run.head.fields.get("result", "null"))}
             if await self._journal.fill(run, [*records, end]):
                 return run.head, records, end["result"]
 
@@ -171,69 +183,75 @@ def _with_record(step: Step, fields: Mapping[str, str], head: RunRecord) -> Step
     )
 
 
-def _journal_steps(id: str, records: Sequence[Mapping[str, Any]], head: RunRecord) -> list[Step]:  # noqa: C901
-    """Build the steps from the journal alone."""
-    generation, life = (records[0].get("generation", 0), records[0].get("life", "")) if records else (0, "")
-    notifications = [record for record in records[1:] if is_told(record)]
-    times = _notification_times(records)
-    answers = {note["of"]: note for note in notifications if note["what"] in ("done", "failed", "fired")}
-    ended = {record["path"] for record in records if record["what"] == "step"}
-    fork = records[0].get("fork") if records else None
-    inherited = fork["records"] if fork else 0
-    reissued = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
-    retries = [index for index, record in enumerate(records) if record["what"] == "retry"]
-    answer_indexes = {record["of"]: index for index, record in enumerate(records) if "of" in record and is_told(record)}
-    signals = _signals(records, head)
-    steps = []
-    for index, record in enumerate(records[1:], 1):
-        what = record["what"]
+class _JournalSteps:
+    """Builds the steps of the run ``id`` from its journal alone."""
+
+    def __init__(self, id: str, records: Sequence[Record], head: RunRecord) -> None:
+        self._id, self._records, self._head = id, records, head
+        self._times = _notification_times(records)
+        #: By path: the index of a command's outcome.
+        self._outcomes = {record["of"]: n for n, record in enumerate(records) if "of" in record and is_told(record)}
+        self._ended = {step["path"] for step in of_kind("step", records)}
+        self._inherited = inherited_count(records)
+        self._reissued, _ = sent_again("reissued", records)
+        self._retries = [index for index, record in enumerate(records) if record["what"] == "retry"]
+        self._signals = _signals(records, head)
+
+    def all(self) -> list[Step]:
+        steps = (self._step(index, record) for index, record in enumerate(self._records))
+        return [step for step in steps if step is not None]
+
+    def _step(self, index: int, record: Record) -> Step | None:
         at, step = _ms(record.get("at")), partial(Step, index=index)
-        if what == "signal":
-            steps.append(step("signal", record["name"], "", signals[index], value=record["payload"], began=at))
-        elif what == "cancel":
-            steps.append(step("cancel", f"by {record['by']}", "", "received", began=at))
-        elif what == "step":
-            steps.append(_local_step(index, record, _time_at(times, record["after"]), at))
-        elif what == "begin" and record["path"] not in ended:
-            steps.append(step("step", record["name"], record["path"], "begun", began=_time_at(times, record["after"])))
-        elif what == "retry":
-            ends = [earlier for earlier in records[:index] if earlier.get("was") == "end"]
-            error = ends[-1].get("error", "") if ends else ""
-            steps.append(step("retry", f"by {record['by']}", "", "received", error=error, began=at))
-        elif what == "patched" and record["path"] not in FENCES:
-            state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
-            steps.append(step("patched", record["name"], "", state, began=_time_at(times, record["after"])))
-        elif what in ("call", "hold", "timer", "child", "vote", "collect", "auction", "ask"):
-            original = fork["of"] if fork and index < inherited and record["path"] not in reissued else ""
-            owner_life = fork.get("life", "") if fork and original else life
-            of = ""
-            # Each retry of the run gives the votes and auctions without an outcome new IDs.
-            ended_at = answer_indexes.get(record["path"], len(records))
-            retry = record.get("retry", 0) if what == "call" else sum(place < ended_at for place in retries)
-            if "task" in record and index >= inherited:
-                of = record["task"]
-            elif what in ("call", "vote", "collect"):
-                of = child_id(original or id, record["path"], owner_life, generation, retry=retry)
-            elif what == "auction":
-                of = child_id(original or id, record["path"], owner_life, generation, LONGEST_ID, retry)
-            elif what == "ask":
-                of = f"{id}/{record['path']}"
-            elif what == "child":
-                # A fork reissues the unfinished commands that it inherited, under its own ID.
-                taken = record["run"].removeprefix(fork["of"]) if fork and index < inherited and not original else ""
-                of = (
-                    child_id(id, record["path"], life, generation)
-                    if taken.startswith("~")
-                    else id + taken
-                    if taken
-                    else record["run"]
-                )
-            began = _time_at(times, record["after"])
-            steps.append(_command_step(index, of, record, answers.get(record["path"]), head, began))
-    return steps
+        issued = _time_at(self._times, record.get("after", -1))
+        match record["what"]:
+            case "signal":
+                return step("signal", record["name"], "", self._signals[index], value=record["payload"], began=at)
+            case "cancel":
+                return step("cancel", f"by {record['by']}", "", "received", began=at)
+            case "step":
+                return _local_step(index, record, issued, at)
+            case "begin" if record["path"] not in self._ended:
+                return step("step", record["name"], record["path"], "begun", began=issued)
+            case "retry":
+                errors = [end.get("error", "") for end in self._records[:index] if end.get("was") == "end"]
+                return step("retry", f"by {record['by']}", "", "received", error=["", *errors][-1], began=at)
+            case "patched" if record["path"] not in FENCES:
+                state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
+                return step("patched", record["name"], "", state, began=issued)
+            case kind if kind in AWAITED:
+                outcome = self._records[place] if (place := self._outcomes.get(record["path"])) else None
+                return _command_step(index, self._started_id(index, record), record, outcome, self._head, issued)
+        return None
+
+    def _started_id(self, index: int, record: Record) -> str:
+        """Return the ID of the task, child, vote, auction or question that a command has started, or ''."""
+        first, path, is_inherited = self._records[0], record["path"], index < self._inherited
+        run, life, generation = self._id, first.get("life", ""), first.get("generation", 0)
+        # A fork sends the unfinished commands that it inherited again, under its own ID.
+        is_reissued = is_inherited and path in self._reissued
+        if is_inherited and not is_reissued:
+            run, life = first["fork"]["of"], first["fork"].get("life", "")
+        # Each retry of the run gives the votes and auctions without an outcome new IDs.
+        retries = sum(place < self._outcomes.get(path, len(self._records)) for place in self._retries)
+        match record["what"]:
+            case "call" if "task" in record and not is_inherited:
+                return record["task"]
+            case "call":
+                return child_id(run, path, life, generation, retry=record.get("retry", 0))
+            case "vote" | "collect":
+                return child_id(run, path, life, generation, retry=retries)
+            case "auction":
+                return child_id(run, path, life, generation, LONGEST_ID, retries)
+            case "ask":
+                return f"{self._id}/{path}"
+            case "child" if is_reissued:
+                name = record["run"].removeprefix(first["fork"]["of"])
+                return child_id(run, path, life, generation) if name.startswith("~") else run + name
+        return record.get("run", "")
 
 
-def _notification_times(records: Sequence[Mapping[str, Any]]) -> list[float | None]:
+def _notification_times(records: Sequence[Record]) -> list[float | None]:
     """Return when the run started and received each notification. A reused outcome arrived after its retry."""
     times, retried = [_ms(records[0].get("at")) if records else None], 0.0
     for record in records[1:]:
@@ -245,7 +263,7 @@ def _notification_times(records: Sequence[Mapping[str, Any]]) -> list[float | No
     return times
 
 
-def _local_step(index: int, record: Mapping[str, Any], began: float | None, ended: float | None) -> Step:
+def _local_step(index: int, record: Record, began: float | None, ended: float | None) -> Step:
     """Build the step for a finished local function call."""
     state, error = "failed" if "error" in record else "succeeded", record.get("error", "")
     step = partial(Step, "step", record["name"], record["path"], state, error=error, began=began, ended=ended)
@@ -254,7 +272,7 @@ def _local_step(index: int, record: Mapping[str, Any], began: float | None, ende
     return step(value=record.get("result"), index=index)
 
 
-def _signals(records: Sequence[Mapping[str, Any]], head: RunRecord) -> dict[int, str]:
+def _signals(records: Sequence[Record], head: RunRecord) -> dict[int, str]:
     """Map each signal's journal index to `unread` or `received`.
 
     Signals after the last commit are unread. For earlier signals, that commit stored an unread count per name, which
@@ -274,8 +292,8 @@ def _signals(records: Sequence[Mapping[str, Any]], head: RunRecord) -> dict[int,
 def _command_step(
     index: int,
     id: str,
-    record: Mapping[str, Any],
-    answer: Mapping[str, Any] | None,
+    record: Record,
+    answer: OutcomeRecord | None,
     head: RunRecord,
     began: float | None,
 ) -> Step:
@@ -291,13 +309,14 @@ def _command_step(
         return replace(step, state="waiting", due=due or None)
     if answer["what"] == "fired":
         return replace(step, state="expired" if what == "ask" else "fired", ended=_ms(answer["at"]))
-    responder = {name: answer.get(name, "") for name in ("by", "via", "note")} if what == "ask" else {}
+    if what == "ask":
+        step = replace(step, by=answer.get("by", ""), via=answer.get("via", ""), note=answer.get("note", ""))
     if answer["what"] == "done":
-        return replace(step, state="succeeded", value=answer["result"], ended=_ms(answer["at"]), **responder)
-    return replace(step, state=answer["state"], error=answer.get("error", ""), ended=_ms(answer["at"]), **responder)
+        return replace(step, state="succeeded", value=answer["result"], ended=_ms(answer["at"]))
+    return replace(step, state=answer["state"], error=answer.get("error", ""), ended=_ms(answer["at"]))
 
 
-def _waits(head: RunRecord, steps: Sequence[Step], records: Sequence[Mapping[str, Any]]) -> list[Wait]:
+def _waits(head: RunRecord, steps: Sequence[Step], records: Sequence[Record]) -> list[Wait]:
     """List the events that would wake the run."""
     if head.state in _FINAL_STATES:
         return []

@@ -6,13 +6,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from streammesh.inspection.run_limit_explain import bucket_in_words
+from streammesh.runs.engine.journal_records import AWAITED, KINDS
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, number
 from streammesh.wire.times import duration
 
-#: Display order. Waits that need a person come first.
-_KINDS = ("idle", "hold", "ask", "signal", "timer", "call", "vote", "collect", "auction", "child")
+#: Display order. The first two waits have no journal record.
+_RANKS: dict[str, int] = {"idle": 0, "signal": 3} | {kind: KINDS[kind].wait_rank or 0 for kind in AWAITED}
+_LABELS: dict[str, str] = {kind: traits.label for kind, traits in KINDS.items()}
 #: How many waits one line lists.
 _MAX_LISTED = 4
 
@@ -34,6 +36,11 @@ class Wait:
     to: str = ""
 
     @property
+    def label(self) -> str:
+        """The console's word for the kind."""
+        return _LABELS.get(self.kind) or self.kind
+
+    @property
     def update(self) -> bool:
         """Whether this is an update handler, which is always available and does not block the run."""
         return self.kind == "signal" and self.name.startswith("update ")
@@ -41,7 +48,7 @@ class Wait:
 
 def in_order(waits: Iterable[Wait]) -> list[Wait]:
     """Sort waits by kind, with update handlers last."""
-    return sorted(waits, key=lambda wait: (wait.update, _KINDS.index(wait.kind) if wait.kind in _KINDS else 99))
+    return sorted(waits, key=lambda wait: (wait.update, _RANKS.get(wait.kind, 99)))
 
 
 def asked_by_code(head: RunRecord, since: float | None = None) -> list[Wait]:

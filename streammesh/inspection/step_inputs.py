@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 from streammesh.errors import PayloadError
 from streammesh.inspection.conversation import RequestedCalls
 from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.run_history import RunSteps, Step
-from streammesh.runs.engine.earlier_calls import Record
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import Record, read_record
 from streammesh.runs.model_steps import is_model_step, parsed, tool_name
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
@@ -49,7 +48,7 @@ async def step_inputs(store: Store, keys: Keys, run: RunSteps, steps: Iterable[S
         for text in filter(None, list_of(reply)):
             with suppress(PayloadError):
                 value = codec.decode_object(text)
-                if (input := _first_input(value) if step.what == "child" else value) is not None:
+                if (input := _first_input(cast("Record", value)) if step.what == "child" else value) is not None:
                     inputs[step.index] = input
     return inputs
 

@@ -13,6 +13,7 @@ from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.runs.engine.call_digest import value_digest
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.input_digest import digested
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import with_defaults
 from streammesh.serialization import codec
@@ -62,7 +63,8 @@ async def ask(
     end = commands.loop.now + duration if duration is not None else None
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
-        given = {**({"to": to} if to else {}), **digested([question, body.get("options")])}
+        given: Record = {"to": to} if to else {}
+        given |= digested([question, body.get("options")])
         if label in commands.asked or (label and commands.cursor.start.generation):
             body["repeated"] = True
         elif label:
@@ -96,7 +98,7 @@ def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
     return "the answer could not be validated"
 
 
-def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> dict[str, Any] | None:
+def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> Record | None:
     """Return the journal's record of this question if the code has since changed its text or options.
 
     A question is identified by its path, so a changed text counts as rewording. If the old text then appears at another

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar, overload
 from streammesh.declarations.declared import Given
 from streammesh.errors import ResultTimeout, RunNotFound, UpdateFailed
 from streammesh.runs.archive.file_format import StreamedRun
-from streammesh.runs.engine.journal_records import read_record, update_signal
+from streammesh.runs.engine.journal_records import read_record, untyped, update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry.reopen import retry_run
 from streammesh.runs.run_store import Journal
@@ -129,7 +129,7 @@ class RunHandle(Generic[R]):
     async def history(self) -> list[dict[str, Any]]:
         """Return the journal's records, oldest first. The list is empty if the run does not exist."""
         with suppress(RunNotFound):
-            return (await self._journal.whole(self.id))[1]
+            return [*map(untyped, (await self._journal.whole(self.id))[1])]
         return []
 
     async def usage(self) -> TokenUsage:
@@ -143,7 +143,7 @@ class RunHandle(Generic[R]):
             counter = UsageCounter()
             async for text in run.texts:
                 if needs_result(record := read_record(text)):
-                    await self._journal.values.fill([record])
+                    await self._journal.values.fill([untyped(record)])
                 counter.add(record)
             return counter.total
 

@@ -18,7 +18,7 @@ from streammesh.errors import (
     RunNotFound,
 )
 from streammesh.runs.archive.file_format import StreamedRun
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import Record, read_record
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
@@ -239,16 +239,16 @@ class Inbox:
     async def _closed_error(self, run: str, path: str, reply: str = "") -> QuestionClosed | QuestionNotFound:
         """Return the error that explains why a question is closed, from the script's reply or from the journal."""
         id = f"{run}/{path}"
-        records: list[dict[str, Any]] = []
+        records: list[Record] = []
 
-        async def of_question(stored: StreamedRun) -> list[dict[str, Any]]:
+        async def of_question(stored: StreamedRun) -> list[Record]:
             parsed = (read_record(text) async for text in stored.texts)
             return [record async for record in parsed if path in (record.get("of"), record.get("path"))]
 
         if not reply.startswith(("answered", "expired")):
             with suppress(RunNotFound):
                 records = await self._journal.stream(run, of_question)
-        outcome = next((record for record in records if record.get("of") == path), {})
+        outcome: Record = next((record for record in records if record.get("of") == path), Record())
         if reply.startswith("answered") or outcome.get("what") == "done" or outcome.get("state") == "declined":
             by = reply.partition(" ")[2] or outcome.get("by", "")
             return QuestionClosed(

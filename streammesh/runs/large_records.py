@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any
 
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.token_usage import token_field
 from streammesh.serialization import codec
@@ -18,7 +18,7 @@ _BODY = 3
 
 
 async def record_text(
-    values: LargeValues, record: Mapping[str, Any], shard: int, known: dict[str, LargeValue] | None = None
+    values: LargeValues, record: Record, shard: int, known: dict[str, LargeValue] | None = None
 ) -> bytes:
     """Encode a record. A large value is stored in ``shard``, unless it is ``known``, and replaced by a reference."""
     for name in VALUE_FIELDS:
@@ -35,7 +35,7 @@ async def store_large_values(
     shard: int,
     known: dict[str, LargeValue],
     result: str | bytes,
-    records: Iterable[tuple[Mapping[str, Any], bytes]],
+    records: Iterable[tuple[Record, bytes]],
     effects: Iterable[Effect],
 ) -> tuple[str | bytes, list[bytes], list[Effect]]:
     """Return a commit's result, record texts and effects, with references in place of their large values."""

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from streammesh.errors import PayloadError
-from streammesh.runs.engine.earlier_calls import Record, is_task, scope_of
+from streammesh.runs.engine.earlier_calls import is_task, scope_of
+from streammesh.runs.engine.journal_records import Record
 from streammesh.serialization import codec
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from streammesh.errors import MeshError, RunNotFound
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.replay import replay, replay_every_prefix
 from streammesh.runs.run_store import Journal
@@ -20,14 +21,14 @@ class StoredRun(NamedTuple):
     """A run's journal and, if the run is open, the position where it last became idle."""
 
     id: str
-    records: list[dict[str, Any]]
+    records: list[Record]
     rested: str
 
     @property
     def workflow(self) -> str:
         """The workflow's name, with its version unless that is 1."""
         first = self.records[0]
-        return str(first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}")
+        return first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
 
 
 async def read_run(journal: Journal, id: str) -> StoredRun:
@@ -38,7 +39,7 @@ async def read_run(journal: Journal, id: str) -> StoredRun:
     return stored_run(head, records)
 
 
-def stored_run(head: RunRecord, records: list[dict[str, Any]]) -> StoredRun:
+def stored_run(head: RunRecord, records: list[Record]) -> StoredRun:
     """Combine a run's record and its journal for a replay."""
     if head.headers:
         # Earlier releases stored headers only in the run's record.

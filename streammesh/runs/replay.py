@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import Any
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.journal_records import Record, inherited_count, of_kind
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
@@ -58,7 +59,7 @@ class Replay:
     remark: str
 
 
-def journal_of(text: str) -> list[dict[str, Any]]:
+def journal_of(text: str) -> list[Record]:
     """Parse a journal, or an export of one run, from JSON Lines or a JSON array. Raises InvalidPayload."""
     (_, records), *others = journals_of(text)
     if others:
@@ -69,7 +70,7 @@ def journal_of(text: str) -> list[dict[str, Any]]:
     return records
 
 
-def journals_of(text: str) -> list[tuple[RunRecord | None, list[dict[str, Any]]]]:
+def journals_of(text: str) -> list[tuple[RunRecord | None, list[Record]]]:
     """Parse a journal, or the runs of an export with their records. Raises InvalidPayload."""
     rows = [*json_rows(text)]
     if not rows or not is_run(rows[0]):
@@ -77,20 +78,20 @@ def journals_of(text: str) -> list[tuple[RunRecord | None, list[dict[str, Any]]]
     return [(head, _checked(records)) for head, records in runs_in(iter(rows))]
 
 
-def _checked(records: Any) -> list[dict[str, Any]]:
+def _checked(records: Any) -> list[Record]:
     valid = isinstance(records, list) and all(isinstance(record, dict) and "what" in record for record in records)
     if not valid or not records or records[0]["what"] != "start":
         raise InvalidPayload(
             "the input is not a journal: every record needs a 'what' field, and the first must be a 'start' record; "
             "create a journal with `streammesh run export ID`"
         )
-    found: list[dict[str, Any]] = records
+    found: list[Record] = records
     return found
 
 
 def replay(
     workflow: Workflow,
-    records: Sequence[Mapping[str, Any]],
+    records: Sequence[Record],
     *,
     id: str | None = None,
     given_up: set[str] | None = None,
@@ -137,7 +138,7 @@ def replay(
 
 
 def replay_every_prefix(
-    workflow: Workflow, records: Sequence[Mapping[str, Any]], *, id: str | None = None, rested: str = ""
+    workflow: Workflow, records: Sequence[Record], *, id: str | None = None, rested: str = ""
 ) -> Replay:
     """Replay every prefix of a journal, and check that the code then issues the commands that were recorded next.
 
@@ -150,11 +151,10 @@ def replay_every_prefix(
     id = id or _infer_id(journal)
     # A local step that timed out has no record.
     recorded = {record["path"] for record in journal if "path" in record} | abandoned
-    # The first release used a dot in these paths.
-    recorded |= {f"patched/{record['name']}" for record in journal if record["what"] == "patched"}
+    recorded |= {f"patched/{mark['name']}" for mark in of_kind("patched", journal)}
     # A retry has changed the records before it, so the run never had those prefixes.
     retries = [length for length, record in enumerate(journal, 1) if record["what"] == "retry"]
-    for length in range(max([journal[0].get("fork", {}).get("records", 1), *retries]), len(journal)):
+    for length in range(max([inherited_count(journal), 1, *retries]), len(journal)):
         last = max((record["after"] for record in journal[:length] if _is_command(record)), default=0)
         if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.
@@ -177,16 +177,16 @@ def replay_every_prefix(
     return result
 
 
-def _is_command(record: Mapping[str, Any]) -> bool:
+def _is_command(record: Record) -> bool:
     return "after" in record and record["what"] != "superseded"
 
 
-def _recorded_when_issued(record: Mapping[str, Any]) -> bool:
+def _recorded_when_issued(record: Record) -> bool:
     """Return whether a command is recorded when it is issued. Steps are recorded when they end, except Redis writes."""
     return "after" in record and (record["what"] != "step" or record["name"] == "redis")
 
 
-def _infer_keys(journal: Sequence[Mapping[str, Any]]) -> Keys:
+def _infer_keys(journal: Sequence[Record]) -> Keys:
     found = _USER_KEY.search(json.dumps(journal))
     return _ReplayKeys("mesh", mesh_prefix=found[1] if found else "{mesh}:")
 
@@ -196,17 +196,17 @@ async def _unreachable(*args: Any, **about: Any) -> Any:
     raise AssertionError("steps cannot run during a replay")
 
 
-def _infer_id(journal: Sequence[Mapping[str, Any]]) -> str:
+def _infer_id(journal: Sequence[Record]) -> str:
     """Infer the run's ID from a child's ID, which is the run's ID followed by the command's path."""
     for record in journal:
         if record["what"] == "child" and record["run"].endswith(f":{record['path']}"):
-            id: str = record["run"].removesuffix(f":{record['path']}")
+            id = record["run"].removesuffix(f":{record['path']}")
             generation = f":g{journal[0].get('generation', 0)}"
             return id.removesuffix(generation)
-    return str(journal[0].get("seed", UNKNOWN_ID))
+    return journal[0].get("seed", UNKNOWN_ID)
 
 
-def _remark(last: Mapping[str, Any], ended: str, value: Any) -> str:
+def _remark(last: Record, ended: str, value: Any) -> str:
     if last["what"] != "end":
         return ""
     if last["state"] != ended:
@@ -224,6 +224,6 @@ def _brief(value: Any) -> str:
     return text if len(text) <= 80 else text[:79] + "…"
 
 
-def read(path: str | Path) -> list[dict[str, Any]]:
+def read(path: str | Path) -> list[Record]:
     """Read a journal from a JSON Lines file. Raises OSError or InvalidPayload."""
     return journal_of(Path(path).read_text(encoding="utf-8"))

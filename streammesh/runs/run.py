@@ -38,7 +38,7 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.failure_causes import blame
 from streammesh.runs.engine.input_digest import digested
-from streammesh.runs.engine.journal_records import MAX_COMMANDS
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, Kind, Record
 from streammesh.runs.engine.lifecycle import ContinueAsNew
 from streammesh.runs.engine.outbox import Effect, LibraryStep, step_emitter
 from streammesh.runs.engine.plain_steps import MAX_NAME_CHARS, STEP_OPTIONS, plain_step
@@ -304,7 +304,7 @@ class Run:
         path = commands.path(capability)
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID, self._retries)
-        record: dict[str, Any] = {"bidders": eligible, **digested(body)}
+        record: Record = {"bidders": eligible, **digested(body)}
         commands.identify(path, "auction", capability, record, partial(payload_digest, body, to=named))
         if "first" in record:
             # The task keeps the idempotency key that it had before the retry.
@@ -651,7 +651,7 @@ class Run:
 
         return dict(await self.step(electorate))
 
-    async def _open_vote(self, what: str, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
+    async def _open_vote(self, what: Kind, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
         id = self._child_id(path, retry=self._retries)
         lineage = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
         flat = [item for pair in {**fields, **lineage}.items() for item in pair]
@@ -732,7 +732,7 @@ class Run:
         workflow = check_name(workflow, "workflow")
         commands = self._commands
         path = commands.path(workflow)
-        record: dict[str, Any] = input_digest.given_to_child(fields)
+        record: Record = input_digest.given_to_child(fields)
         if id is not None:
             record["run"] = named_child(self.id, id, commands.cursor.start.life)
         if own_key and not wait and self._is_foreign(path, own_key[1]):

@@ -24,7 +24,7 @@ from streammesh.errors import (
 from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
 from streammesh.runs.archive.file_format import RunCopy, StreamedRun, life_of, open_run
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import Record, only, read_record, untyped
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
 from streammesh.runs.large_records import record_text
@@ -357,7 +357,7 @@ class Journal:
 
     async def _fork_records(
         self,
-        records: list[dict[str, Any]],
+        records: list[Record],
         texts: list[str],
         of: str,
         path: str,
@@ -462,17 +462,17 @@ class Journal:
         async with self.archived(id, result=True) as run:
             return RunCopy(run.head, [text async for text in run.texts])
 
-    async def fill(self, run: RunCopy, records: Iterable[dict[str, Any]]) -> bool:
+    async def fill(self, run: RunCopy, records: Iterable[Record]) -> bool:
         """Load the large values in the ``records`` of a run. Return False if that journal has left Redis meanwhile."""
         try:
-            await self.values.fill(records)
+            await self.values.fill(map(untyped, records))
         except InvalidPayload:
             if run.head.from_archive or await self._starts_with(run.head.id, run.texts[:1]):
                 raise
             return False
         return True
 
-    async def whole(self, id: str) -> tuple[RunRecord, list[dict[str, Any]]]:
+    async def whole(self, id: str) -> tuple[RunRecord, list[Record]]:
         """Return a run's record, and its journal with all large values. Raises RunNotFound."""
         while True:
             run = await self.copy(id)
@@ -527,7 +527,7 @@ class Journal:
             return await self.archived_head(id, result=result)
         return RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True)))
 
-    async def history(self, id: str) -> list[dict[str, Any]]:
+    async def history(self, id: str) -> list[Record]:
         """Return the journal of a run in Redis, oldest record first. Large values are not loaded."""
         return [read_record(text) for text in await self._texts(id)]
 
@@ -691,8 +691,9 @@ def value_bytes(texts: Iterable[str]) -> int:
     return sum(large.size for large in map(reference_in, texts) if large)
 
 
-def _without_value(text: str) -> dict[str, Any]:
-    return {name: value for name, value in read_record(text).items() if name not in VALUE_FIELDS}
+def _without_value(text: str) -> Record:
+    record = read_record(text)
+    return only(record, (name for name in record if name not in VALUE_FIELDS))
 
 
 def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -> None:
@@ -747,7 +748,7 @@ def _digest_of(input: Mapping[str, Any]) -> str:
     return codec.digest(codec.encode(input, sort=True, limit=codec.MAX_VALUE_BYTES))
 
 
-def _signal_record(signal: object) -> dict[str, Any]:
+def _signal_record(signal: object) -> Record:
     """Return the journal record of a signal that is sent with a start. Raises InvalidPayload."""
     if not isinstance(signal, tuple | list) or len(signal) != 2:
         raise InvalidPayload(

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from streammesh.runs.engine.earlier_calls import Record
+from streammesh.runs.engine.earlier_calls import repeated_index
+from streammesh.runs.engine.earlier_releases import JournalConverter
+from streammesh.runs.engine.journal_records import Record, inherited_count
 from streammesh.runs.model_steps import is_adapter_step, is_model_step, response_of, wrappers_of
 from streammesh.serialization.large_reference import LargeValue
 
@@ -63,7 +65,7 @@ def _counted(counts: Any, **fixed: int) -> TokenUsage:
     return TokenUsage(*(number if type(number) is int and 0 < number < 2**48 else 0 for number in numbers))
 
 
-def token_field(record: Record) -> dict[str, Any]:
+def token_field(record: Record) -> Record:
     """Return the field that keeps a step's usage in its record when its large result is stored elsewhere."""
     usage = usage_of(record)
     return {"tokens": asdict(usage)} if usage or is_model_step(record) else {}
@@ -86,17 +88,16 @@ class UsageCounter:
         self._index = -1
         self._inherited = 0
         #: The end times of the steps that a retry can copy, by index, and the latest such index by path.
-        self._ended: dict[int, Any] = {}
+        self._ended: dict[int, str | None] = {}
         self._latest: dict[str, int] = {}
-        self._copies_by_path = False
+        self._converter = JournalConverter()
 
     def add(self, record: Record) -> None:
         self._index += 1
+        record = self._converter.convert(record)
         if record["what"] == "start":
-            self._inherited = record.get("fork", {}).get("records", 0)
+            self._inherited = inherited_count([record])
         elif record["what"] == "retry":
-            # Release 0.3 wrote neither `kept` nor `repeats`.
-            self._copies_by_path = "kept" not in record
             for path in record["steps"]:
                 self._ended.pop(self._latest.get(path, -1), None)
         elif is_adapter_step(record):
@@ -104,7 +105,7 @@ class UsageCounter:
 
     def _add_step(self, record: Record) -> None:
         if self._index >= self._inherited:
-            original = record.get("repeats", self._latest.get(record["path"]) if self._copies_by_path else None)
+            original = repeated_index(record)
             if original in self._ended and self._ended[original] == record.get("at"):
                 self.copied.add(original)
             else:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from typing import Any, Self
+from typing import Any, Final, Self
 
 from streammesh.errors import MeshError
 from streammesh.serialization import codec
@@ -22,7 +22,7 @@ _KEY = "$large value, upgrade streammesh to read it"
 #: Every reference starts with this text. It cannot occur inside a JSON string, where quotes are escaped.
 MARK = f'{{"{_KEY}":0,"{_KEY}":"'
 #: The fields of a journal record that can hold a large value. A record has at most one of them.
-VALUE_FIELDS = ("result", "payload", "input")
+VALUE_FIELDS: Final = ("result", "payload", "input")
 
 _REFERENCE = re.compile(re.escape(MARK) + r'([0-9a-f]{23}) ([0-9]{1,12}) ([0-9a-f]{64}) (redis|storage)"\}')
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
 if TYPE_CHECKING:
     # Avoid importing the client in pytest sessions that never use these fixtures.
     from streammesh import Agent
+    from streammesh.runs.engine.journal_records import Record
 
 
 def assert_replays(
@@ -31,7 +32,7 @@ def assert_replays(
     from streammesh.runs.replay import read, replay, replay_every_prefix
     from streammesh.runs.workflow import Workflow
 
-    records = read(journal) if isinstance(journal, str | Path) else list(journal)
+    records = read(journal) if isinstance(journal, str | Path) else cast("list[Record]", list(journal))
     name, version = str(records[0]["workflow"]), int(records[0]["version"])
     if isinstance(workflow, Agent):
         stream = name if version == 1 else f"{name}@{version}"

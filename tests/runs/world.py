@@ -155,7 +155,7 @@ class World:
                 try:
                     execution.outbox.step_done(start, result=start.function(*start.args, **start.kwargs), at=self.at())
                 except Exception as error:
-                    execution.outbox.step_done(start, error=str(error), at=self.at())
+                    execution.outbox.step_done(start, failure={"error": str(error)}, at=self.at())
             meanwhile = self._next() if not self.ordered and self.chance.random() < 0.3 else None
             if execution.done:
                 if meanwhile:

@@ -37,6 +37,19 @@ async def client(mesh: Mesh) -> None:
     await mesh.start(pack_lines, line=[])  # wrong
     pack_lines([])  # wrong
 """
+#: Only mypy checks the package, so only mypy must find these.
+ENGINE = """
+from streammesh.runs.engine.journal_records import CancelRecord, Record
+
+def engine(record: Record, cancel: CancelRecord) -> None:
+    print(record["path"], record["after"] + 1, cancel["by"])
+    print(record["paht"])  # wrong
+    print(cancel["path"])  # wrong
+    record["after"] = "1"  # wrong
+    record = {"what": "call", "nmae": "add"}  # wrong
+    print(record["what"] == "cal")  # wrong
+    print("eror" in record and record["error"])  # wrong
+"""
 
 
 def wrong(text: str) -> set[int]:
@@ -64,6 +77,10 @@ def test_type_checker_finds_exactly_the_planted_mistakes(
         save(page.blocks, tmp_path)
     programs = sum(block.kind == "python" for page in HOWTOS for block in page.blocks)
     assert len(list(tmp_path.iterdir())) == 2 + programs, "two programs have one name"
+    expected = {"uses.py": wrong(USES.read_text()), "caller.py": wrong(CALLER)}
+    if "mypy" in checker:
+        (tmp_path / "engine.py").write_text(ENGINE)
+        expected["engine.py"] = wrong(ENGINE)
     environment = os.environ | {"MYPYPATH": str(tmp_path)}
     if "pyright" in checker:
         # Without a Node.js on the PATH, pyright would download one.
@@ -83,4 +100,4 @@ def test_type_checker_finds_exactly_the_planted_mistakes(
     for file, number in re.findall(r"(\w+\.py):(\d+):(?:\d+)?.*?error", said):
         found.setdefault(file, set()).add(int(number))
     assert len(wrong(USES.read_text())) > 15
-    assert found == {"uses.py": wrong(USES.read_text()), "caller.py": wrong(CALLER)}, said
+    assert found == expected, said

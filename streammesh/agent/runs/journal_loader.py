@@ -11,7 +11,6 @@ import contextlib
 import secrets
 import time
 from collections.abc import Callable, Container, Iterator, Sequence
-from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
 from streammesh.agent.runs.activation_services import ActivationServices
@@ -22,7 +21,7 @@ from streammesh.agent.runs.mismatched_runs import Mismatch
 from streammesh.agent.runs.run_committer import record_suffix
 from streammesh.errors import MeshError, NonDeterminism, StorageUnavailable
 from streammesh.runs.engine.execution import RECORDS_PER_SLICE, Execution
-from streammesh.runs.engine.journal_records import read_record
+from streammesh.runs.engine.journal_records import Record, read_record, untyped
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.large_records import store_large_values
@@ -100,7 +99,7 @@ class JournalLoader:
         last = texts[-1] if texts else ""
         self._journal_bytes = parsed_size(texts)
         replay = execution.loading(texts)
-        records: list[dict[str, Any]] = []
+        records: list[Record] = []
         if MARK in "".join(texts):
             records += map(read_record, texts)
             replay = execution.replaying(records, is_text(texts[0]))
@@ -123,7 +122,7 @@ class JournalLoader:
             return found
         if records:
             with self._services.journal_memory.loading():
-                await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+                await self._mesh.journal.values.for_agent.fill(map(untyped, records), self._large_values)
         await self._services.loop_budget.work(replay)
         return None
 
@@ -138,7 +137,7 @@ class JournalLoader:
             self._journal_bytes += parsed_size(texts)
             await self._services.loop_budget.work(self._execution.telling(records or texts))
 
-    async def feed_committed(self, commit: Commit, records: list[dict[str, Any]], tail: list[str]) -> None:
+    async def feed_committed(self, commit: Commit, records: list[Record], tail: list[str]) -> None:
         """Feed the ``tail`` that others appended before a commit, and then the commit's own ``records``."""
         if tail:
             try:
@@ -236,7 +235,7 @@ class JournalLoader:
 
     # -- large values
 
-    async def store_large_values(self, commit: Commit, records: list[dict[str, Any]]) -> None:
+    async def store_large_values(self, commit: Commit, records: list[Record]) -> None:
         """Replace the large values in ``commit``, which was encoded from ``records``, by references."""
         with self._waiting_for_storage(commit.weight):
             values, pairs = self._mesh.journal.values.for_agent, zip(records, commit.records, strict=True)
@@ -254,13 +253,13 @@ class JournalLoader:
         finally:
             self.storing = False
 
-    async def _fetch_large_values(self, records: list[dict[str, Any]]) -> None:
+    async def _fetch_large_values(self, records: list[Record]) -> None:
         """Fill new records. Wait for the storage if a replay would run a local step again."""
         with self._waiting_for_storage(codec.MAX_BYTES):
             while True:
                 try:
                     with self._services.journal_memory.loading():
-                        return await self._mesh.journal.values.for_agent.fill(records, self._large_values)
+                        return await self._mesh.journal.values.for_agent.fill(map(untyped, records), self._large_values)
                 except StorageUnavailable:
                     uncommitted = self._steps.busy or self._steps.tasks or self._execution.outbox.records
                     if not uncommitted or self._mesh.store.external is None:

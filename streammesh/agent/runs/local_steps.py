@@ -22,6 +22,7 @@ from streammesh.handlers.around import Around, Work
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
 from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.step_identity import identity_of, keyless_reason
@@ -261,14 +262,14 @@ class LocalSteps:
         self._interrupted = {start.path for start in starts if start.library}
         self._suspected_until = time.monotonic() + SUSPECTED_S
 
-    def suspected(self, records: list[dict[str, Any]]) -> bool:
+    def suspected(self, records: list[Record]) -> bool:
         """Return whether all suspected steps are still running. If so, other commits do not count as progress."""
         paths = self._suspected
         if paths and (not paths <= self.tasks.keys() or any(record.get("path") in paths for record in records)):
             paths.clear()
         return bool(paths) and time.monotonic() < self._suspected_until
 
-    def failures(self, records: list[dict[str, Any]]) -> list[Effect]:
+    def failures(self, records: list[Record]) -> list[Effect]:
         """Return the effect that counts the failed steps in a commit. A failure that a retry reuses does not count."""
         if not self._failed:
             return []
@@ -387,7 +388,7 @@ class LocalSteps:
                 details = self._me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
                 self._failed.add(start.path)
-                self._outbox.step_done(start, error=error_text(fault), at=self._now())
+                self._outbox.step_done(start, None, {"error": error_text(fault)}, self._now())
                 self._on_outcome()
 
     async def _attempts(self, start: StepStart, on_done: Callable[[asyncio.Task[None]], None]) -> None:
@@ -464,13 +465,14 @@ class LocalSteps:
             # An adapter retries a library step under a new path, so its failure voids its chunks too.
             await (stream.flush() if last and not start.library else stream.restart())
         if last:
-            details = {"detail": end_of_traceback(error, MAX_TRACEBACK_CHARS), **self._error_data(start, error)}
-            details |= rejection_of(error)
+            detail = end_of_traceback(error, MAX_TRACEBACK_CHARS)
+            failure: Record = {"error": error_text(error), "attempts": attempt, "detail": detail}
+            failure |= self._error_data(start, error) | rejection_of(error)
             self._failed.add(start.path)
-            self._outbox.step_done(start, None, error_text(error), self._now(), attempts=attempt, **details)
+            self._outbox.step_done(start, None, failure, self._now())
         return last
 
-    def _error_data(self, start: StepStart, error: BaseException) -> dict[str, Any]:
+    def _error_data(self, start: StepStart, error: BaseException) -> Record:
         """Return the record field for a library step's ``error_data``. The failure is recorded even if that raises."""
         if start.library is None or start.library.error_data is None:
             return {}

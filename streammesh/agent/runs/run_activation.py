@@ -26,7 +26,7 @@ from streammesh.agent.runs.run_committer import check_size, encode_waits, head_e
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, named
+from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, Record, named
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
@@ -522,7 +522,7 @@ class RunActivation:
             _log.error("agent=%s run=%s failed: %s", self._services.me, self._id, value, exc_info=failure)
         return "part" if part else status, part or execution.cursor.consumed != consumed
 
-    def _next_generation(self, input: dict[str, Any]) -> list[dict[str, Any]]:
+    def _next_generation(self, input: dict[str, Any]) -> list[Record]:
         # Never go back before the last event, even if the Redis clock has jumped.
         at = max(self._services.now_iso(), iso(self._execution.loop.now * 1000))
         return self._execution.next_generation(input, at)

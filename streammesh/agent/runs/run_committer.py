@@ -67,12 +67,13 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     notes = []
     if then in ("failed", "cancelled"):
         # A retry needs these facts, and the journal alone does not show them.
-        ending = {**execution.commands.handlers.ending(failure), "compensated": execution.lifecycle.compensated}
+        ending = execution.commands.handlers.ending(failure)
+        ending["compensated"] = execution.lifecycle.compensated
         if interrupted := execution.cursor.step_numbers.interrupted():
             ending["interrupted"] = interrupted
         if execution.input_problem:
             ending["invalid"] = truncated(execution.input_problem)
-        notes.append(Effect("ending", "", (json.dumps(ending | rejection_of(failure)),)))
+        notes.append(Effect("ending", "", (json.dumps({**ending, **rejection_of(failure)}),)))
     if then == "failed" and failure is not None:
         inner = (
             f"\nTraceback of the step {failure.path}:\n{failure.detail}"

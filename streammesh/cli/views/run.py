@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +11,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.views.task_json import shown
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.run_waits import waits_of_head
+from streammesh.runs.engine.journal_records import Record
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
 from streammesh.text.printable import json_text
@@ -206,51 +207,68 @@ def step_json(step: Step) -> dict[str, Any]:
     return {**kept, "value": step.value}
 
 
-def record_row(out: Output, record: Mapping[str, Any]) -> tuple[str, str, str]:  # noqa: C901
+def record_row(out: Output, record: Record) -> tuple[str, str, str]:
     """Return the time, kind and description of a journal record."""
-    what = str(record.get("what", "?"))
-    match what:
-        case "start":
-            detail = f"{record['workflow']} version {record['version']} {_brief(record['input'])}"
-            if "fork" in record:
-                detail += f" forked from {record['fork']['of']} at {record['fork']['from']}"
-        case "call":
-            sent = record["payload"] if "payload" in record else f"{record.get('bytes', '?')} bytes"
-            detail = f"{record['name']} at {record['path']} with {_brief(sent)}"
-        case "timer":
-            detail = f"{record['path']} due {out.moment(record['due'])}"
-        case "child":
-            detail = f"{record['name']} at {record['path']} as run {record['run']}"
-        case "step":
-            ended = f"failed: {record['error']}" if "error" in record else f"= {_brief(record.get('result'))}"
-            detail = f"{record['name']} at {record['path']} {ended}"
-        case "ask":
-            detail = f"{record['name']} at {record['path']}" + (f" to {record['to']}" if "to" in record else "")
-        case "begin" | "patched":
-            detail = f"{record['name']} at {record['path']}"
-        case "done":
-            detail = f"{record['of']} = {_brief(record['result'])}" + (f" by {record['by']}" if "by" in record else "")
-        case "retry":
-            detail = f"by {record['by']}: {' '.join(record['steps']) or 'no step had failed'}"
-        case "superseded":
-            detail = " ".join(record_row(out, {**record, "what": record["was"]})[1:])
-        case "reissued" | "resent":
-            detail = f"{' '.join(record['paths']) or 'nothing was open'}"
-        case "failed":
-            detail = f"{record['of']} {record['state']}: {record['error']}"
-        case "fired":
-            detail = str(record["of"])
-        case "signal":
-            detail = f"{record['name']} {_brief(record['payload'])}"
-        case "cancel":
-            detail = f"by {record['by']}"
-        case "end":
-            detail = f"{record['state']} " + (
-                _brief(record["result"]) if "result" in record else str(record.get("error", ""))
-            )
-        case _:
-            detail = _brief({name: value for name, value in record.items() if name not in ("what", "at")})
+    what = record.get("what", "?")
+    if what == "superseded":
+        detail = " ".join(record_row(out, {**record, "what": record["was"]})[1:])
+    elif what == "timer":
+        detail = f"{record['path']} due {out.moment(record['due'])}"
+    else:
+        detail = _DESCRIPTIONS.get(what, _all_fields)(record)
     return out.moment(record.get("at")), what, detail
+
+
+def _all_fields(record: Record) -> str:
+    return _brief({name: value for name, value in record.items() if name not in ("what", "at")})
+
+
+def _place(record: Record) -> str:
+    return f"{record['name']} at {record['path']}"
+
+
+def _start(record: Record) -> str:
+    origin = f" forked from {record['fork']['of']} at {record['fork']['from']}" if "fork" in record else ""
+    return f"{record['workflow']} version {record['version']} {_brief(record['input'])}{origin}"
+
+
+def _call(record: Record) -> str:
+    sent = record["payload"] if "payload" in record else f"{record.get('bytes', '?')} bytes"
+    return f"{_place(record)} with {_brief(sent)}"
+
+
+def _local_step(record: Record) -> str:
+    ended = f"failed: {record['error']}" if "error" in record else f"= {_brief(record.get('result'))}"
+    return f"{_place(record)} {ended}"
+
+
+def _end(record: Record) -> str:
+    return f"{record['state']} {_brief(record['result']) if 'result' in record else record.get('error', '')}"
+
+
+def _paths(record: Record) -> str:
+    return " ".join(record["paths"]) or "nothing was open"
+
+
+#: Records of any other kind show all their fields.
+_DESCRIPTIONS: dict[str, Callable[[Record], str]] = {
+    "start": _start,
+    "call": _call,
+    "child": lambda child: f"{_place(child)} as run {child['run']}",
+    "step": _local_step,
+    "ask": lambda ask: _place(ask) + (f" to {ask['to']}" if "to" in ask else ""),
+    "begin": _place,
+    "patched": _place,
+    "done": lambda done: f"{done['of']} = {_brief(done['result'])}" + (f" by {done['by']}" if "by" in done else ""),
+    "failed": lambda failed: f"{failed['of']} {failed['state']}: {failed['error']}",
+    "fired": lambda fired: fired["of"],
+    "signal": lambda signal: f"{signal['name']} {_brief(signal['payload'])}",
+    "cancel": lambda cancel: f"by {cancel['by']}",
+    "retry": lambda retry: f"by {retry['by']}: {' '.join(retry['steps']) or 'no step had failed'}",
+    "resent": _paths,
+    "reissued": _paths,
+    "end": _end,
+}
 
 
 def _brief(value: Any) -> str:

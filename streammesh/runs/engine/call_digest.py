@@ -29,6 +29,7 @@ from zlib import crc32
 
 from streammesh.errors import PayloadError
 from streammesh.runs.engine.input_digest import difference
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, contents_of, is_data, reachable
 from streammesh.runs.step_arguments.named_objects import is_others
 from streammesh.runtime.argument_copies import Tables, content_of
@@ -52,10 +53,13 @@ _FUNCTIONS = (FunctionType, BuiltinMethodType, type(lru_cache(len)))
 #: The main part and the detail of a value's description.
 _Description = tuple[str, str]
 #: The fields ``args`` and ``parts`` of a record.
-Digest = dict[str, str]
 
 
-class OnceRejected(Digest):
+#: A record with only the `DigestFields`.
+Digest = Record
+
+
+class OnceRejected(dict[str, object]):
     """The digest of a call for which release 0.4 raised ``error``. Open runs may have caught that error."""
 
     def __init__(self, digest: Digest, error: PayloadError) -> None:
@@ -71,7 +75,7 @@ class Match(Enum):
     UNKNOWN = "unknown"
 
 
-def compare(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> Match:
+def compare(earlier: Record, now: Record) -> Match:
     """Compare the arguments of two records. Only ``now`` must have a digest."""
     args = now["args"]
     if "args" in earlier:
@@ -84,17 +88,17 @@ def compare(earlier: Mapping[str, Any], now: Mapping[str, Any]) -> Match:
     return Match.DIFFERENT if difference(earlier, now) else Match.UNKNOWN
 
 
-def main_part(record: Mapping[str, Any]) -> str:
+def main_part(record: Record) -> str:
     """Return the main part of a record's digest, or '' if it has none."""
-    return str(record.get("args", "").partition(" ")[0])
+    return record.get("args", "").partition(" ")[0]
 
 
-def is_provable(record: Mapping[str, Any]) -> bool:
+def is_provable(record: Record) -> bool:
     """Return whether a later call can be proven equal to this record."""
     return not record["args"].endswith(OPAQUE) if "args" in record else "payload" in record
 
 
-def parts_of(record: Mapping[str, Any]) -> set[str]:
+def parts_of(record: Record) -> set[str]:
     """Return the digests of a record's single arguments."""
     text = record.get("parts", "")
     return {text[start : start + _PART_CHARS] for start in range(0, len(text), _PART_CHARS)}
@@ -113,7 +117,7 @@ def payload_digest(values: Mapping[str, Any], **options: Any) -> Digest:
         if not isinstance(key := options.get("key"), int):
             raise
         # A key may have more than 64 bits.
-        return OnceRejected(payload_digest(values, **options | {"key": f"{key:d}"}), error)
+        return cast("Digest", OnceRejected(payload_digest(values, **options | {"key": f"{key:d}"}), error))
     if not _SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
         with suppress(Exception):
             if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
@@ -126,7 +130,7 @@ def payload_digest(values: Mapping[str, Any], **options: Any) -> Digest:
         # that they have while that field is None.
         written = _split([codec.decode_own(codec.encode(arguments[0], limit=codec.MAX_VALUE_BYTES))])
         digests = dict.fromkeys(map(_json_digest, [*filter(codec.is_json, parts), *written]))
-        return OnceRejected(_with_parts(args, [*digests]), error)
+        return cast("Digest", OnceRejected(_with_parts(args, [*digests]), error))
 
 
 def library_digest(fingerprint: Any, retry_key: str, section: Digest | None = None) -> Digest:

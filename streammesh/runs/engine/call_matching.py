@@ -12,9 +12,10 @@ from itertools import islice
 from operator import attrgetter
 
 from streammesh.runs.engine.call_digest import Match, compare, main_part, parts_of
-from streammesh.runs.engine.earlier_calls import Record, RecordedCall, is_task, parents_of, scope_of
+from streammesh.runs.engine.earlier_calls import RecordedCall, is_task, parents_of, scope_of
+from streammesh.runs.engine.journal_records import Kind, Record
 
-Name = tuple[str, str]
+Name = tuple[Kind, str]
 
 
 class Ambiguous(Exception):

@@ -16,7 +16,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import sketched
-from streammesh.runs.engine.journal_records import OLD_WAY, named
+from streammesh.runs.engine.journal_records import OLD_WAY, Kind, Record, named, only
 from streammesh.runs.engine.lifecycle import Lifecycle
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
@@ -56,7 +56,7 @@ class Commands:
         self.timers: dict[str, asyncio.TimerHandle] = {}
         self.holds: dict[str, str] = {}
         #: By path: at-most-once steps that an earlier execution started and did not finish.
-        self.doubts: dict[str, dict[str, Any]] = {}
+        self.doubts: dict[str, Record] = {}
         #: Set once a library step has a state.
         self.tracker: StateTracker | None = None
         #: Set if the workflow records the arguments of its local steps.
@@ -102,7 +102,7 @@ class Commands:
         return cursor.fork is not None or path not in cursor.known or bool(cursor.retry and cursor.retry.may_send(path))
 
     def identify(
-        self, path: str, what: str, name: str, fields: dict[str, Any], digest: Callable[[], Digest], once: bool = False
+        self, path: str, what: Kind, name: str, fields: Record, digest: Callable[[], Digest], once: bool = False
     ) -> None:
         """Add to the record ``fields`` what a retry needs to recognize the command. Call it before `issue`.
 
@@ -115,7 +115,7 @@ class Commands:
             if "retry" in known:
                 inherited = cursor.fork and cursor.fork.inherits(path)
                 ids = ("retry",) if inherited or "run" in fields else ("retry", "task", "run")
-                fields |= {field: known[field] for field in ids if field in known}
+                fields |= only(known, ids)
             if cursor.retry and cursor.compares and known["name"] == name:
                 self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
             return
@@ -161,7 +161,7 @@ class Commands:
     def _unfinished_scopes(self) -> set[str]:
         return {task.scope.path for task in self.loop.unfinished() if isinstance(task, RunTask)}
 
-    def issue(self, what: str, name: str, fields: dict[str, Any], effect: Effect | None, path: str) -> bool:
+    def issue(self, what: Kind, name: str, fields: Record, effect: Effect | None, path: str) -> bool:
         """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism."""
         if self.broken is not None:
             raise self.broken
@@ -187,7 +187,7 @@ class Commands:
             )
         if cursor.idle_point.signals and what != "patched" and cursor.passed:
             self._check_resting_place(f"issues {what} {name!r}")
-        record = {"what": what, "path": path, "name": name, **fields, "after": cursor.consumed}
+        record: Record = {"what": what, "path": path, "name": name, **fields, "after": cursor.consumed}
         self.outbox.records.append(record)
         if cursor.retry:
             self.outbox.effects += cursor.retry.effects(record, effect)
@@ -227,7 +227,7 @@ class Commands:
         if self.lifecycle.over:
             return
         known, retry = cursor.known.get(path), cursor.retry
-        fields: dict[str, Any] = sketched(function, args, kwargs)
+        fields = sketched(function, args, kwargs)
         if known is not None:
             self.identify(path, "step", name, fields, partial(self.digest_of, path, function, args, kwargs))
             if known["what"] != "step" and not once:
@@ -295,7 +295,7 @@ class Commands:
         path: str,
         name: str,
         function: Callable[[], Any],
-        fields: dict[str, Any],
+        fields: Record,
         digest: Callable[[], Digest],
         options: LibraryStep,
     ) -> None:
@@ -327,7 +327,7 @@ class Commands:
         self.tracker.declare(path, state, self.cursor.known.get(path))
         return self.tracker
 
-    def apply_changes(self, record: dict[str, Any]) -> Any:
+    def apply_changes(self, record: Record) -> Any:
         """Apply a step's changes to its state, and return the step's result. Raises NonDeterminism."""
         try:
             if self.tracker is not None:
@@ -346,11 +346,11 @@ class Commands:
             )
         return result_of(record)
 
-    def _reuse_step(self, path: str, name: str, fields: dict[str, Any], once: bool = False) -> bool:
+    def _reuse_step(self, path: str, name: str, fields: Record, once: bool = False) -> bool:
         """Record the outcome that a local step had before the run was retried. Return False if it has none."""
         if not self.cursor.retry:
             return False
-        command = {"what": "step", "path": path, "name": name, **fields, "after": self.cursor.consumed}
+        command: Record = {"what": "step", "path": path, "name": name, **fields, "after": self.cursor.consumed}
         if (record := self.cursor.retry.outcome(command)) is not None:
             numbers, earlier = self.cursor.step_numbers, self.cursor.retry.repeated(path)
             if main_part(earlier) == main_part(fields):
@@ -359,7 +359,8 @@ class Commands:
                 numbers.assign(path, name, fields, self.cursor.consumed)
             # The stub of a long record keeps only the fields before the outcome.
             record = command | fields | record
-            record |= {"reused": True} if "changes" in record else {}
+            if "changes" in record:
+                record["reused"] = True
             self.outbox.records.append(record | {"once": True} if once else record)
         return record is not None
 
@@ -458,7 +459,7 @@ class Commands:
         # The run's clock is that of its last event and may be far behind, so a duration is sent as a duration.
         duration = "" if kind == "until" else max(0, due - int(self.loop.now * 1000))
         # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
-        fields = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
+        fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
         self.issue("timer", "timer", fields, Effect("timer", path, (due, duration)), path)
 
     def _cancel_timer(self, handle: asyncio.TimerHandle) -> None:

@@ -7,33 +7,26 @@ then appends:
     {"what":"patched","path":"retry/2",…}                     makes agents of earlier releases report a mismatch
     {"what":"retry","by":"ada","steps":["summarize.3"],"kept":4,"children":{"doc-7:a":true},…}
 
-``steps`` are the failed steps that run again. ``kept`` counts the leading notifications that have not changed.
-``children`` has the child runs that stay paused until the workflow starts them again. The value is true if the child
-has completed work that a new run would repeat.
-Release 0.3 used the path ``retry/``, wrote neither of these two fields, and left the failed command in place.
-
-A later command that repeats a superseded one has that record's index in ``repeats``. Its ``task`` or ``run`` field has
-the earlier ID. An auction needs a new ID, so ``first`` has the path and the retry count of its first ID.
-A ``resent`` record notes that the commands without an outcome were sent again.
+A later command that repeats a superseded one has that record's index in ``repeats``, and keeps its ID. An auction needs
+a new ID. ``resent`` records note that the commands without an outcome were sent again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from streammesh.runs.child_ids import child_id
-from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import COMMANDS
-
-Record = Mapping[str, Any]
-
-
-def kind_of(record: Record) -> str:
-    """Return a record's original kind, even if it is superseded. The start of an at-most-once step counts as a step."""
-    kind = str(record.get("was", record["what"]))
-    return "step" if kind == "begin" else kind
+from streammesh.runs.engine.journal_records import (
+    COMMANDS,
+    CommandRecord,
+    Kind,
+    Record,
+    inherited_count,
+    kind_of,
+    sent_again,
+)
 
 
 def scope_of(path: str) -> str:
@@ -78,10 +71,10 @@ class RecordedCall:
 
     @property
     def path(self) -> str:
-        return str(self.record["path"])
+        return self.record["path"]
 
     @property
-    def name(self) -> tuple[str, str]:
+    def name(self) -> tuple[Kind, str]:
         """The kind and the name."""
         return kind_of(self.record), self.record["name"]
 
@@ -104,45 +97,49 @@ class RecordedCall:
         return self.record["after"] <= self.kept and not self.in_handler
 
 
-def read_calls(records: Sequence[Record]) -> list[RecordedCall]:  # noqa: C901
+def read_calls(records: Sequence[Record]) -> list[RecordedCall]:
     """Return all commands except ``patched`` records, in journal order."""
-    inherited = records[0].get("fork", {}).get("records", 0)
+    inherited = inherited_count(records)
     calls: dict[int, RecordedCall] = {}
     latest: dict[str, RecordedCall] = {}
     retries: list[tuple[int, int]] = []
-    repeats_by_path = False
     for index, record in enumerate(records):
         kind = kind_of(record)
         if kind == "retry":
-            retries.append((index, record.get("kept", -1)))
-            repeats_by_path = "kept" not in record
+            retries.append((index, record["kept"]))
             for path in latest.keys() & record["steps"]:
                 latest[path].outcome, latest[path].retried = None, True
         elif kind == "patched":
             if record["name"] == "made" and (call := latest.get(record["path"].removesuffix("/defaults"))):
                 call.defaults = record["payload"]
         elif kind in COMMANDS:
-            call, former = RecordedCall(index, record, attempt=len(retries)), latest.get(record["path"])
-            call.handles = latest.get(record.get("handling", ""))
-            if _is_begin(record):
-                call.once = True
-            elif kind == "step":
-                # A reused outcome has no `begin` record.
-                call.outcome, call.once = record, "once" in record
-                if former and _is_begin(former.record):
-                    call.once = True
-                    del calls[former.index]
-            if "repeats" in record:
-                if index >= inherited and record["repeats"] in calls:
-                    calls[record["repeats"]].repeated = True
-            elif repeats_by_path and former and former.name == call.name and not difference(former.record, record):
-                # Release 0.3 copied the record of a reused step instead of writing a new digest.
-                former.repeated |= record.get("args") in (None, former.record.get("args"))
+            call = RecordedCall(index, record, attempt=len(retries), handles=latest.get(record.get("handling", "")))
+            if begin := _complete_step(call, latest.get(record["path"])):
+                del calls[begin.index]
+            if index >= inherited and (earlier := calls.get(repeated_index(record))):
+                earlier.repeated = True
             calls[index] = latest[call.path] = call
         elif record.get("of") in latest:
             latest[record["of"]].outcome = record
     _place(list(calls.values()), retries)
     return list(calls.values())
+
+
+def repeated_index(record: CommandRecord) -> int:
+    """Return the index of the superseded command that a command repeats, or -1."""
+    return record.get("repeats", record.get("copies", -1))
+
+
+def _complete_step(call: RecordedCall, former: RecordedCall | None) -> RecordedCall | None:
+    """Set a local step's ``outcome`` and ``once``. Return the ``former`` call at its path, if that was its start."""
+    if _is_begin(call.record):
+        call.once = True
+    elif kind_of(call.record) == "step":
+        begin = former if former and _is_begin(former.record) else None
+        # A reused outcome has no `begin` record.
+        call.outcome, call.once = call.record, begin is not None or "once" in call.record
+        return begin
+    return None
 
 
 def _is_begin(record: Record) -> bool:
@@ -173,20 +170,19 @@ class StartedIds:
 
     def __init__(self, run: str, records: Sequence[Record]) -> None:
         self._run = run
-        self._first = records[0]
-        self._reissued = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
+        self._first, self._inherited = records[0], inherited_count(records)
+        self._reissued = sent_again("reissued", records)[0]
 
     def of(self, index: int, command: Record) -> str:
         """Return the ID of a command's task or child. A fork starts inherited commands again under its own ID."""
         run, first = self._run, self._first
-        fork = first.get("fork", {})
-        if index >= fork.get("records", 0):
+        if index >= self._inherited:
             if recorded := command.get("task") or command.get("run"):
-                return str(recorded)
+                return recorded
         elif "run" in command:
             if command["path"] not in self._reissued:
-                return str(command["run"])
-            if not (name := command["run"].removeprefix(fork["of"])).startswith("~"):
+                return command["run"]
+            if not (name := command["run"].removeprefix(first["fork"]["of"])).startswith("~"):
                 return f"{run}{name}"
         life, generation = first.get("life", ""), first.get("generation", 0)
         return child_id(run, command["path"], life, generation, retry=command.get("retry", 0))

@@ -24,8 +24,9 @@ from streammesh.errors import InvalidPayload, NonDeterminism, PayloadError, Work
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.cpython import stdlib_patches
 from streammesh.runs.engine.cpython.event_loop import SLICE_S, RunLoop
+from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.failure_causes import blame
-from streammesh.runs.engine.journal_records import named, read_record
+from streammesh.runs.engine.journal_records import Kind, Record, named, read_record
 from streammesh.runs.engine.lifecycle import Lifecycle, asked_again
 from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.engine.recorded_errors import error_of, error_of_step
@@ -100,9 +101,9 @@ class Execution:
                 yield
         yield from self.replaying(records, is_text(texts[0]))
 
-    def replaying(self, records: list[dict[str, Any]], input_is_utf8: bool) -> Iterator[None]:
+    def replaying(self, records: list[Record], input_is_utf8: bool) -> Iterator[None]:
         """Replay parsed records. To save memory, results and payloads are removed from them once delivered."""
-        notifications = self.cursor.open(records)
+        notifications = self.cursor.open(converted(records))
         self.loop.number_from(self.cursor.start.seed)
         self.loop.layout_1_numbers = not self.cursor.start.typed
         self._advance_clock(records[0])
@@ -121,7 +122,7 @@ class Execution:
         if self.cursor.retry and (effects := self.cursor.retry.unsent(ended=self.done)) is not None:
             self._reissue("resent", effects)
 
-    def catching_up(self, records: list[dict[str, Any]]) -> Iterator[None]:
+    def catching_up(self, records: list[Record]) -> Iterator[None]:
         """Continue a parked execution with the records appended since, which may include other executions' commands.
 
         After NonDeterminism, only a replay from the start shows whether the code matches the journal.
@@ -134,30 +135,30 @@ class Execution:
         while self.loop.within(next_slice):
             yield
 
-    def telling(self, texts: list[str] | list[dict[str, Any]]) -> Iterator[None]:
+    def telling(self, texts: list[str] | list[Record]) -> Iterator[None]:
         """Feed the records that others have appended since the last read, as JSON or parsed."""
         self.cursor.seen += len(texts)
         for text in texts:
             yield from self._feeding(read_record(text) if isinstance(text, str) else text)
 
-    def committing(self, records: list[dict[str, Any]]) -> Iterator[None]:
+    def committing(self, records: list[Record]) -> Iterator[None]:
         """Feed this execution's records after their commit. The outcome of a local step is a notification too."""
         self.cursor.seen += len(records)
         for record in records:
             if record["what"] == "step":
                 yield from self._feeding(record)
 
-    def next_generation(self, input: dict[str, Any], at: str) -> list[dict[str, Any]]:
+    def next_generation(self, input: dict[str, Any], at: str) -> list[Record]:
         """Build the initial journal after continue-as-new, with unread signals and a late cancellation."""
         start, late = self.cursor.start, self.lifecycle.late_cancel
-        life = {"life": start.life} if start.life else {}
-        first = {"what": "start", **life, "workflow": start.workflow, "version": start.version, "typed": True}
-        headers = {"headers": dict(self.cursor.headers)} if self.cursor.headers else {}
-        return [
-            {**first, "input": input, **headers, "generation": start.generation + 1, "at": at},
-            *({"what": "signal", "name": name, "payload": value, "at": at} for name, value in self.signals.unread()),
-            *([{**late, "carried": True}] if late else []),
-        ]
+        first: Record = {"what": "start", "life": start.life} if start.life else {"what": "start"}
+        first |= {"workflow": start.workflow, "version": start.version, "typed": True, "input": input}
+        if self.cursor.headers:
+            first["headers"] = dict(self.cursor.headers)
+        records: list[Record] = [{**first, "generation": start.generation + 1, "at": at}]
+        for name, value in self.signals.unread():
+            records.append({"what": "signal", "name": name, "payload": value, "at": at})
+        return [*records, {**late, "carried": True}] if late else records
 
     def close(self) -> None:
         """Free the workflow without running any more of its code (see `coroutine_drop`)."""
@@ -178,22 +179,22 @@ class Execution:
         self.input_problem = caller_text(error)
         raise error
 
-    def _reissue(self, what: str, effects: list[Effect]) -> None:
+    def _reissue(self, what: Kind, effects: list[Effect]) -> None:
         """Send the commands that were open when the run was forked or retried."""
         outbox = self.outbox
-        record = {"what": what, "paths": [*dict.fromkeys(effect.path for effect in effects)]}
+        record: Record = {"what": what, "paths": [*dict.fromkeys(effect.path for effect in effects)]}
         effects += stopped(effects, outbox.given_up)
         if self.commands.status:
             effects.append(Effect("status", "status", (self.commands.status.set({}),)))
         outbox.put_back([record], effects)
 
-    def _beginning(self, work: Coroutine[Any, Any, Any], records: list[dict[str, Any]]) -> Iterator[bool]:
+    def _beginning(self, work: Coroutine[Any, Any, Any], records: list[Record]) -> Iterator[bool]:
         """Start the workflow and feed the records. Yield True after each slice."""
         for _ in self._settling(partial(self.lifecycle.begin, work)):
             yield True
         yield from self._feeding_all(records)
 
-    def _feeding_all(self, records: list[dict[str, Any]]) -> Iterator[bool]:
+    def _feeding_all(self, records: list[Record]) -> Iterator[bool]:
         count, until = 0, time.monotonic() + SLICE_S
         for record in records:
             if count == RECORDS_PER_SLICE or time.monotonic() > until:
@@ -206,7 +207,7 @@ class Execution:
             if record["what"] == "signal":
                 del record["payload"]
 
-    def _feeding(self, record: dict[str, Any]) -> Iterable[None]:
+    def _feeding(self, record: Record) -> Iterable[None]:
         cursor = self.cursor
         cursor.consumed += 1
         self._advance_clock(record)
@@ -220,7 +221,7 @@ class Execution:
             return ()
         return self._settling(partial(self._deliver, record, done))
 
-    def _deliver(self, record: dict[str, Any], done: bool) -> None:
+    def _deliver(self, record: Record, done: bool) -> None:
         commands = self.commands
         if commands.tracker and not done:
             for path in commands.tracker.due(self.cursor.consumed):
@@ -284,7 +285,7 @@ class Execution:
         if root.done() and self.lifecycle.wind_up() and not (commands.waiting or self.signals.count()):
             self.loop.generators.give_up()
 
-    def _advance_clock(self, record: dict[str, Any]) -> None:
+    def _advance_clock(self, record: Record) -> None:
         if (at := record.get("at")) and (now := datetime.fromisoformat(at).timestamp()) > self.loop.now:
             self.loop.now = now
         if self.cursor.fork:

@@ -6,9 +6,11 @@ import asyncio
 import sys
 from collections.abc import Iterable
 from functools import partial
+from typing import TypedDict, cast
 
 from streammesh.errors import StepFailed, TaskCancelled, TaskExpired
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
+from streammesh.runs.engine.journal_records import Record
 
 _BLAMED = "_streammesh_blamed"
 
@@ -37,6 +39,22 @@ def failed_steps(error: BaseException | None, *, only_blamed: bool = False) -> l
     return paths
 
 
+class Ending(TypedDict, total=False):
+    """The field ``ending`` of a run's record: what a retry needs and the journal lacks. It exists since 0.4."""
+
+    #: The paths of the failures that led to the run's error, and of the results and timers that were blamed for it.
+    steps: list[str]
+    blamed: list[str]
+    #: The paths of the failures that ended their task, and of those whose error handler had not finished.
+    raised: list[str]
+    handling: list[str]
+    compensated: bool
+    interrupted: list[Record]
+    #: For the callers of a gateway: why the input is invalid, or the reason of a `Reject`.
+    invalid: str
+    rejected: str
+
+
 class ErrorHandlers:
     """Tracks the commands that a workflow issues in ``except`` and ``finally`` blocks.
 
@@ -61,14 +79,14 @@ class ErrorHandlers:
             task.add_done_callback(partial(self._ended, path))
         return path
 
-    def ending(self, error: BaseException | None) -> dict[str, list[str]]:
+    def ending(self, error: BaseException | None) -> Ending:
         """Return what a retry needs to know about a run that ``error`` has ended."""
         more = {
             "blamed": failed_steps(error, only_blamed=True),
             "raised": sorted(self.raised),
             "handling": sorted(self.unfinished),
         }
-        return {"steps": failed_steps(error), **{name: paths for name, paths in more.items() if paths}}
+        return cast("Ending", {"steps": failed_steps(error), **{name: paths for name, paths in more.items() if paths}})
 
     def _ended(self, path: str, task: asyncio.Future[object]) -> None:
         if isinstance(task, RunTask) and self.unfinished.get(path) == hash(task) and not task.cancelled():

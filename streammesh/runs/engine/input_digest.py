@@ -16,17 +16,18 @@ from enum import Enum
 from functools import lru_cache, partial
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType
-from typing import Any, cast
+from typing import Any, Final, cast
 from uuid import UUID
 from zlib import crc32
 
 from streammesh.errors import PayloadError
+from streammesh.runs.engine.journal_records import Record, only
 from streammesh.runtime.argument_copies import content_of
 from streammesh.serialization import codec
 from streammesh.serialization.pydantic_models import holds_classes, without_defaults
 
 #: The parts of a record that hold the arguments of a command.
-_ARGUMENT_FIELDS = ("payload", "bytes", "digest", "wait")
+_ARGUMENT_FIELDS: Final = ("payload", "bytes", "digest", "wait")
 #: Payloads of up to this many bytes are journaled in full.
 MAX_INLINE_BYTES = 256
 #: The string length, collection size and nesting depth that a sketch covers.
@@ -44,7 +45,7 @@ _FIXED = (str, int, bytes, UUID, Decimal)
 _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 
 
-def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
+def given(body: bytes, values: Mapping[str, Any]) -> Record:
     """Return the record fields for the payload ``body``, which is ``values`` as JSON."""
     if len(body) <= MAX_INLINE_BYTES:
         return {"payload": codec.decode_own(body), **_core(values)}
@@ -55,12 +56,12 @@ def given(body: bytes, values: Mapping[str, Any]) -> dict[str, Any]:
     return {"bytes": len(body), **digested(codec.decode_own(body)), **_core(values)}
 
 
-def given_to_child(values: Mapping[str, Any]) -> dict[str, str]:
+def given_to_child(values: Mapping[str, Any]) -> Record:
     """Return the record fields for a child's input."""
     return {**digested(dict(values)), **_core(values)}
 
 
-def _core(values: Mapping[str, Any]) -> dict[str, str]:
+def _core(values: Mapping[str, Any]) -> Record:
     """Digest ``values`` without the model and dataclass fields that have their default, so a release can add one."""
     if _SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
         return {}
@@ -69,11 +70,11 @@ def _core(values: Mapping[str, Any]) -> dict[str, str]:
     return {}
 
 
-def _core_of(record: Mapping[str, Any]) -> str:
+def _core_of(record: Record) -> str:
     return str(record.get("core") or record.get("digest") or digested(record.get("payload")).get("digest"))
 
 
-def digested(value: Any) -> dict[str, str]:
+def digested(value: Any) -> Record:
     """Return the record fields for a JSON value."""
     try:
         return {"digest": _digest(codec.encode(value, sort=True, limit=codec.MAX_VALUE_BYTES))}
@@ -81,7 +82,7 @@ def digested(value: Any) -> dict[str, str]:
         return {}
 
 
-def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, str]:
+def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Record:
     """Return the record fields for a local step, whose arguments can have any type and size."""
     used = _uses(function)
     if not used and type(function) in _METHODS and isinstance(owner := cast(Any, function).__self__, _OWNERS):
@@ -93,7 +94,7 @@ def sketched(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mappin
     if members:
         # Kept out of the argument digest for compatibility with the first release.
         used = " ".join([*used.split(), *(_digest(ascii(member.name).encode()) for member in members)])
-    fields = {"uses": used} if used else {}
+    fields: Record = {"uses": used} if used else {}
     if args or kwargs:
         # JSON would be too slow: this runs for every local step, also in a replay.
         positional = _sketch(args[0], 0) if len(args) == 1 else ", ".join([_sketch(arg, 0) for arg in args])
@@ -114,7 +115,7 @@ def brief(value: Any) -> str:
     return text if len(text) <= 160 else f"{text[:159]}…"
 
 
-def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+def difference(known: Record, now: Record) -> str:
     """Describe how the arguments differ from the recorded ones, or return ''. Older records have fewer fields."""
     used = known.get("uses")
     for key in _ARGUMENT_FIELDS:
@@ -125,7 +126,7 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
             return ""
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
-    was, given = ({key: record[key] for key in (*_ARGUMENT_FIELDS, "uses") if key in record} for record in (known, now))
+    was, given = (only(record, (*_ARGUMENT_FIELDS, "uses")) for record in (known, now))
     text = f"{brief(was)}, but the code passes {brief(given)}"
     if known.get("wait") != now.get("wait") or known.get("uses") != now.get("uses"):
         return text
@@ -135,7 +136,7 @@ def difference(known: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     )
 
 
-def fingerprint(record: Mapping[str, Any]) -> bytes:
+def fingerprint(record: Record) -> bytes:
     """Return a value that is equal for records with the same arguments."""
     return codec.encode_record([record.get(key) for key in (*_ARGUMENT_FIELDS, "uses")])
 

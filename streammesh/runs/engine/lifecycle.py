@@ -13,6 +13,7 @@ from streammesh.errors import NonDeterminism, PayloadError
 from streammesh.runs.engine.code_location import place
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, missed_cancellation
 from streammesh.runs.engine.cpython.event_loop import RunLoop
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text, leaves_of
@@ -76,15 +77,15 @@ class Lifecycle:
         #: The file and line at which the workflow called `continue_as_new`.
         self.continued_at: str | None = None
         #: The last cancellation that was delivered, and one that arrived or was deferred until after the end.
-        self._cancel: dict[str, Any] | None = None
-        self.late_cancel: dict[str, Any] | None = None
+        self._cancel: Record | None = None
+        self.late_cancel: Record | None = None
         self._ending: tuple[str, Any] | None = None
 
     def begin(self, work: Coroutine[Any, Any, Any]) -> None:
         """Start the workflow."""
         self.root = self._loop.create_task(work)
 
-    def cancel(self, record: dict[str, Any]) -> None:
+    def cancel(self, record: Record) -> None:
         """Deliver the cancellation ``record``."""
         if self.root is None or self.root.done():
             self.late_cancel = record

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
-from streammesh.runs.engine.journal_records import PIECES_MARK
+from streammesh.runs.engine.journal_records import PIECES_MARK, Record, of_kind
 from streammesh.runs.engine.plain_steps import PlainStep
 from streammesh.runs.engine.step_state.tracking import StateTracker
 from streammesh.serialization import codec
@@ -84,7 +84,7 @@ class StepStart:
     retries: int
     once: bool
     #: The fingerprint of the arguments, for the step's record.
-    fields: dict[str, Any]
+    fields: Record
     shape: Shape | None
     #: The run's time when it issued the step. No attempt of the step is older.
     issued_at: float = 0.0
@@ -106,7 +106,7 @@ class Outbox:
     __slots__ = ("_is_fenced", "effects", "given_up", "records", "starts")
 
     def __init__(self) -> None:
-        self.records: list[dict[str, Any]] = []
+        self.records: list[Record] = []
         self.effects: list[Effect] = []
         self.starts: list[StepStart] = []
         #: The paths of commands that nothing awaits any more. The caller stops the local steps among them.
@@ -133,13 +133,11 @@ class Outbox:
                 return
         effects.append(effect)
 
-    def step_done(
-        self, start: StepStart, result: Any = None, error: str | None = None, at: str = "", **details: Any
-    ) -> None:
-        """Record the outcome of a local step. ``details`` describe the error."""
-        record: dict[str, Any] = {"what": "step", "path": start.path, "name": start.name, **start.fields}
-        if error is not None:
-            record |= {"error": error, **details}
+    def step_done(self, start: StepStart, result: Any = None, failure: Record | None = None, at: str = "") -> None:
+        """Record the outcome of a local step. A ``failure`` has the fields of `FailureDetails`."""
+        record: Record = {"what": "step", "path": start.path, "name": start.name, **start.fields}
+        if failure is not None:
+            record |= failure
         else:
             record["result"] = result
         if "shown" in record:
@@ -160,9 +158,7 @@ class Outbox:
         given_up, self.given_up = self.given_up, set()
         return given_up
 
-    def take_commit(
-        self, max_bytes: int, *, ended: bool = False
-    ) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
+    def take_commit(self, max_bytes: int, *, ended: bool = False) -> tuple[list[Record], list[bytes], list[Effect]]:
         """Remove and return the oldest records, their JSON and their effects, as many as fit in one commit.
 
         If the agent crashes before it commits the rest, a replay issues those commands again. ``ended`` says that the
@@ -193,7 +189,7 @@ class Outbox:
             self.records = [*unsent, *self.records, *records]
             self.effects += effects
 
-    def _note_resent(self, resent: dict[str, Any]) -> list[dict[str, Any]]:
+    def _note_resent(self, resent: Record) -> list[Record]:
         """Record which commands this piece sends again for a retry or fork. Return the record for the rest, if any."""
         sent = {effect.path for effect in self.effects}
         rest = [path for path in resent["paths"] if path not in sent]
@@ -254,7 +250,7 @@ class Outbox:
                 return number, count
         return len(records), count
 
-    def _take(self, max_bytes: int) -> tuple[list[dict[str, Any]], list[bytes], list[Effect]]:
+    def _take(self, max_bytes: int) -> tuple[list[Record], list[bytes], list[Effect]]:
         sizes: dict[str, int] = {}
         for effect in self.effects:
             sizes[effect.path] = sizes.get(effect.path, 0) + effect.size
@@ -280,14 +276,14 @@ class Outbox:
             effects = [effect for effect in effects if effect.path not in later]
         return records, encoded, effects
 
-    def put_back(self, records: list[dict[str, Any]], effects: list[Effect]) -> None:
+    def put_back(self, records: list[Record], effects: list[Effect]) -> None:
         """Insert records and effects ahead of all others."""
         self.records[:0] = records
         self.effects[:0] = effects
 
     def keep_only_step_outcomes(self) -> None:
         """Discard the work that a replay produces again."""
-        self.records = [record for record in self.records if record["what"] == "step"]
+        self.records = of_kind("step", self.records)
         self.effects, self.starts = [], []
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable
 from typing import Any
 
 from streammesh.errors import Declined, NoBids, NonDeterminism, StepFailed, StepInDoubt, TaskCancelled, TaskExpired
-from streammesh.runs.engine.journal_records import INVALID_UTF8
+from streammesh.runs.engine.journal_records import INVALID_UTF8, FailureDetails, OutcomeRecord, Record, StepRecord
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
 from streammesh.wire.rewording import error_message
@@ -16,7 +16,7 @@ class UnreadInvalidValue(NonDeterminism):
     """A value failed validation, and no execution has read it before."""
 
 
-def error_of(record: Mapping[str, Any]) -> BaseException:
+def error_of(record: OutcomeRecord) -> BaseException:
     """The exception that a ``failed`` record raises where its command is awaited."""
     message = _as_raised(record.get("error") or record["state"])
     match record["state"]:
@@ -46,7 +46,7 @@ async def with_type(outcome: Awaitable[Any]) -> Any:
         raise
 
 
-def error_of_step(record: Mapping[str, Any]) -> BaseException | None:
+def error_of_step(record: StepRecord) -> BaseException | None:
     """Return the exception that a local step's record raises, or None if the step succeeded."""
     if "doubt" in record:
         return StepInDoubt(record["error"])
@@ -68,7 +68,7 @@ def _rejected(error: StepFailed, rejection: str | None) -> StepFailed:
     return error
 
 
-def rejection_of(error: BaseException | None) -> dict[str, str]:
+def rejection_of(error: BaseException | None) -> Record:
     """Return the record field ``rejected`` if ``error`` is a `Reject` or the failure of a step that raised one."""
     # A TaskGroup wraps the failures of its tasks.
     first, *others = leaves_of(error) if isinstance(error, BaseExceptionGroup) else [error]
@@ -79,6 +79,6 @@ def rejection_of(error: BaseException | None) -> dict[str, str]:
     return {"rejected": first._rejection} if isinstance(first, StepFailed) and first._rejection is not None else {}
 
 
-def _about(record: Mapping[str, Any]) -> dict[str, Any]:
+def _about(record: FailureDetails) -> dict[str, Any]:
     """Return the optional details of a failure."""
-    return {name: record[name] for name in ("attempts", "detail", "data") if name in record}
+    return {name: record.get(name) for name in ("attempts", "detail", "data") if name in record}

@@ -5,11 +5,22 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from operator import itemgetter
-from typing import Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.input_digest import difference
-from streammesh.runs.engine.journal_records import ANSWERS, COMMANDS, FENCES, OLD_WAY, RETRY_MARKS, is_told, named
+from streammesh.runs.engine.journal_records import (
+    ANSWERS,
+    COMMANDS,
+    FENCES,
+    OLD_WAY,
+    PIECES_MARK,
+    RETRY_MARK,
+    Kind,
+    Record,
+    is_told,
+    named,
+)
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 from streammesh.runs.engine.step_identity import StepNumbers
@@ -70,24 +81,24 @@ class ReplayCursor:
         #: Counts of notifications, or -1: delivered by earlier executions, before the last command, before the end.
         self.delivered_before = self.last_command_after = self.ended_after = -1
         #: The journal's commands by path, and the paths that the code has issued.
-        self.known: dict[str, dict[str, Any]] = {}
+        self.known: dict[str, Record] = {}
         self.issued: set[str] = set()
         self.step_numbers = StepNumbers()
-        self._expected: deque[dict[str, Any]] = deque()
+        self._expected: deque[Record] = deque()
         #: This execution's answers to `run.patched` and to the engine's own version marks.
         self.marks: dict[str, bool] = {}
         #: The paths of reworded questions, by the digest of their recorded text.
         self.reworded: dict[str, str] = {}
 
-    def open(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def open(self, records: list[Record]) -> list[Record]:
         """Index a journal and return its notifications."""
         first = records[0]
         for record in records:
             if record["what"] in COMMANDS:
                 self.known[record["path"]] = record
                 self.last_command_after = max(self.last_command_after, record["after"])
-        fences = [path for path in FENCES if self.known.pop(path, None)]
-        if any(path in RETRY_MARKS for path in fences):
+        self.known.pop(PIECES_MARK, None)
+        if self.known.pop(RETRY_MARK, None):
             self.retry = RetryHistory(self.id, records)
             self.step_numbers.read_retries(records, self.retry.calls)
         self.step_numbers.read(self.known.values())
@@ -107,7 +118,7 @@ class ReplayCursor:
         self.ended_after = len(notifications) - 1 if records[-1]["what"] == "end" else -1
         return notifications
 
-    def extend(self, records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def extend(self, records: list[Record]) -> list[Record]:
         """Index the records that were appended while this execution was parked, and return their notifications.
 
         Raises NonDeterminism if only a replay from the start can interpret them.
@@ -150,7 +161,7 @@ class ReplayCursor:
         """The commands that count toward the journal's limit. Marks do not, because every update has one."""
         return len(self.issued) - len(self.marks)
 
-    def next_missing(self) -> dict[str, Any] | None:
+    def next_missing(self) -> Record | None:
         """Return a recorded command that the code should have issued by now, and has not."""
         while self._expected and self._expected[0]["after"] <= self.consumed:
             record = self._expected.popleft()
@@ -158,7 +169,7 @@ class ReplayCursor:
                 return record
         return None
 
-    def compare(self, known: dict[str, Any], what: str, name: str, fields: dict[str, Any]) -> str:
+    def compare(self, known: Record, what: Kind, name: str, fields: Record) -> str:
         """Describe how a command differs from its record ``known``. Return '' if they match."""
         fork = self.fork
         same_kind = known["what"] == what or (what == "begin" and known["what"] == "step")
@@ -177,8 +188,8 @@ class ReplayCursor:
         return ""
 
     def mark_path(self, id: str) -> str | None:
-        """Return the path under which the journal has recorded the patch ``id``. The first release used a dot."""
-        paths = (f"patched.{id}", f"patched/{id}", f"{OLD_WAY}{id}")
+        """Return the path under which the journal has recorded the patch ``id``."""
+        paths = (f"patched/{id}", f"{OLD_WAY}{id}")
         return next((path for path in paths if self.known.get(path, {}).get("what") == "patched"), None)
 
     def recorded_mark(self, id: str) -> bool | None:

@@ -13,7 +13,8 @@ from typing import Any
 
 from streammesh.runs.engine.call_digest import Digest, Match, compare, main_part
 from streammesh.runs.engine.call_matching import CallMatcher, Name
-from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
+from streammesh.runs.engine.earlier_calls import RecordedCall, StartedIds, read_calls
+from streammesh.runs.engine.journal_records import Record, inherited_count, kind_of, of_kind, only, sent_again
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.wire.work_key import IN_DOUBT
@@ -34,19 +35,18 @@ class RetryHistory:
     """Tracks the superseded and the unanswered commands of the retried run ``id``. ``records`` is its journal."""
 
     def __init__(self, id: str, records: Sequence[Record]) -> None:
-        retries = [(index, record) for index, record in enumerate(records) if record["what"] == "retry"]
-        last_index, last = retries[-1] if retries else (0, {})
+        retries = of_kind("retry", records)
+        last_index = max((index for index, record in enumerate(records) if record["what"] == "retry"), default=0)
+        last = records[last_index]
         self.calls = calls = read_calls(records)
         self.count = len(retries)
-        pieces = [record for record in records[last_index:] if record["what"] == "resent"]
-        self._resent = any("more" not in piece for piece in pieces)
-        self._sent_again = {path for piece in pieces for path in piece["paths"]}
-        #: The failed steps that release 0.3 left in place, until they are resent.
-        self.rerun: set[str] = set() if self._resent or "kept" in last else set(last.get("steps", ()))
+        self._sent_again, self._resent = sent_again("resent", records[last_index:])
+        #: The failed steps that were left in place, until they are resent.
+        self.rerun = set(last["steps"] if "in_place" in last and not self._resent else ())
         self._children: dict[str, bool] = next(
-            (record["children"] for _, record in reversed(retries) if "children" in record), {}
+            (retry["children"] for retry in reversed(retries) if "children" in retry), {}
         )
-        self._matcher = CallMatcher(calls, self._children, any("new_input" in record for _, record in retries))
+        self._matcher = CallMatcher(calls, self._children, any("new_input" in retry for retry in retries))
         self._ids = StartedIds(id, records)
         superseded = [call for call in calls if call.record["what"] == "superseded"]
         #: By name and digest: the IDs of the tasks that have no outcome, and that no command has taken over.
@@ -58,9 +58,9 @@ class RetryHistory:
         self._used_paths = {call.path for call in superseded}
         #: The notification counts at which the workflow may issue the commands that it has to send again.
         self.reopened = {call.record["after"] for call in superseded if call.is_fixed_in_place and not call.repeated}
-        self._kept: int = last.get("kept", -1)
+        self._kept = last.get("kept", -1)
         #: By path: the call that a command repeats.
-        by_index, inherited = {call.index: call for call in superseded}, records[0].get("fork", {}).get("records", 0)
+        by_index, inherited = {call.index: call for call in superseded}, inherited_count(records)
         self._repeated: dict[str, RecordedCall] = {
             call.path: by_index[call.record["repeats"]]
             for call in calls
@@ -75,11 +75,11 @@ class RetryHistory:
             if call.record["what"] != "superseded" and call.index < last_index and "args" in call.record
         }
         self._displaced: dict[tuple[Name, str], str] = {}
-        self._signals = Counter(record["name"] for record in records[:last_index] if record["what"] == "signal")
+        self._signals = Counter(signal["name"] for signal in of_kind("signal", records[:last_index]))
         self._answered = {record["of"] for record in records if "of" in record and record["what"] != "superseded"}
         #: By path: the effects to send once the replay has shown that the workflow does not cancel their command.
         self._open: dict[str, list[Effect]] = {}
-        self._held_back: list[dict[str, Any]] = []
+        self._held_back: list[Record] = []
         #: After how many notifications the workflow last read the clock or a random value.
         self._drew_at = -1
 
@@ -134,18 +134,19 @@ class RetryHistory:
         return self._displaced.get((name, main_part(fields)), "")
 
     def identify(
-        self, path: str, name: Name, fields: dict[str, Any], consumed: int, once: bool, others: Callable[[], set[str]]
+        self, path: str, name: Name, fields: Record, consumed: int, once: bool, others: Callable[[], set[str]]
     ) -> None:
         """Find the call that a new command repeats, and add its index and ID to ``fields``. Raises Ambiguous."""
         call = self._matcher.match(path, name, fields, consumed, once, others)
         if call is not None:
             self._repeated[path], fields["repeats"] = call, call.index
             if name[0] == "auction" and compare(call.record, fields) is not Match.DIFFERENT:
-                fields["first"] = call.record.get("first") or [call.path, call.attempt]
+                fields["first"] = call.record.get("first") or (call.path, call.attempt)
         if name[0] in ("call", "step"):
             # A failed call may have taken effect, and a new idempotency key would repeat that effect.
             doubt = call.record.get("keyless") if call else self._matcher.unfinished_namesake(name, self._drew_at)
-            fields |= {"keyless": doubt} if doubt else {}
+            if doubt:
+                fields["keyless"] = doubt
         if name[0] not in ("call", "child") or "run" in fields:
             return
         if path in self._used_paths:
@@ -170,17 +171,16 @@ class RetryHistory:
     def _is_reopened(self, call: RecordedCall) -> bool:
         return call.name[0] == "child" and self._ids.of(call.index, call.record) in self._children
 
-    def outcome(self, record: Record) -> dict[str, Any] | None:
+    def outcome(self, record: Record) -> Record | None:
         """Return the record that gives a new command the outcome of the call that it repeats, or None."""
         call = self._repeated.get(record["path"])
         if call is None or call.outcome is None:
             return None
-        outcome = {**call.outcome, "what": kind_of(call.outcome)}
+        outcome: Record = {**call.outcome, "what": kind_of(call.outcome)}
         outcome.pop("was", None)
         if outcome["what"] != "step":
             return outcome | {"of": record["path"]}
-        result = {name: value for name, value in outcome.items() if name in _STEP_OUTCOME}
-        return {**record, "what": "step", **result}
+        return {**record, "what": "step", **only(outcome, filter(_STEP_OUTCOME.__contains__, outcome))}
 
     def repeated(self, path: str) -> Record:
         """Return the record of the call that the command at ``path`` repeats."""
@@ -191,7 +191,7 @@ class RetryHistory:
         call = self._repeated.get(path)
         return call.defaults if call is not None and call.succeeded else None
 
-    def effects(self, record: dict[str, Any], effect: Effect | None) -> list[Effect]:
+    def effects(self, record: Record, effect: Effect | None) -> list[Effect]:
         """Return the effects to commit with the new command ``record``, in place of ``effect``."""
         path, call = record["path"], self._repeated.get(record["path"])
         if effect is None or (_is_detached(effect) and call and not call.retried and not self._is_reopened(call)):
@@ -227,4 +227,4 @@ class RetryHistory:
 
 
 def _has_new_input(earlier: Record, now: Record) -> bool:
-    return bool(earlier["args"] != now["args"]) if "args" in earlier else compare(earlier, now) is Match.DIFFERENT
+    return earlier["args"] != now["args"] if "args" in earlier else compare(earlier, now) is Match.DIFFERENT

@@ -19,8 +19,9 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
+from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import COMMANDS, FENCES, is_told
+from streammesh.runs.engine.journal_records import COMMANDS, FENCES, Record, is_told, of_kind, only, sent_again
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, encode_with_reference
@@ -31,7 +32,7 @@ _NO_REPLY = frozenset(("drop", "redis", "status"))
 _MAX_LISTED_PATHS = 40
 
 
-def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[int], int]:
+def taken_over(records: Sequence[Record], path: str) -> tuple[list[int], int]:
     """Return the indexes of the records that a fork at ``path`` inherits, and the notification count at that point.
 
     The fork inherits all earlier notifications and commands, and the later results of those commands. It also inherits
@@ -39,6 +40,7 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
     again. Raises StepNotFound.
     """
     order: dict[str, tuple[int, int]] = {}
+    records = converted(records)
     for index, record in enumerate(records):
         if record["what"] in COMMANDS and record["path"] not in FENCES:
             order.setdefault(record["path"], (record["after"], index))
@@ -69,14 +71,14 @@ def taken_over(records: Sequence[Mapping[str, Any]], path: str) -> tuple[list[in
 
 
 def opening(
-    records: Sequence[Mapping[str, Any]], of: str, path: str, input: Mapping[str, Any] | None = None
+    records: Sequence[Record], of: str, path: str, input: Mapping[str, Any] | None = None
 ) -> tuple[bytes, list[int]]:
     """Return a fork's first record and the indexes of the records that follow it. Raises StepNotFound.
 
     The record is incomplete JSON. The script appends the time of the fork and ``"]]}``.
     """
     indexes, after = taken_over(records, path)
-    first = {name: value for name, value in records[0].items() if name not in ("fork", "clock", "seed", "life")}
+    first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life")))
     if input is not None:
         first["input"] = input
     life = records[0].get("life", "")
@@ -90,13 +92,13 @@ def opening(
     return f'{text[:-1]},"clock":[{clock}[{after},"'.encode(), indexes
 
 
-def _note_old_input(first: dict[str, Any], records: Sequence[Mapping[str, Any]]) -> None:
+def _note_old_input(first: Record, records: Sequence[Record]) -> None:
     """Keep the original input, size permitting. It shows which generated fields were derived from the input."""
     earlier = records[0].get("fork", {})
     old = earlier.get("old_input") if "new_input" in earlier else records[0]["input"]
     if isinstance(old, LargeValue):
         return
-    if old is not None and any(record["what"] == "patched" and record["name"] == "made" for record in records[1:]):
+    if old is not None and any(mark["name"] == "made" for mark in of_kind("patched", records)):
         with suppress(PayloadError):
             codec.encode([first, [old]])
             first["fork"]["old_input"] = old
@@ -111,7 +113,7 @@ def stopped(again: Sequence[Effect], cancelled: Collection[str]) -> list[Effect]
 class ForkHistory:
     """Tracks the inherited records during an execution of a fork. ``records`` is the whole journal."""
 
-    def __init__(self, records: Sequence[Mapping[str, Any]]) -> None:
+    def __init__(self, records: Sequence[Record]) -> None:
         first = records[0]
         past = records[1 : first["fork"]["records"]]
         self._commands = {record["path"] for record in past if record["what"] in COMMANDS}
@@ -124,15 +126,14 @@ class ForkHistory:
         }
         self._answered = {record["of"] for record in past if "of" in record}
         self._clock = [(after, datetime.fromisoformat(at).timestamp()) for after, at in first["clock"]]
-        self._reissued = any(record["what"] == "reissued" and "more" not in record for record in records)
-        self._sent_again = {path for record in records if record["what"] == "reissued" for path in record["paths"]}
+        self._sent_again, self._reissued = sent_again("reissued", records)
         self._open: dict[str, Effect] = {}
 
     def inherits(self, path: str) -> bool:
         """Return whether the command at ``path`` was recorded by the original run."""
         return path in self._commands
 
-    def excuses(self, known: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
+    def excuses(self, known: Record, now: Record) -> bool:
         """Return whether the recorded command ``known`` may have the different arguments ``now``.
 
         An inherited command may contain the original run's ID or input. If the arguments are those of another inherited

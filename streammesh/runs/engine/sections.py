@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from streammesh.errors import ConfigError
+from streammesh.runs.engine.journal_records import Record
 
 #: Excludes the paths of tasks, such as '0.1' and 'c2', so that the two kinds of path cannot collide.
 _NAME = re.compile(r"(?!c[\d.]*\Z)[A-Za-z_][A-Za-z0-9_.-]{0,63}")
@@ -20,7 +21,7 @@ class Section(NamedTuple):
     name: str
     inline_threads: bool
     #: The digest of the value on which its library steps depend.
-    depends_on: dict[str, str] | None
+    depends_on: Record | None
 
 
 #: Tasks inherit the section in which they are created. Steps do not, because of the variable's prefix.
@@ -28,7 +29,7 @@ current_section: ContextVar[Section | None] = ContextVar("streammesh_section", d
 
 
 @contextmanager
-def open_section(name: Any, inline_threads: bool, depends_on: dict[str, str] | None = None) -> Iterator[None]:
+def open_section(name: Any, inline_threads: bool, depends_on: Record | None = None) -> Iterator[None]:
     """Make ``name`` the current section. Raises ConfigError for an invalid name."""
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise ConfigError(

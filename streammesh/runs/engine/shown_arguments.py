@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -20,6 +20,7 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.declarations.declaration_checks import signature_of
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.step_state.objects import contents_of
 from streammesh.runtime.argument_copies import CopiedCall, content_of
 from streammesh.serialization import codec
@@ -44,14 +45,14 @@ _Sized = tuple[Any, int]
 class ArgumentRecorder:
     """Keeps the arguments of one journal within their budget. ``recorded`` are the journal's commands."""
 
-    def __init__(self, recorded: Iterable[Mapping[str, Any]]) -> None:
+    def __init__(self, recorded: Iterable[Record]) -> None:
         self._left = MAX_JOURNAL_BYTES
         for record in recorded:
             match record:
                 case {"shown": {"$arguments": _, "bytes": int(size)}}:
                     self._left -= size
 
-    def fields(self, call: CopiedCall, limit: int = MAX_STEP_BYTES) -> dict[str, Any]:
+    def fields(self, call: CopiedCall, limit: int = MAX_STEP_BYTES) -> Record:
         """Return the record field for a call, with about ``limit`` bytes at most."""
         arguments, size = _describe(_by_name(*call), min(limit, max(self._left, BRIEF_BYTES)), 0)
         self._left -= size

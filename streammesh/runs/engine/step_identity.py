@@ -13,10 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import Any
 
 from streammesh.runs.engine.call_digest import Match, compare, is_provable, main_part
-from streammesh.runs.engine.earlier_calls import Record, RecordedCall
+from streammesh.runs.engine.earlier_calls import RecordedCall
+from streammesh.runs.engine.journal_records import Record, only
 
 #: The record fields that this module writes.
 _FIELDS = ("nth", "keyless")
@@ -68,7 +68,7 @@ class StepNumbers:
     def read_retries(self, records: Sequence[Record], calls: Sequence[RecordedCall]) -> None:
         """Note the journal of a retried run, and its ``calls``."""
         retries = [(index, record) for index, record in enumerate(records) if record["what"] == "retry"]
-        self._kept = [retry.get("kept", -1) for _, retry in retries]
+        self._kept = [retry["kept"] for _, retry in retries]
         steps = [call for call in calls if call.name[0] == "step"] + [
             RecordedCall(index, step, retried=True, kept=min(self._kept[attempt:]), attempt=attempt)
             for attempt, (index, retry) in enumerate(retries)
@@ -84,7 +84,7 @@ class StepNumbers:
         for name, main, number in sorted(identity for identity, call in latest.items() if call.retried):
             self._failed.setdefault((name, main), {})[number] = latest[name, main, number]
 
-    def assign(self, path: str, name: str, fields: dict[str, Any], after: int) -> None:
+    def assign(self, path: str, name: str, fields: Record, after: int) -> None:
         """Add a number to the record ``fields`` of a step that is issued after ``after`` notifications."""
         self._unrecorded[path] = name, fields, after
         if self._unread:
@@ -106,10 +106,10 @@ class StepNumbers:
         if number:
             fields["nth"] = number
 
-    def inherit(self, name: str, fields: dict[str, Any], earlier: Record) -> None:
+    def inherit(self, name: str, fields: Record, earlier: Record) -> None:
         """Give a step the number of the equal step ``earlier``."""
         fields.pop("keyless", None)
-        fields |= {field: earlier[field] for field in _FIELDS if field in earlier}
+        fields |= only(earlier, _FIELDS)
         self.hold(name, fields)
 
     def hold(self, name: str, fields: Record) -> None:
@@ -127,8 +127,7 @@ class StepNumbers:
     def interrupted(self) -> list[Record]:
         """Describe the steps without an outcome, so that a retry can recognize them."""
         return [
-            {"what": "step", "path": path, "name": name, "after": after}
-            | {field: fields[field] for field in ("args", *_FIELDS) if field in fields}
+            {"what": "step", "path": path, "name": name, "after": after, **only(fields, ("args", *_FIELDS))}
             for path, (name, fields, after) in self._unrecorded.items()
         ]
 
@@ -136,7 +135,7 @@ class StepNumbers:
         """Skip the gaps from before a retry that changed the events up to here. They may belong to other calls."""
         return _NUMBERS_PER_RETRY * max((count for count, kept in enumerate(self._kept, 1) if kept < after), default=0)
 
-    def _failed_step(self, path: str, name: str, fields: dict[str, Any], after: int, gap: int) -> Record | None:
+    def _failed_step(self, path: str, name: str, fields: Record, after: int, gap: int) -> Record | None:
         """Return the failed step with a number below ``gap`` that this step repeats. Set ``keyless`` if in doubt."""
         similar = ""
         for number, call in self._failed.get((name, main_part(fields)), {}).items():

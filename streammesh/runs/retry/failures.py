@@ -11,8 +11,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from operator import itemgetter
 
-from streammesh.runs.engine.earlier_calls import Record, is_task, parents_of, scope_of
-from streammesh.runs.engine.journal_records import COMMANDS, FENCES, is_told
+from streammesh.runs.engine.earlier_calls import is_task, parents_of, scope_of
+from streammesh.runs.engine.failure_causes import Ending
+from streammesh.runs.engine.journal_records import COMMANDS, FENCES, Record, inherited_count, is_told
 
 
 class JournalIndex:
@@ -21,7 +22,7 @@ class JournalIndex:
     def __init__(self, records: Sequence[Record]) -> None:
         self.records = records
         #: The number of records that a fork has copied.
-        self.inherited: int = records[0].get("fork", {}).get("records", 0)
+        self.inherited = inherited_count(records)
         told = [index for index, record in enumerate(records) if is_told(record) and record["what"] != "end"]
         self.number = {index: number for number, index in enumerate(told, 1)}
         self.commands = {
@@ -34,7 +35,7 @@ class JournalIndex:
 
     def path(self, index: int) -> str:
         record = self.records[index]
-        return str(record.get("of") or record.get("path", ""))
+        return record.get("of") or record.get("path", "")
 
     def is_failure(self, index: int) -> bool:
         record, command = self.records[index], self.work[self.path(index)]
@@ -43,7 +44,7 @@ class JournalIndex:
         return "error" in record and "detached" not in command
 
 
-def failures_to_retry(journal: JournalIndex, ending: Record | None, cancels: Sequence[int]) -> list[int]:
+def failures_to_retry(journal: JournalIndex, ending: Ending | None, cancels: Sequence[int]) -> list[int]:
     """Return the indexes of the outcomes to discard. ``cancels`` are the cancellations that the retry takes back."""
     own = sorted(index for index in journal.outcomes.values() if index >= journal.inherited)
     failures = [index for index in own if journal.is_failure(index)]
@@ -54,7 +55,7 @@ def failures_to_retry(journal: JournalIndex, ending: Record | None, cancels: Seq
     return sorted(causes | {index for index in failures if index not in causes and not progress.is_handled(index)})
 
 
-def _causes(journal: JournalIndex, failures: list[int], ending: Record | None) -> set[int]:
+def _causes(journal: JournalIndex, failures: list[int], ending: Ending | None) -> set[int]:
     """Return the failures that led to the run's error."""
     records, error = journal.records, journal.records[-1].get("error", "")
     if error.startswith("TimeoutError") and "blamed" not in (ending or ()):
@@ -68,7 +69,7 @@ def _causes(journal: JournalIndex, failures: list[int], ending: Record | None) -
 class _Progress:
     """Shows how far each task of a workflow got after a failure."""
 
-    def __init__(self, journal: JournalIndex, causes: set[int], cancels: Sequence[int], ending: Record) -> None:
+    def __init__(self, journal: JournalIndex, causes: set[int], cancels: Sequence[int], ending: Ending) -> None:
         self._journal = journal
         self._first_cause = min([*causes, *cancels], default=len(journal.records))
         self._cause_numbers = sorted(journal.number[index] for index in (*causes, *cancels))

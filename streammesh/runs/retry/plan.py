@@ -12,11 +12,10 @@ from operator import itemgetter
 
 from streammesh.errors import RunConflict
 from streammesh.runs.engine.call_digest import is_provable
-from streammesh.runs.engine.earlier_calls import Record, scope_of
+from streammesh.runs.engine.earlier_calls import scope_of
+from streammesh.runs.engine.failure_causes import Ending
+from streammesh.runs.engine.journal_records import KINDS, Record, sent_again
 from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
-
-#: Commands that the workflow issues again if they have no outcome. A child is among them only if it is reopened.
-_REISSUED = ("call", "auction", "ask", "vote", "collect")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +40,7 @@ class RetryPlan:
     interrupted: list[Record]
 
 
-def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> RetryPlan:
+def plan_retry(id: str, records: Sequence[Record], ending: Ending | None) -> RetryPlan:
     """Plan the retry of a failed run, or of a cancelled child. Raises RunConflict if a retry would be unsafe.
 
     ``ending`` is the ``ending`` field of the run's record. Agents of earlier releases do not write it.
@@ -64,7 +63,7 @@ def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> Ret
     _check_repeatable(id, journal, steps)
     _check_later_steps(id, journal, later_paths - steps.keys(), steps, fork_path)
     unanswered = _unanswered(journal)
-    reissued = {index for index in unanswered if records[index]["what"] in _REISSUED}
+    reissued = {index for index in unanswered if KINDS[records[index]["what"]].is_reissued}
     reissued |= {index for index, record in journal.commands.items() if record["path"] in steps}
     # A fix may move a timeout together with its step.
     counts = {records[index]["after"] for index in reissued}
@@ -75,7 +74,7 @@ def plan_retry(id: str, records: Sequence[Record], ending: Record | None) -> Ret
     unfinished = [
         index
         for index, record in journal.commands.items()
-        if record["what"] in ("call", "auction", "child") and (record["path"] in steps or index in unanswered)
+        if KINDS[record["what"]].outlives_wait and (record["path"] in steps or index in unanswered)
     ]
     return RetryPlan(
         {path: records[index] for path, index in steps.items()},
@@ -103,7 +102,7 @@ def _before_own_error(journal: JournalIndex) -> int:
 
 def _unanswered(journal: JournalIndex) -> set[int]:
     """Return the indexes of the commands that this run has sent, and that have no outcome."""
-    reissued = {path for record in journal.records if record["what"] == "reissued" for path in record["paths"]}
+    reissued, _ = sent_again("reissued", journal.records)
     return {
         index
         for index, record in journal.commands.items()
@@ -112,7 +111,7 @@ def _unanswered(journal: JournalIndex) -> set[int]:
     }
 
 
-def _check_compensations(id: str, journal: JournalIndex, ending: Record | None, later: set[str] | None) -> None:
+def _check_compensations(id: str, journal: JournalIndex, ending: Ending | None, later: set[str] | None) -> None:
     """Raise RunConflict if compensations have run. ``later`` are the commands after the failed step, if any."""
     if ending is not None:
         problem = "its compensations have already run" if ending["compensated"] else ""

@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.errors import RunConflict, RunNotFound
-from streammesh.runs.engine.earlier_calls import Record, RecordedCall, StartedIds, kind_of, read_calls
+from streammesh.runs.engine.earlier_calls import RecordedCall, StartedIds, read_calls
+from streammesh.runs.engine.earlier_releases import converted
+from streammesh.runs.engine.journal_records import Record, kind_of, of_kind
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry.plan import RetryPlan, plan_retry, rejection
 from streammesh.runs.run_store import Journal
@@ -47,7 +49,7 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
                 f"a new run with `streammesh run fork {id} --from STEP`"
             )
         try:
-            run = await _reopening(journal, head, await journal.history(id))
+            run = await _reopening(journal, head, converted(await journal.history(id)))
             verdict, _, about = (await journal.reopen(id, token, run.steps(by))).partition(" ")
             if verdict == "ok":
                 return "ok" if run.repeats_a_step else "ok nothing"
@@ -86,7 +88,7 @@ class _Reopening:
         """Return the steps for this run and its descendants, as `lib/retry_steps.lua` describes them."""
         plan, id = self.plan, self.head.id
         children = {id: child is None or child.has_results for id, child in self.children.items()}
-        members = {"by": by, "steps": [*plan.steps], "kept": plan.kept, "children": children}
+        members: Record = {"by": by, "steps": [*plan.steps], "kept": plan.kept, "children": children}
         if plan.interrupted:
             members["interrupted"] = plan.interrupted
         rewrite = {
@@ -125,7 +127,7 @@ async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record
         if command["what"] == "child":
             await _add_child(journal, run, ids.of(index, command), index, command)
         else:
-            target = ids.of(index, command) if command["what"] == "call" else "auction"
+            target = ids.of(index, command) if command["what"] == "call" else command["what"]
             run.work.append((target, command["path"], "failed" if command["path"] in plan.steps else "open"))
     for call in _children_never_reached(records, calls, ids):
         await _add_child(journal, run, ids.of(call.index, call.record), call.index, call.record)
@@ -140,7 +142,7 @@ def _children_never_reached(
     records: Sequence[Record], calls: list[RecordedCall], ids: StartedIds
 ) -> list[RecordedCall]:
     """Return the unfinished children from before an earlier retry, which failed again before it asked for them."""
-    reopened = {id for record in records if record["what"] == "retry" for id in record.get("children", ())}
+    reopened = {id for retry in of_kind("retry", records) for id in retry.get("children", ())}
     return [
         call
         for call in calls
@@ -170,7 +172,7 @@ async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, 
         else:
             parent.children[id] = None
         return
-    records = await journal.history(id)
+    records = converted(await journal.history(id))
     stops = [
         record["at"]
         for record in records

@@ -45,7 +45,7 @@ async def show_conversation(console: Console, request: Request, run: RunSteps) -
 
 async def show_step(console: Console, request: Request, run: RunSteps) -> Response:
     mesh, step = console.mesh, _step_at(run, whole(request.query_params["step"]))
-    record, wanted = dict(run.records[step.index]), request.query_params.get("download")
+    record, wanted = run.records[step.index].copy(), request.query_params.get("download")
     # The pieces of a large value must not stay in the cache that pages share.
     SHARED.set(None)
     if "shown" in record:

@@ -13,6 +13,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any
 
+from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.step_state import changes, library_objects, objects
 from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, Paths
 from streammesh.runs.engine.step_state.values import Classes, Decoder, Encoder
@@ -44,7 +45,7 @@ class StateTracker:
         #: A heap of the recorded steps whose changes are not applied yet: their field ``compared``, and their path.
         self._recorded: list[tuple[list[int], str]] = []
 
-    def declare(self, path: str, state: Any, record: dict[str, Any] | None) -> None:
+    def declare(self, path: str, state: Any, record: Record | None) -> None:
         """Let the record of the step at ``path`` change ``state``. In a replay, that ``record`` exists already."""
         self._waiting[path] = state
         if record and "compared" in record:
@@ -104,7 +105,7 @@ class StateTracker:
             )
         self._forget_unused()
 
-    def add_changes(self, records: list[dict[str, Any]], consumed: int) -> None:
+    def add_changes(self, records: list[Record], consumed: int) -> None:
         """Complete the step outcomes that are about to be committed, after ``consumed`` notifications."""
         outcomes = {place: record for place, record in enumerate(records) if record["what"] == "step"}
         ended = [record for record in outcomes.values() if record["path"] in self._running]
@@ -165,23 +166,25 @@ class StateTracker:
         }
         self._observed = {key: before for key, before in self._observed.items() if key in used}
 
-    def apply(self, record: dict[str, Any]) -> None:
+    def apply(self, record: Record) -> None:
         """Apply the changes in a step's record, unless the step has made them in this execution."""
         if (state := self._waiting.pop(record["path"], None)) is not None and "changes" in record:
             recorded = record["result"]["changes"] if record["changes"] == "result" else record["changes"]
             changes.apply(recorded, Decoder(Classes(state, self._workflow_file), state), reused="reused" in record)
 
 
-def _store(record: dict[str, Any], found: list[changes.Change]) -> None:
+def _store(record: Record, found: list[changes.Change]) -> None:
     if "result" in record and len(codec.encode_record(found)) > MAX_INLINE_BYTES:
         record |= {"result": {"$result": record["result"], "changes": found}, "changes": "result"}
     else:
         record["changes"] = found
     # A commit recognizes the last record by its end.
-    record |= {name: record.pop(name) for name in ("after", "at") if name in record}
+    record["after"] = record.pop("after")
+    if "at" in record:
+        record["at"] = record.pop("at")
 
 
-def result_of(record: dict[str, Any]) -> Any:
+def result_of(record: Record) -> Any:
     """Return a step's own result from its record."""
     return record["result"]["$result"] if record.get("changes") == "result" else record.get("result")
 
