@@ -1,20 +1,21 @@
 #!lua flags=allow-oom
--- Does the next piece of the work that ended and retried runs have deferred (see lib/deferred_releases.lua).
--- Uses runs, child_retention, deferred_releases, questions, auction_endings, chunks, retry_steps
+-- Does the next piece of the work that ended runs have deferred (see lib/deferred_releases.lua).
+-- Uses runs, child_retention, deferred_releases, questions, auction_endings
 -- KEYS 1 prefix of the shard
 -- ARGV none
--- Returns the number of entries that remain
+-- Returns the number of entries that remain, or -1 if the next one is for run_retry_continue
 -- Called by runs.run_store.Journal.finish_releases
-local now, readers = clock(), {}
+local now = clock()
 -- The other half of the budget is for the descendants of these children.
 local entries = redis.call('LRANGE', releases_key(), '0', text(RELEASES.left / 2 - 1))
 RELEASES.left = RELEASES.left - #entries
-for _, entry in ipairs(entries) do
-  local kind, id, subject, rest = string.match(entry, '^(%S+) (%S+) ?(%S*) ?(.*)$')
-  local first, second = unpack(split_words(kind ~= 'retry' and rest or ''))
-  if kind == 'retry' then
-    apply_deferred_step(id, subject, cjson.decode(rest), readers, now)
-  elseif kind == 'task' then
+for n, entry in ipairs(entries) do
+  if string.sub(entry, 1, 6) == 'retry ' then
+    redis.call('LTRIM', releases_key(), text(n - 1), '-1')
+    return -1
+  end
+  local kind, id, subject, first, second = unpack(split_words(entry))
+  if kind == 'task' then
     cancel_own_task(subject, now)
   elseif kind == 'auction' then
     cancel_auction(subject, 'its run', now)
@@ -34,6 +35,5 @@ for _, entry in ipairs(entries) do
     end
   end
 end
-tell_readers(readers)
 redis.call('LTRIM', releases_key(), text(#entries), '-1')
 return redis.call('LLEN', releases_key())

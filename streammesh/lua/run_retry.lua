@@ -1,10 +1,10 @@
 #!lua
 -- Reopens a failed run and those of its descendants that the client has chosen. The first steps are applied atomically,
--- and run_release applies the others in pieces.
+-- and run_retry_continue applies the others in pieces.
 -- Uses chunks, retry_check, retry_steps, deferred_releases
 -- KEYS 1 prefix of the shard
 -- ARGV 1 token of this request  2 the first steps as JSON (see lib/retry_steps.lua), which begin with the failed run
---      3 the other steps, as a JSON list of entries for run_release
+--      3 the other steps, as a JSON list of entries for run_retry_continue
 -- Returns 'ok' | 'changed' (a run is no longer as expected) | 'stopping <what>' (work is still running) |
 --      'missing <run> <path>' (it is unknown whether the work was done). Only 'ok' changes anything. A repeated request
 --      returns 'ok'.

@@ -267,16 +267,23 @@ class Journal:
         """Return whether ended runs in the shard of the run ``id`` have tasks or children left to cancel."""
         return bool(await self._store.command("EXISTS", self._keys.releases(self._keys.shard_of(id))))
 
-    async def finish_releases(self, shard: int) -> None:
-        """Do the work that was too much for the scripts that ended or retried runs."""
-        while await self._store.run("run_release", [self._keys.prefix(shard)], []):
-            pass
+    async def finish_releases(self, shard: int, *, retries: bool = True) -> None:
+        """Do the work that was too much for the scripts that ended or retried runs.
 
-    async def try_to_finish_releases(self, id: str) -> None:
-        """Call `finish_releases` after the run ``id`` has ended. After an error, the next sweep does the rest."""
+        A producer's ACL role does not allow the steps of ``retries``. Without them, the work stops at the first one.
+        """
+        prefix = [self._keys.prefix(shard)]
+        while left := await self._store.run("run_release", prefix, []):
+            if left < 0:
+                if not retries:
+                    return
+                await self._store.run("run_retry_continue", prefix, [])
+
+    async def try_to_finish_releases(self, id: str, *, retries: bool = False) -> None:
+        """Call `finish_releases` in the shard of the run ``id``. After an error, the next sweep does the rest."""
         with suppress(MeshError):
             if await self.has_releases(id):
-                await self.finish_releases(self._keys.shard_of(id))
+                await self.finish_releases(self._keys.shard_of(id), retries=retries)
 
     async def id_for_fork(self, of: str, id: str | None) -> str:
         """Like `id_for_key`, for a fork, which keeps the key of the run ``of``. Raises RunNotFound.

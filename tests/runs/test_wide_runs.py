@@ -225,7 +225,7 @@ async def test_a_retry_reuses_the_results_that_arrive_before_their_deferred_canc
         finished[n] += 1
         return n
 
-    async def nothing(self: Journal, shard: int) -> None: ...
+    async def nothing(self: Journal, shard: int, retries: bool = True) -> None: ...
 
     async with at_work(mesh, flows, worker):
         with monkeypatch.context() as patch:

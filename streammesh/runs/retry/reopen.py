@@ -56,7 +56,7 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
         except _Stopping as error:
             verdict, about = "stopping", str(error)
             if token:
-                await journal.try_to_finish_releases(id)
+                await journal.try_to_finish_releases(id, retries=True)
         if verdict == "missing":
             owner, path = about.split(" ")
             raise rejection(
