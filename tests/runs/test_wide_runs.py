@@ -467,7 +467,8 @@ async def test_open_steps_are_sent_again_once_if_the_agent_is_killed_between_two
     command = [sys.executable, "-c", KILLED_AFTER_ONE_PIECE, mesh.url, mesh.namespace, "fixed"]
     assert await asyncio.to_thread(subprocess.call, command, timeout=120) == -signal.SIGKILL
     assert 0 < len((await run.head()).open) < WIDTH - 1
-    await serve(failing_agent(fixed=True))
+    # An agent waits for its own lease before it takes work over.
+    await serve(failing_agent(lease=2, fixed=True))
     await reaches(run, "parked")
     assert len((await run.head()).open) == WIDTH - 1
     assert [record for record in await run.history() if record["what"] == "failed"] == []
