@@ -67,8 +67,7 @@ class DeclaredSchedule:
                 f"@agent.{decorator} on {target.name}: {error}; pass the function's arguments as input={{…}}"
             ) from None
         task = None if target.kind == "workflow" else target.name
-        given = (options.get(option) for option in ("key", "cost", "unique", "debounce"))
-        task_options(task, options.get("input") or {}, *given)
+        task_options(task, options.get("input") or {}, options)
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
     async def put(self, mesh: Mesh, agent: str, *, restore: bool = False) -> None:

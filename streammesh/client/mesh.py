@@ -31,12 +31,13 @@ from streammesh.runtime.callers_thread import draw
 from streammesh.serialization import codec
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.tasks.handle import Task
-from streammesh.tasks.queue import options_among, unconfirmed
+from streammesh.tasks.queue import unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.deduplication import Debounce, Unique
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.names import check_id, check_name, known_id
 from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, switch, whole
+from streammesh.wire.task_options import ENQUEUE_KEYWORDS, ENQUEUE_OPTIONS, take_options
 from streammesh.wire.times import moment, when
 
 if TYPE_CHECKING:
@@ -145,7 +146,7 @@ class Mesh(Services):
         """
         if isinstance(capability, str):
             return await self._enqueue(capability, *args, **fields)
-        call = given("capability", capability, args, fields, self._enqueue, self.queue.enqueue)
+        call = given("capability", capability, args, fields, ENQUEUE_OPTIONS)
         return (await self._enqueue(call.name, call.payload, **call.options))._built_by(call.built)
 
     async def _enqueue(
@@ -158,18 +159,17 @@ class Mesh(Services):
         affinity: str | None = None,
         **fields: Any,
     ) -> Task[Any]:
-        options = options_among(fields)
+        options = take_options(fields, ENQUEUE_KEYWORDS, payload)
         with options_or_fields(options, payload):
-            options["to"] = await self._select_agent(capability, options.get("to"), strategy, affinity)
+            await self._select_agent(capability, options, strategy, affinity)
             return await self.queue.enqueue(capability, codec.either(payload, fields), **options)
 
-    async def _select_agent(self, capability: str, to: str | None, strategy: str, affinity: str | None) -> str | None:
-        """Return the ID of the agent that should run the task, or None if any agent may claim it."""
-        if to is None and affinity is None and strategy == "pull":
-            return None
-        return await (
-            self._resolve_agent(to) if to is not None else self.asking.for_task(capability, strategy, affinity)
-        )
+    async def _select_agent(self, name: str, options: dict[str, Any], strategy: str, affinity: str | None) -> None:
+        """Set the option ``to`` to the ID of the agent that should run the task, unless any agent may claim it."""
+        if options.get("to") is not None:
+            options["to"] = await self._resolve_agent(options["to"])
+        elif affinity is not None or strategy != "pull":
+            options["to"] = await self.asking.for_task(name, strategy, affinity)
 
     @overload
     async def enqueue_many(
@@ -228,7 +228,7 @@ class Mesh(Services):
         """
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
-        call = given("capability", capability, args, fields, self._call, self.queue.enqueue)
+        call = given("capability", capability, args, fields, (*ENQUEUE_OPTIONS, "timeout"))
         return call.built(await self._call(call.name, call.payload, **call.options))
 
     async def _call(
@@ -242,9 +242,9 @@ class Mesh(Services):
         affinity: str | None = None,
         **fields: Any,
     ) -> Any:
-        options = {"timeout": timeout, **options_among(fields)}
+        options = {"timeout": timeout, **take_options(fields, ENQUEUE_KEYWORDS, payload)}
         with options_or_fields(options, payload):
-            options["to"] = await self._select_agent(capability, options.get("to"), strategy, affinity)
+            await self._select_agent(capability, options, strategy, affinity)
             return await self.queue.call(capability, codec.either(payload, fields), **options)
 
     @overload
@@ -412,7 +412,7 @@ class Mesh(Services):
                 options = {name: fields.pop(name) for name in names & fields.keys()}
                 return await self._start(None, workflow, fields, *args[1:], **options)
             return await self._start(None, workflow, *args, **fields)
-        call = given("workflow", workflow, args, fields, self._start)
+        call = given("workflow", workflow, args, fields, self._start.__kwdefaults__ or ())
         return await self._start(call, call.name, call.payload, version=call.version, **call.options)
 
     async def _start(
@@ -478,12 +478,12 @@ class Mesh(Services):
         nothing. ``key`` is the key of all these runs, for per-key limits.
         """
 
-        async def start(input: Mapping[str, Any], id: str | None, *, key: TaskKey | None = key) -> RunHandle[Any]:
+        async def start(input: Mapping[str, Any], id: str | None) -> RunHandle[Any]:
             if isinstance(workflow, str):
                 return await self._start(None, workflow, codec.fields_of(input), version=version, id=id, key=key)
-            call = given("workflow", workflow, (), dict(codec.fields_of(input)), start)
-            key = call.options.get("key", key)
-            return await self._start(call, call.name, call.payload, version=call.version, id=id, key=key)
+            call = given("workflow", workflow, (), dict(codec.fields_of(input)), ["key"])
+            own_key = call.options.get("key", key)
+            return await self._start(call, call.name, call.payload, version=call.version, id=id, key=own_key)
 
         return await many_tasks.gather_starts(
             start(input, id) for input, id in await draw(lambda: many_tasks.with_ids(inputs, ids))

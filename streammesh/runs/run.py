@@ -56,13 +56,14 @@ from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import option_checks
-from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
+from streammesh.wire.deduplication import Deduplication
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
-from streammesh.wire.limit_options import TaskKey, gate_pairs
+from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.option_checks import Close, Priority
 from streammesh.wire.rewording import current_wording, error_message
+from streammesh.wire.task_options import RUN_CALL_KEYWORDS, RUN_CALL_OPTIONS, TaskOptions, take_options
 from streammesh.wire.text_checks import check_text, truncated
 from streammesh.wire.times import moment, scheduled_time
 
@@ -167,7 +168,7 @@ class Run:
         """
         if isinstance(capability, str):
             return await self._call(capability, *args, **fields)
-        call = given("capability", capability, args, fields, self._calls.checked)
+        call = given("capability", capability, args, fields, RUN_CALL_OPTIONS)
         return fitted(self._commands, call.built, await self._call(call.name, call.payload, **call.options))
 
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
@@ -235,8 +236,7 @@ class Run:
                 )
             )
         # As in `Mesh.map`, these two options would merge all items into one task.
-        option_names = cast(Any, TaskCalls.checked).__kwdefaults__.keys() - {"unique", "debounce"}
-        name, checked, built, options = given_many(capability, payloads, option_names)
+        name, checked, built, options = given_many(capability, payloads, RUN_CALL_OPTIONS - {"unique", "debounce"})
         if key is not None:
             options["key"] = key
         if invalid := next((item for item in checked if isinstance(item, InvalidPayload)), None):
@@ -702,7 +702,7 @@ class Run:
                 options = {name: input.pop(name) for name in ("id", "version", "wait", "close") if name in input}
                 return await self._child(workflow, input, **options)
             return await self._child(workflow, *args, **input)
-        call = given("workflow", workflow, args, input, self._child)
+        call = given("workflow", workflow, args, input, self._child.__kwdefaults__ or ())
         result = await self._child(call.name, call.payload, version=call.version, **call.options)
         return fitted(self._commands, call.built, result)
 
@@ -722,7 +722,7 @@ class Run:
     ) -> Any:
         fields = codec.either(payload, input)
         own_headers = option_checks.sent_headers(headers)
-        own_key = gate_pairs(key, None)
+        own_key = () if key is None else ("key", check_key(key))
         pairs = (*self._with_inherited(own_headers), *own_key)
         wait = option_checks.switch(wait, "wait")
         if close is None:
@@ -904,42 +904,25 @@ class TaskCalls(NamedTuple):
     run: str
     encode: Callable[[Any], bytes]
 
-    def checked(
-        self,
-        capability: str,
-        payload: Mapping[str, Any] | None = None,
-        /,
-        *,
-        deadline: float | timedelta | datetime | None = None,
-        priority: Priority = "normal",
-        to: str | None = None,
-        headers: Mapping[str, str] | None = None,
-        emit_to: Literal["run"] | None = None,
-        key: TaskKey | None = None,
-        cost: float | None = None,
-        unique: str | Unique | None = None,
-        debounce: float | timedelta | Debounce | None = None,
-        **fields: Any,
-    ) -> TaskCall:
+    def checked(self, capability: str, payload: Mapping[str, Any] | None = None, /, **fields: Any) -> TaskCall:
         """Validate a call without sending it. Raises ConfigError, InvalidName, InvalidPayload or PayloadTooLarge."""
+        named = {} if RUN_CALL_OPTIONS.isdisjoint(fields) else take_options(fields, RUN_CALL_KEYWORDS, payload)
         values = codec.fields_of(codec.either(payload, fields))
-        body = self.encode(values)
-        capability, level = check_name(capability, "capability"), option_checks.priority_of(priority)
-        options: list[Any] = []
-        if unique is not None or debounce is not None:
-            options += self._deduplication_option(deduplication(unique, debounce, capability, key, values), emit_to)
-        if key is not None or cost is not None:
-            options += gate_pairs(key, cost)
-        if deadline is not None:
-            options += ("deadline", moment(deadline, "deadline"))
+        body, capability = self.encode(values), check_name(capability, "capability")
+        if not named:
+            return TaskCall(capability, values, body, "normal", None, [], ())
+        emit_to, task = named.pop("emit_to", None), TaskOptions(**named)
+        level, once = option_checks.priority_of(task.priority), task.deduplication(capability, values)
+        options = [*(self._deduplication_option(once, emit_to) if once else ()), *task.record_pairs()]
+        if task.deadline is not None:
+            options += ("deadline", moment(task.deadline, "deadline"))
         if level != "normal":
             options += ("priority", level)
         if emit_to is not None:
             options += ("emit_to", option_checks.one_of(emit_to, "emit_to", ("run",), error=InvalidPayload))
-        header_pairs = option_checks.sent_headers(headers)
-        return TaskCall(
-            capability, values, body, level, None if to is None else option_checks.addressee(to), options, header_pairs
-        )
+        headers = option_checks.sent_headers(task.headers)
+        to = None if task.to is None else option_checks.addressee(task.to)
+        return TaskCall(capability, values, body, level, to, options, headers)
 
     def _deduplication_option(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
         """Return the option of a unique or debounced task, which other callers may share."""

@@ -35,6 +35,7 @@ from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
 from streammesh.wire.rewording import current_wording, error_message
+from streammesh.wire.task_options import RUN_CALL_OPTIONS
 from streammesh.wire.text_checks import truncated
 
 _METHOD_AS_STEP = "undo-of-a-module-as-step"
@@ -133,7 +134,7 @@ class Saga:
             self._check(step, *args, **kwargs)
             compensation = _Compensation(self._with_current_arguments(self._call, step, args, kwargs))
         elif getattr(step, "__streammesh__", ()):
-            call = given("capability", step, args, dict(kwargs), self._check_call)
+            call = given("capability", step, args, dict(kwargs), RUN_CALL_OPTIONS)
             self._check(call.name, call.payload, **call.options)
             compensation = _Compensation(self._with_current_arguments(self._call, step, args, kwargs))
         else:

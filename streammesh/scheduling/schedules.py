@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from itertools import chain, islice
-from typing import Any, Literal, TypedDict
+from typing import Any, Literal
 from zlib import crc32
 
 from streammesh.declarations.declared import RemoteFunction, checked_payload
@@ -26,12 +26,12 @@ from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire import option_checks
-from streammesh.wire.deduplication import Debounce, Deduplication, Unique, deduplication
+from streammesh.wire.deduplication import Debounce, Deduplication, Unique
 from streammesh.wire.keys import Keys
-from streammesh.wire.limit_options import TaskKey, gate_pairs
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
 from streammesh.wire.retention import RUN_RETENTION
+from streammesh.wire.task_options import RECORD_OPTIONS, RecordOptions, TaskOptions
 from streammesh.wire.text_checks import is_text, plain
 
 #: An occurrence that is later than this counts as missed.
@@ -44,11 +44,12 @@ PAGE = 500
 
 OVERLAPS = ("skip", "allow", "replace")
 MISSED = ("latest", "skip", "all")
+_TASK_OPTIONS = (*RECORD_OPTIONS, "unique", "debounce")
 
 _log = logger("streammesh.agent")
 
 
-class ScheduleOptions(TypedDict, total=False):
+class ScheduleOptions(RecordOptions, total=False):
     """The options of `Mesh.schedule` other than its target and its cron expression or interval."""
 
     input: Mapping[str, Any] | None
@@ -57,8 +58,6 @@ class ScheduleOptions(TypedDict, total=False):
     start: datetime | None
     end: datetime | None
     jitter: float | timedelta
-    key: TaskKey | None
-    cost: float | None
     unique: str | Unique | None
     debounce: float | timedelta | Debounce | None
 
@@ -156,25 +155,23 @@ class Schedules:
         start: datetime | None = None,
         end: datetime | None = None,
         jitter: float | timedelta = 0.0,
-        key: TaskKey | None = None,
-        cost: float | None = None,
-        unique: str | Unique | None = None,
-        debounce: float | timedelta | Debounce | None = None,
         declared: str = "",
         replaces: str = "",
         restore: bool = False,
+        **given: Any,
     ) -> Schedule:
         """Create or update a schedule. See `Mesh.schedule`.
 
         ``declared`` names the declaring agent. If an agent other than ``replaces`` has already declared the schedule,
         nothing changes and the verdict is 'taken'. With ``restore``, that also holds if no agent has declared it.
         """
+        self.check_terms(given)
         name = check_name(name, "schedule")
         target = _target(workflow, task, version, input)
         recurrence, rules, jitter = timing(
             cron=cron, every=every, tz=tz, overlap=overlap, missed=missed, start=start, end=end, jitter=jitter
         )
-        options, dedup = task_options(task, input or {}, key, cost, unique, debounce)
+        options, dedup = task_options(task, input or {}, given)
         if dedup is not None and self._keys.shard_of(dedup.key) != self._keys.shard_of(name):
             raise InvalidSchedule(
                 f"the unique key {dedup.key!r} belongs to a different shard than the schedule {name}, but both must "
@@ -410,28 +407,21 @@ class Schedules:
 
 
 def task_options(
-    task: str | RemoteFunction[..., Any] | None,
-    input: Mapping[str, Any],
-    key: TaskKey | None,
-    cost: float | None,
-    unique: str | Unique | None,
-    debounce: float | timedelta | Debounce | None,
+    task: str | RemoteFunction[..., Any] | None, input: Mapping[str, Any], terms: Mapping[str, Any]
 ) -> tuple[dict[str, str], Deduplication | None]:
-    """Return the record fields for a schedule's task options, and its deduplication settings.
+    """Return the record fields for the task options among ``terms``, and the deduplication settings.
 
     Raises ConfigError or InvalidPayload.
     """
-    fields = dict.fromkeys(("key", "cost", "unique", "debounce"), "")
-    if key is None and cost is None and unique is None and debounce is None:
-        return fields, None
-    if task is None and not (cost is None and unique is None and debounce is None):
-        raise InvalidSchedule("cost=, unique= and debounce= apply only to task=; omit them for a workflow")
-    gates = gate_pairs(key, cost)
-    fields |= zip(gates[::2], gates[1::2], strict=True)
-    if unique is None and debounce is None:
-        return fields, None
-    dedup = deduplication(unique, debounce, check_name(task, "capability"), key, input)
-    return fields | dict([dedup.pair]), dedup
+    given = {name: terms[name] for name in _TASK_OPTIONS if terms.get(name) is not None}
+    if task is None and given.keys() - {"key"}:
+        *names, last = (f"{name}=" for name in _TASK_OPTIONS if name != "key")
+        raise InvalidSchedule(f"{', '.join(names)} and {last} apply only to task=; omit them for a workflow")
+    options = TaskOptions(**given)
+    pairs = options.record_pairs()
+    dedup = None if task is None else options.deduplication(check_name(task, "capability"), input)
+    pairs += dedup.pair if dedup else ()
+    return dict.fromkeys(_TASK_OPTIONS, "") | dict(zip(pairs[::2], pairs[1::2], strict=True)), dedup
 
 
 def timing(

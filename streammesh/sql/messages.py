@@ -12,15 +12,16 @@ from streammesh.errors import InvalidPayload
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
-from streammesh.wire.limit_options import check_key, gate_pairs
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
+from streammesh.wire.task_options import RECORD_OPTIONS, TaskOptions
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import moment, when
 
 FORMAT = 1
 _COMMON_OPTIONS = ("id", "delay", "at", "deadline", "headers", "key")
-OPTIONS = {"enqueue": (*_COMMON_OPTIONS, "priority", "cost"), "start": (*_COMMON_OPTIONS, "version", "retention")}
+KEYWORDS = {"enqueue": (*_COMMON_OPTIONS, "priority", "cost"), "start": (*_COMMON_OPTIONS, "version", "retention")}
+OPTIONS = {"enqueue": {*KEYWORDS["enqueue"], *RECORD_OPTIONS}, "start": {*KEYWORDS["start"]}}
 #: The largest payload, plus room for the headers and the trace context.
 _MAX_BYTES = codec.MAX_VALUE_BYTES + codec.MAX_BYTES
 
@@ -103,10 +104,7 @@ def _checked_options(options: Mapping[str, Any]) -> dict[str, Any]:
     checked: dict[str, Any] = _absolute_times(options.get("delay"), options.get("at"), options.get("deadline"))
     if sent_headers(options.get("headers")):
         checked["headers"] = dict(options["headers"])
-    if options.get("key") is not None:
-        checked["key"] = check_key(options["key"])
-    if gate_pairs(None, options.get("cost")):
-        checked["cost"] = float(options["cost"])
+    checked |= TaskOptions(**{name: options[name] for name in RECORD_OPTIONS if name in options}).record_values()
     if options.get("retention") is not None:
         checked["retention"] = seconds(options["retention"], "retention")
     if "priority" in options:

@@ -7,15 +7,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, ParamSpec, TypeVar, cast, overload
 
-from streammesh.declarations.declared import Callee, WithOptions, given_with, options_or_fields
+from streammesh.declarations.declared import Callee, WithOptions, given, options_or_fields
 from streammesh.errors import ConfigError
 from streammesh.runtime.protected_tasks import in_workflow
 from streammesh.serialization import codec
 from streammesh.sql.database_errors import explain_missing_table
 from streammesh.sql.drivers.driver import SqlResult
 from streammesh.sql.drivers.selection import execute_for
-from streammesh.sql.messages import OPTIONS, OutboxMessage, prefixes_of
+from streammesh.sql.messages import KEYWORDS, OPTIONS, OutboxMessage, prefixes_of
 from streammesh.sql.statements import Statements
+from streammesh.wire.task_options import take_options
 
 P = ParamSpec("P")
 #: ``str`` on a synchronous connection, and a coroutine that returns it on an async connection.
@@ -141,14 +142,14 @@ def _message(verb: str, callee: Any, args: tuple[Any, ...], fields: dict[str, An
             raise TypeError(f"{verb}() takes a name and one payload, but got {len(args) + 1} positional arguments")
         return _message_by_name(verb, callee, args[0] if args else None, fields)
     _reject_unsupported(verb, callee.options if isinstance(callee, WithOptions) else {})
-    call = given_with("capability" if verb == "enqueue" else "workflow", callee, args, fields, OPTIONS[verb])
+    call = given("capability" if verb == "enqueue" else "workflow", callee, args, fields, OPTIONS[verb])
     version = {"version": call.version} if verb == "start" else {}
     return OutboxMessage.for_call(verb, call.name, call.payload, call.options | version)
 
 
 def _message_by_name(verb: str, name: str, payload: Mapping[str, Any] | None, fields: dict[str, Any]) -> OutboxMessage:
     _reject_unsupported(verb, fields, ". To send a payload field with that name, pass the payload as a dict")
-    options = {option: fields.pop(option) for option in OPTIONS[verb] if option in fields}
+    options = take_options(fields, KEYWORDS[verb], payload if verb == "enqueue" else None)
     if verb == "start" and payload is None and "key" in options:
         # As in `Mesh.start`, key= among keyword inputs is an input field.
         fields["key"] = options.pop("key")

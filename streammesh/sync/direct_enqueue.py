@@ -14,9 +14,7 @@ from streammesh.declarations.declared import given
 from streammesh.serialization import codec
 from streammesh.sync.portal import Portal
 from streammesh.tasks.handle import Task
-from streammesh.tasks.queue import OPTIONS
-
-_OPTIONS = frozenset((*OPTIONS, "strategy", "affinity"))
+from streammesh.wire.task_options import ENQUEUE_OPTIONS
 
 
 def enqueue_from_thread(
@@ -26,10 +24,10 @@ def enqueue_from_thread(
     if not portal.can_run_script():
         return portal.wait(partial(mesh.enqueue, capability, *args, **fields))
     if not isinstance(capability, str):
-        call = given("capability", capability, args, fields, mesh._enqueue, mesh.queue.enqueue)
+        call = given("capability", capability, args, fields, ENQUEUE_OPTIONS)
         return enqueue_from_thread(portal, mesh, call.name, (call.payload,), dict(call.options))._built_by(call.built)
     task = None
-    if len(args) <= 1 and _OPTIONS.isdisjoint(fields):
+    if len(args) <= 1 and ENQUEUE_OPTIONS.isdisjoint(fields):
         payload = codec.either(args[0] if args else None, fields)
         task = mesh.queue.enqueue_blocking(capability, payload, portal.run_script)
     return task or portal.wait(partial(mesh.enqueue, capability, *args, **fields))

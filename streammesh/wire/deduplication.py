@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
 
-from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.wire.limit_options import TaskKey, check_key
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import one_of, seconds, switch
-from streammesh.wire.rewording import error_message
-from streammesh.wire.text_checks import shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,62 +73,3 @@ class Deduplication:
     def pair(self) -> tuple[str, str]:
         """The name and value that `task_deduplicate` expects."""
         return self.verb, f"{self.words} {self.key}"
-
-
-def deduplication(
-    unique: str | Unique | None,
-    debounce: float | timedelta | Debounce | None,
-    capability: str,
-    key: TaskKey | None,
-    payload: Mapping[str, Any],
-    *,
-    placed: bool = False,
-) -> Deduplication:
-    """Validate and encode ``unique`` or ``debounce``. Raises ConfigError, InvalidName or InvalidPayload.
-
-    ``placed`` is true if the call sets the task's ID or start time.
-    """
-    if unique is not None and debounce is not None:
-        raise ConfigError(
-            error_message(
-                "unique-and-debounce", "pass unique= or debounce=, not both; a debounced task is already unique"
-            )
-        )
-    if debounce is not None and placed:
-        raise ConfigError(
-            "debounce= cannot be combined with id=, delay= or at=, because debouncing decides which call runs and "
-            "when; omit those options, or omit debounce="
-        )
-    option: Unique | Debounce
-    if debounce is not None:
-        kind, option = "debounce", debounce if isinstance(debounce, Debounce) else Debounce(debounce)
-        if option.collect:
-            _check_list(payload)
-    elif isinstance(unique, str | Unique):
-        kind, option = "unique", Unique(unique) if isinstance(unique, str) else unique
-    else:
-        raise ConfigError(
-            error_message(
-                "unique-type",
-                "invalid unique={value}: expected a string or Unique(…). If you meant a payload field named 'unique', "
-                "pass the payload as a dict",
-                value=shown(unique),
-            )
-        )
-    key = option.key if option.key is not None else key
-    return Deduplication(kind, option.words(), capability if key is None else check_key(key))
-
-
-def _check_list(payload: Mapping[str, Any]) -> None:
-    if len(payload) == 1:
-        ((name, value),) = payload.items()
-        if isinstance(value, list | tuple) and str(name).isascii() and str(name).isidentifier():
-            return
-    raise InvalidPayload(
-        error_message(
-            "collect-payload",
-            "collect=True needs a payload with exactly one field, whose value is a list, such as docs=[…]; got "
-            "{payload}",
-            payload=shown(dict(payload)),
-        )
-    )

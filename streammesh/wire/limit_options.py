@@ -1,4 +1,4 @@
-"""Validates the task options that limits use: ``key`` and ``cost``."""
+"""Validates the key that per-key limits apply to."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import re
 from uuid import UUID
 
 from streammesh.errors import InvalidName
-from streammesh.wire.option_checks import number
 from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import plain, shown
 
@@ -33,9 +32,3 @@ def check_key(key: object) -> str:
             value=shown(key),
         )
     )
-
-
-def gate_pairs(key: TaskKey | None, cost: float | None) -> tuple[str, ...]:
-    """Return the key and cost as name-value pairs for the task record. Raises InvalidName or ConfigError."""
-    pairs = () if key is None else ("key", check_key(key))
-    return pairs if cost is None else (*pairs, "cost", f"{number(cost, 'cost', least=0, most=10**9):.12g}")

@@ -40,7 +40,7 @@ RELEASED_TEXTS = {
         "value.encode('utf-8', 'replace').decode()"
     ),
     "string-length": "{what} {value!r}… has {length} characters; {limit} are allowed",
-    # wire/deduplication.py
+    # wire/task_options.py
     "unique-and-debounce": "unique= and debounce= are both given; give one: a debounced task is one at a time, too",
     "unique-type": (
         "unique={value} is not usable: expected a key, such as 'q3', or Unique(…); put a field of the payload that "

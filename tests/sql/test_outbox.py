@@ -17,8 +17,10 @@ from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
 from streammesh.testing import run_until_idle
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_run_id
+from streammesh.wire.task_options import ENQUEUE_KEYWORDS
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
 from tests.support.eventually import eventually
+from tests.tasks.test_record_options import GIVEN, STORED, stored
 
 TOMORROW = datetime.now(UTC) + timedelta(days=1)
 
@@ -141,10 +143,17 @@ async def test_an_invalid_call_raises_the_error_of_mesh_and_writes_nothing(sql, 
     assert sql.waiting() == 0
 
 
+@pytest.mark.parametrize("kind", ["sqlalchemy-sqlite"])
+async def test_record_options_reach_the_task(sql, mesh):
+    (id,) = await sql.send(lambda outbox: outbox.enqueue(receipt.with_options(**GIVEN), 1))
+    await drain(sql, mesh)
+    assert await stored(mesh.task(id)) == STORED
+
+
 async def test_no_option_of_mesh_silently_becomes_a_payload_field(sql, mesh):
-    for verb, methods in {"enqueue": (mesh._enqueue, mesh.queue.enqueue), "start": (mesh._start,)}.items():
-        names = {name for method in methods for name in method.__kwdefaults__} - {"wait", "origin", "key"}
-        for name in names:
+    options = {"enqueue": {*ENQUEUE_KEYWORDS, *mesh._enqueue.__kwdefaults__}, "start": {*mesh._start.__kwdefaults__}}
+    for verb, names in options.items():
+        for name in names - {"key"}:
             with pytest.raises(MeshError):
                 await sql.send(lambda outbox, verb=verb, name=name: getattr(outbox, verb)("work", **{name: [1]}))
     with pytest.raises(ConfigError, match=r"unique=.*use id="):

@@ -1,6 +1,6 @@
 -- Unique and debounced tasks.
 -- Uses large_values
--- Uses journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
+-- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
 -- enqueue checks that task's record, and a finished or missing task blocks nothing. No crash can leave a key locked.
@@ -64,8 +64,9 @@ local MAX_PAYLOAD_BYTES, MAX_JOINED_IDS_BYTES = 1048576, 24000
 -- Replaces the headers and options of the record `task`, stored at `key`, with those in the flat list `extra`.
 local function replace_call(key, task, extra)
   -- Record fields that describe the call, apart from its headers.
-  local CALL_FIELDS = {priority = true, to = true, chosen = true, key = true, cost = true, correlation = true,
-    causation = true, hops = true, via = true, traceparent = true, by = true, inherited_deadline = true}
+  local CALL_FIELDS = {priority = true, to = true, chosen = true, correlation = true, causation = true, hops = true,
+    via = true, traceparent = true, by = true, inherited_deadline = true}
+  for _, name in ipairs(RECORD_OPTIONS) do CALL_FIELDS[name] = true end
   local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
   for name in pairs(task) do
     if belongs_to_call(name) then redis.call('HDEL', key, name) end

@@ -25,8 +25,9 @@ local function start_occurrence(name, schedule, id, occurrence, now)
     local stream = TAG .. 'tasks:' .. schedule.task
     local deduplication = schedule.unique and 'unique' or schedule.debounce and 'debounce'
     local extra = deduplication and {deduplication, schedule[deduplication]} or {}
-    for _, pair in ipairs({{'header.schedule', name}, {'header.occurrence', occurrence}, {'key', schedule.key},
-      {'cost', schedule.cost}}) do
+    local options = {{'header.schedule', name}, {'header.occurrence', occurrence}}
+    for _, option in ipairs(RECORD_OPTIONS) do options[#options + 1] = {option, schedule[option]} end
+    for _, pair in ipairs(options) do
       if pair[2] then
         extra[#extra + 1] = pair[1]
         extra[#extra + 1] = pair[2]

@@ -42,9 +42,11 @@ local function ack_and_delete(stream, entries)
   end
 end
 
+-- The names of RECORD_OPTIONS in wire/task_options.py.
+local RECORD_OPTIONS = {'key', 'cost'}
 -- The optional entry fields, in wire order. The record stores any other field as `header.<name>`.
 local WIRE = {'capability', 'deadline', 'run', 'step', 'correlation', 'causation', 'hops', 'via', 'traceparent', 'by',
-  'refused', 'first_attempt_at', 'key', 'cost'}
+  'refused', 'first_attempt_at', unpack(RECORD_OPTIONS)}
 
 -- Maximum number of fields plus values in an entry added by a plain XADD.
 local WIDEST = 2000

@@ -1,0 +1,126 @@
+"""The options of a task, for clients, workflows, schedules and the SQL outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, NamedTuple, TypedDict
+
+from streammesh.errors import ConfigError, InvalidPayload
+from streammesh.wire.deduplication import Debounce, Deduplication, Unique
+from streammesh.wire.limit_options import TaskKey, check_key
+from streammesh.wire.option_checks import number
+from streammesh.wire.rewording import error_message
+from streammesh.wire.text_checks import shown
+
+#: The options that every caller accepts and that become a field of the task record, with their validators.
+RECORD_OPTIONS: dict[str, Callable[[Any], str | float]] = {
+    "key": check_key,
+    "cost": partial(number, what="cost", least=0, most=10**9),
+}
+
+# The keywords that are options even among payload fields. Never add one, because programs may have such a field.
+_KEYWORDS = ("deadline", "priority", "to", "headers", "key", "cost", "unique", "debounce")
+ENQUEUE_KEYWORDS = ("id", "delay", "at", *_KEYWORDS, "durability")
+RUN_CALL_KEYWORDS = (*_KEYWORDS, "emit_to")
+# The options that `with_options` may set for these calls.
+ENQUEUE_OPTIONS = frozenset((*ENQUEUE_KEYWORDS, *RECORD_OPTIONS, "strategy", "affinity"))
+RUN_CALL_OPTIONS = frozenset((*RUN_CALL_KEYWORDS, *RECORD_OPTIONS))
+
+
+class RecordOptions(TypedDict, total=False):
+    """`RECORD_OPTIONS` for type checkers."""
+
+    key: TaskKey | None
+    cost: float | None
+
+
+class TaskOptions(NamedTuple):
+    """The options of one call, as given. Callers encode them in the order of their released errors and formats."""
+
+    id: str | None = None
+    delay: float | timedelta | None = None
+    at: datetime | None = None
+    deadline: float | timedelta | datetime | None = None
+    priority: str = "normal"
+    to: str | None = None
+    headers: Mapping[str, str] | None = None
+    key: TaskKey | None = None
+    cost: float | None = None
+    unique: str | Unique | None = None
+    debounce: float | timedelta | Debounce | None = None
+    durability: str | None = None
+
+    def record_values(self) -> dict[str, str | float]:
+        """Validate the `RECORD_OPTIONS` that are set, and return their JSON values. Raises their validators' errors."""
+        values = ((name, getattr(self, name)) for name in RECORD_OPTIONS)
+        return {name: RECORD_OPTIONS[name](value) for name, value in values if value is not None}
+
+    def record_pairs(self) -> list[str]:
+        """Return `record_values` as flat name-value pairs for the scripts."""
+        pairs: list[str] = []
+        for name, value in self.record_values().items():
+            pairs += (name, value if isinstance(value, str) else f"{value:.12g}")
+        return pairs
+
+    def deduplication(self, capability: str, payload: Mapping[str, Any]) -> Deduplication | None:
+        """Validate and encode ``unique`` or ``debounce``. Raises ConfigError, InvalidName or InvalidPayload."""
+        unique, debounce = self.unique, self.debounce
+        if unique is None and debounce is None:
+            return None
+        if unique is not None and debounce is not None:
+            raise ConfigError(
+                error_message(
+                    "unique-and-debounce", "pass unique= or debounce=, not both; a debounced task is already unique"
+                )
+            )
+        if debounce is not None and not (self.id is None and self.delay is None and self.at is None):
+            raise ConfigError(
+                "debounce= cannot be combined with id=, delay= or at=, because debouncing decides which call runs and "
+                "when; omit those options, or omit debounce="
+            )
+        option: Unique | Debounce
+        if debounce is not None:
+            kind, option = "debounce", debounce if isinstance(debounce, Debounce) else Debounce(debounce)
+            if option.collect:
+                _check_list(payload)
+        elif isinstance(unique, str | Unique):
+            kind, option = "unique", Unique(unique) if isinstance(unique, str) else unique
+        else:
+            raise ConfigError(
+                error_message(
+                    "unique-type",
+                    "invalid unique={value}: expected a string or Unique(…). If you meant a payload field named "
+                    "'unique', pass the payload as a dict",
+                    value=shown(unique),
+                )
+            )
+        key = option.key if option.key is not None else self.key
+        return Deduplication(kind, option.words(), capability if key is None else check_key(key))
+
+
+NO_OPTIONS = TaskOptions()
+
+
+def take_options(fields: dict[str, Any], keywords: Iterable[str], payload: object) -> dict[str, Any]:
+    """Remove and return the ``keywords`` in ``fields``. Given a ``payload``, also take any of `RECORD_OPTIONS`."""
+    if not fields:
+        return {}
+    names = keywords if payload is None else (*keywords, *RECORD_OPTIONS)
+    return {name: fields.pop(name) for name in names if name in fields}
+
+
+def _check_list(payload: Mapping[str, Any]) -> None:
+    if len(payload) == 1:
+        ((name, value),) = payload.items()
+        if isinstance(value, list | tuple) and str(name).isascii() and str(name).isidentifier():
+            return
+    raise InvalidPayload(
+        error_message(
+            "collect-payload",
+            "collect=True needs a payload with exactly one field, whose value is a list, such as docs=[…]; got "
+            "{payload}",
+            payload=shown(dict(payload)),
+        )
+    )
