@@ -39,12 +39,13 @@ class Lane:
         return name in (self.name, self.name.partition("/")[0])
 
 
-def install_in(environment: str, python: str, pip_options: str, extras: Sequence[str] = ("dev",)) -> list[str]:
+def install_in(environment: str, python: str, options: str, extras: Sequence[str] = ("dev",)) -> list[str]:
     """Return the commands that install the checkout in a separate virtual environment."""
-    venv = f".environments/{environment}"
+    venv, uv = f".environments/{environment}", shlex.quote(str(TOOLS / "bin" / "uv"))
     return [
+        # Some tests run pip, which this command adds. uv takes a fraction of pip's time for the other packages.
         shlex.join([python, "-m", "venv", venv]),
-        f"{venv}/bin/python -m pip install -qq --no-input --no-compile {pip_options} -e '.[{','.join(extras)}]'",
+        f"{uv} pip install --quiet --python {venv}/bin/python {options} -e '.[{','.join(extras)}]'",
     ]
 
 

@@ -15,7 +15,6 @@ from ops.lanes import ROOT, TOOLS, Lane, install_in, main, run_tests_in
 
 #: The tests in these folders measure time, so they run in one process.
 TIMED = {"chaos", "scenarios", "store"}
-_UPGRADE = "--upgrade --upgrade-strategy eager"
 _SLOW = re.compile(r"mark\.slow|with_slow=")
 
 
@@ -42,7 +41,7 @@ LANES = [
     Lane("compose", ["ops/test -m docker tests/ops"]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
     Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
-    Lane("newest", [*install_in("newest", sys.executable, _UPGRADE), run_tests_in("newest", "--parallel")]),
+    Lane("newest", [*install_in("newest", sys.executable, "--upgrade"), run_tests_in("newest", "--parallel")]),
     Lane("variants", ["ops/test --parallel --variants"]),
     *slow_lanes(),
     *soak_lanes(),

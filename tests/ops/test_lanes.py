@@ -109,6 +109,7 @@ IN_CACHE = [
     *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node", "nginx")),
     "python3.11/bin/python3.11",
     "redis8/bin/redis-server",
+    "uv/bin/uv",
 ]
 
 
