@@ -19,6 +19,8 @@ REQUIRE_3_11 = "import sys; sys.exit(sys.version_info[:2] != (3, 11) and 'CI nee
 BOOTSTRAP = [
     f"PYTHON={shlex.quote(PYTHON_3_11)} ops/bootstrap test",
     shlex.join([".venv/bin/python", "-c", REQUIRE_3_11]),
+    # This imports every core test with only the packages that ./ops/test installs. The lane `lowest` runs them all.
+    "CI=true STREAMMESH_TEST_VENV=.venv ./ops/test --set core -k quickstart",
 ]
 
 #: The extras whose lower bounds are tested. The others bring libraries that set higher bounds themselves.
@@ -36,7 +38,7 @@ LOWEST_TEST_PACKAGES = "httpx numpy opentelemetry-sdk psycopg[binary,pool] sqlal
 #: Many tests wait for servers and child processes, so four processes leave two cores partly idle.
 PARALLEL = "--parallel -n 6"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.
-REDIS_8_TESTS = f"{PARALLEL} -m 'not slow' -k redis8 tests/lua"
+REDIS_8_TESTS = "--parallel -n 3 -m 'not slow' -k redis8 tests/lua"
 
 
 def lower_bounds() -> list[str]:
@@ -53,12 +55,12 @@ INSTALL_LOWEST = install_in(
 INSTALL_3_14 = install_in("3.14", PYTHON_3_14, PINNED)
 LANES = [
     Lane("gate", [run_tests_in("3.14", "--gate")], setup=INSTALL_3_14, is_gate=True),
-    Lane("core", ["./ops/test"], setup=BOOTSTRAP),
+    Lane("bootstrap", [], setup=BOOTSTRAP),
     Lane(
         "lowest",
         [
-            run_tests_in("lowest", f"{PARALLEL} --set core"),
-            run_tests_in("lowest", f"{PARALLEL} " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
+            run_tests_in("lowest"),
+            run_tests_in("lowest", "--parallel " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
         ],
         setup=INSTALL_LOWEST,
     ),

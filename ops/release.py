@@ -11,6 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from ops.ci import PINNED, PYTHON_3_11
 from ops.lanes import ROOT, TOOLS, Lane, install_in, main, run_tests_in
 
 #: The tests in these folders measure time, so they run in one process.
@@ -39,6 +40,7 @@ def soak_lanes() -> list[Lane]:
 
 LANES = [
     Lane("compose", ["ops/test -m docker tests/ops"]),
+    Lane("core", [*install_in("core", PYTHON_3_11, PINNED, ["test"]), run_tests_in("core")]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
     Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
     Lane("newest", [*install_in("newest", sys.executable, "--upgrade"), run_tests_in("newest", "--parallel")]),
