@@ -70,9 +70,9 @@ def at_work(url: str, folder: Path, *command: str) -> Iterator[AtWork]:
         process.wait()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def deeds(server: Server, tmp_path_factory: pytest.TempPathFactory) -> Iterator[AtWork]:
-    """The agent from `handler_cases`. All tests share it, and it must survive every case."""
+    """The agent from `handler_cases`. It must survive every case of a module. It uses CPU time even when idle."""
     folder = tmp_path_factory.mktemp("deeds")
     with at_work(
         server.url, folder, "-m", "streammesh", "agent", "--app", "tests.isolation.handler_cases:agent"

@@ -28,9 +28,9 @@ def s3_url_at(address: str, path: str = "bucket/prefix", secret: str = SECRET) -
     return f"s3://{KEY}:{secret}@{path}?endpoint=http://{address}&region=us-east-1"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def seaweedfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The ``host:port`` of an S3 server that has a bucket named ``bucket``."""
+    """The ``host:port`` of an S3 server that has a bucket named ``bucket``. It uses CPU time even when idle."""
     pytest.importorskip("obstore")
     if not (weed := shutil.which("weed")):
         pytest.skip("needs weed on the PATH (conda-forge: seaweedfs)")
