@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -14,6 +15,8 @@ from tests.support.skips import NO_HISTORY, NOT_APPLICABLE
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+#: Tests share one copy of each release, so that Python compiles it once.
+RELEASES = ROOT / ".environments" / "releases"
 #: The only release whose agents and clients can share a live mesh with the current code.
 PREVIOUS_RELEASE = "2e11b89d"
 
@@ -30,12 +33,18 @@ def require_commit(commit: str) -> None:
 
 
 def unpack_release(commit: str, folder: Path) -> dict[str, str]:
-    """Extract the package of a release, and return an environment that imports it."""
+    """Link ``folder`` to the files of a release, and return an environment that imports it. Do not edit the files."""
     require_commit(commit)
-    archive = git("archive", commit, "streammesh", "pyproject.toml", "README.md", "LICENSE")
-    archive.check_returncode()
-    folder.mkdir()
-    subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    shared = RELEASES / git("rev-parse", commit).stdout.decode().strip()
+    shared.mkdir(parents=True, exist_ok=True)
+    with (shared / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (shared / "complete").exists():
+            archive = git("archive", commit, "streammesh", "pyproject.toml", "README.md", "LICENSE")
+            archive.check_returncode()
+            subprocess.run(["tar", "-x", "-C", str(shared)], input=archive.stdout, check=True)
+            (shared / "complete").touch()
+    folder.symlink_to(shared)
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (folder, HERE, ROOT)))}
 
 
