@@ -37,6 +37,7 @@ from streammesh.testing import sync_working
 from tests.docs.test_pages import HOWTOS, ROOT, Page, save, type_into, typed
 from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
+from tests.support.programs import UNUSED_PLUGINS
 
 SMALLER = {"20000": "200", "19999": "199"}
 DJANGO_GUIDE = ROOT / "docs" / "howto" / "django.md"
@@ -167,6 +168,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace:
         "STREAMMESH_NAMESPACE": namespace,
         "STREAMMESH_TIME": "relative",
         "NO_COLOR": "1",
+        "PYTEST_ADDOPTS": UNUSED_PLUGINS,
     }.items():
         monkeypatch.setenv(name, value)
     return tmp_path

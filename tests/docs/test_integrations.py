@@ -18,7 +18,12 @@ ROOT = Path(__file__).resolve().parents[2]
 SENTRY = """
 import asyncio, json, logging, threading
 import sentry_sdk
+from sentry_sdk.integrations import _AUTO_ENABLING_INTEGRATIONS as automatic
 from sentry_sdk.transport import Transport
+
+# Sentry imports every installed library that it supports. The recipe's users have only redis-py for certain.
+automatic[:] = [name for name in automatic if name.endswith(".RedisIntegration")]
+
 from reporting import reporting
 from streammesh import Agent, Mesh, Reject, Retry, Run, TaskContext
 from streammesh.testing import working

@@ -5,7 +5,7 @@ processes are children of this process, with their own PID, streams, directory a
 stopped and waited for.
 
 A program starts normally if it has interpreter options, sets different Python variables or reads `sys.modules`.
-Third-party modules also start normally, as does every program outside Linux.
+Third-party modules other than RQ's also start normally, as does every program outside Linux.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def _can_fork(words: list[str]) -> bool:
     if words[:1] != [sys.executable] or len(words) < 2:
         return False
     if words[1] == "-m":
-        return words[2] == "streammesh" or words[2].startswith(("tests.", "ops."))
+        return words[2] in ("streammesh", "rq.cli") or words[2].startswith(("tests.", "ops."))
     return "sys.modules" not in words[2] if words[1] == "-c" else not words[1].startswith("-")
 
 
