@@ -27,6 +27,8 @@ from tests.support.topologies import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
+ROUNDS = 12
+
 #: Redis must not lose acknowledged writes when it is killed.
 DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 PATIENCE_S = 400
@@ -92,10 +94,10 @@ async def strike(faults, rng):
         await asyncio.sleep(rng.choice([0.2, 1.0, 4.0]))
 
 
-async def play(mesh, fleet, storage, rng, rounds):
+async def play(mesh, fleet, storage, rng):
     """Start work and strike in each round. Every fault occurs in the first few rounds. Return the number of runs."""
     submitting, storage_faults, other_faults = [], [], []
-    for _ in range(rounds):
+    for _ in range(ROUNDS):
         for _ in range(2):
             submitting.append(asyncio.create_task(submit(mesh, len(submitting))))
             await asyncio.sleep(rng.uniform(0.1, 1.2))
@@ -160,19 +162,11 @@ end
 """
 
 
-@pytest.mark.parametrize(
-    ("kind", "topology", "rounds"),
-    [
-        pytest.param("directory", "server", 3, marks=pytest.mark.full),
-        *(
-            pytest.param(kind, topology, 12, marks=pytest.mark.slow)
-            for kind in ("directory", "s3")
-            for topology in ("server", "cluster")
-        ),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", ["server", "cluster"])
+@pytest.mark.parametrize("kind", ["directory", "s3"])
 async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no_large_values(
-    request, monkeypatch, tmp_path, kind, topology, rounds
+    request, monkeypatch, tmp_path, kind, topology
 ):
     rng = random.Random(f"{request.config.getoption('--chaos-seed')} {kind} {topology}")
     async with AsyncExitStack() as stack:
@@ -180,7 +174,7 @@ async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no
             storage = FaultyDirectory(tmp_path)
         else:
             real, empty = [await asyncio.to_thread(request.getfixturevalue, name) for name in ("seaweedfs", "fake_s3")]
-            storage = await stack.enter_async_context(FaultyBucket(real, f"{topology}-{rounds}", empty))
+            storage = await stack.enter_async_context(FaultyBucket(real, topology, empty))
         monkeypatch.setenv("STREAMMESH_STORAGE_URL", storage.url)
         if topology == "cluster":
             redis = stack.enter_context(Cluster("valkey", tmp_path / "nodes", replicas=0, options=DURABLE))
@@ -195,7 +189,7 @@ async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no
         stack.callback(fleet.kill_all)
         await eventually(lambda: mesh.store.command("HGET", mesh.keys.storage, "id"))
 
-        count = await play(mesh, fleet, storage, rng, rounds)
+        count = await play(mesh, fleet, storage, rng)
         assert int(await mesh.store.command("HGET", mesh.keys.storage, "errors")) > 0
         await check_results(mesh, count)
         await check_nothing_is_left(mesh, fleet, storage, count)

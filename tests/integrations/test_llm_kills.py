@@ -14,7 +14,7 @@ from streammesh.testing import working
 from tests.integrations.both_ways import PER_RUN, finish
 from tests.integrations.frameworks import FRAMEWORKS
 
-pytestmark = [pytest.mark.full, pytest.mark.usefixtures("dropped_runs")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("dropped_runs")]
 
 
 def bank(framework, log, *, dies):

@@ -9,6 +9,7 @@ number of recorded journals that replay. Then the tests in the FILEs must pass.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from pathlib import Path
 
@@ -35,6 +36,8 @@ def main(count: int, files: list[str]) -> int:
 
     from tests.runs import programs, test_replay_invariants
 
+    # The checks collect garbage often, and need not scan the modules each time.
+    gc.freeze()
     print(test_replay_invariants.fingerprint(), programs.main(count), asyncio.run(replay_corpus()), flush=True)  # noqa: T201
     assert ballast
     # Pytest cannot rewrite the assertions of an installed streammesh, which is already imported.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -35,7 +36,7 @@ WITH_SERVER = (
     "runtime/test_process_end.py::test_script_exits_if_its_client_is_first_used_in_atexit",
     "runtime/test_host_loop.py::test_abandoned_handler_does_not_block_application_exit[def-asyncio]",
 )
-#: CI runs these on the oldest and the newest Python. The others must produce the same journals.
+#: CI runs these on the newest Python only. The others must produce the same journals.
 SIMULATIONS = ("runs/test_replay_invariants.py", "runs/test_crash_points.py")
 
 
@@ -44,6 +45,12 @@ SIMULATIONS = ("runs/test_replay_invariants.py", "runs/test_crash_points.py")
 def test_random_programs_satisfy_the_replay_invariants(part: int, pytestconfig: pytest.Config) -> None:
     count = max(1, (pytestconfig.getoption("--programs") or PROGRAMS) // PARTS)
     programs.main(count, FIRST_CASE + (part - FIRST_CASE) * count)
+
+
+@cache
+def fingerprints(count: int) -> list[str]:
+    """The words that `other_python_checks` must print first, computed in this process."""
+    return [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
 
 
 @pytest.mark.parametrize("version", pythons.PYTHONS)
@@ -64,7 +71,7 @@ def test_journals_are_identical_on_every_python_version(version: str, pytestconf
         timeout=600,
         PYTHONHASHSEED="77",
     )
-    assert said.split()[:3] == [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
+    assert said.split()[:3] == fingerprints(count)
 
 
 @pytest.mark.parametrize(
@@ -72,9 +79,7 @@ def test_journals_are_identical_on_every_python_version(version: str, pytestconf
     [
         *(pytest.param(version, WITH_SERVER, id=version) for version in pythons.OTHERS),
         *(
-            pytest.param(
-                version, SIMULATIONS, id=f"{version}-simulations", marks=() if version == "3.11" else pytest.mark.slow
-            )
+            pytest.param(version, SIMULATIONS, id=f"{version}-simulations", marks=pytest.mark.slow)
             for version in pythons.OTHERS
         ),
     ],
