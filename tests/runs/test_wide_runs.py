@@ -416,6 +416,16 @@ async def test_a_run_is_stuck_if_a_child_disappears_between_two_pieces_of_its_re
     assert await mesh.runs(state="paused") == []
 
 
+async def test_a_replacement_ends_the_children_that_an_unfinished_retry_has_reopened(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await interrupted_retry(await failed_parent(mesh, "child"), monkeypatch)
+    assert await mesh.runs(state="paused")
+    await mesh.start("parent", id="p", on_conflict="replace", kind="task")
+    await mesh.journal.finish_releases(0)
+    assert await mesh.runs(state="paused") == []
+
+
 async def test_a_wide_retry_is_rejected_without_a_change_if_its_last_step_is_unknown(mesh: Mesh) -> None:
     run = await failed_parent(mesh, "task")
     history = await run.history()

@@ -80,6 +80,10 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
         state
     end
     local unarchived = finite(existing[6])
+    -- An unfinished retry may have reopened some of the run's children.
+    if state == 'failed' and redis.call('HEXISTS', key, 'releasing') == 1 then
+      release_all(id, fields(redis.call('HGETALL', key)), now)
+    end
     if not final then
       local old = redis.call('HMGET', key, 'capability', 'version', 'entry')
       if old[1] ~= workflow then return 'other workflow ' .. tostring(old[1]) end

@@ -52,9 +52,6 @@ _FUNCTIONS = (FunctionType, BuiltinMethodType, type(lru_cache(len)))
 
 #: The main part and the detail of a value's description.
 _Description = tuple[str, str]
-#: The fields ``args`` and ``parts`` of a record.
-
-
 #: A record with only the `DigestFields`.
 Digest = Record
 

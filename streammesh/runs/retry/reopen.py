@@ -108,7 +108,9 @@ class _Reopening:
 async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record]) -> _Reopening:
     """Plan the retry of a finished run and its descendants. Raises RunConflict."""
     if not records or records[-1]["what"] != "end":
-        raise _Stopping(f"run {head.id}")  # It was retried or replaced after its record was read.
+        # It is being retried, or was retried or replaced after its record was read.
+        earlier = "an earlier retry, which any agent of 0.5 or later completes,"
+        raise _Stopping(earlier if "releasing" in head.fields else f"run {head.id}")
     if "releasing" in head.fields and await journal.has_releases(head.id):
         raise _Stopping(f"the cancellation of the tasks and children of run {head.id}")
     plan = plan_retry(head.id, records, codec.decode(head.fields["ending"]) if "ending" in head.fields else None)
