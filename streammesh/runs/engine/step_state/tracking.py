@@ -179,9 +179,9 @@ def _store(record: Record, found: list[changes.Change]) -> None:
     else:
         record["changes"] = found
     # A commit recognizes the last record by its end.
-    record["after"] = record.pop("after")
-    if "at" in record:
-        record["at"] = record.pop("at")
+    for name in ("after", "at"):
+        if name in record:
+            record[name] = record.pop(name)
 
 
 def result_of(record: Record) -> Any:
