@@ -141,6 +141,26 @@ groups:
         annotations:
           summary: "A run has waited for an answer for more than a day"
           cure: "streammesh inbox ls"
+      - alert: StreammeshMemoryFills
+        expr: |
+          max by (mesh, server) (predict_linear(streammesh_redis_memory_used_bytes{mesh="mesh"}[1h], 6 * 3600))
+            > max by (mesh, server) (streammesh_redis_memory_limit_bytes{mesh="mesh"} > 0)
+          and max by (mesh, server) (streammesh_redis_memory_used_bytes{mesh="mesh"})
+            > 0.5 * max by (mesh, server) (streammesh_redis_memory_limit_bytes{mesh="mesh"})
+        for: 15m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "Redis at {{ $labels.server }} will reach maxmemory within 6 hours at its current growth"
+          cure: "streammesh doctor names the largest users, and the retention or limit that would fit"
+      - alert: StreammeshMemoryFull
+        expr: |
+          max by (mesh, server) (streammesh_redis_memory_used_bytes{mesh="mesh"})
+            > 0.9 * max by (mesh, server) (streammesh_redis_memory_limit_bytes{mesh="mesh"} > 0)
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Redis at {{ $labels.server }} uses more than 90% of maxmemory, and rejects new work at 100%"
+          cure: "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users"
       - alert: StreammeshKeysUnreadable
         expr: |
           max by (mesh) (streammesh_unreadable_keys{mesh="mesh"}) > 0

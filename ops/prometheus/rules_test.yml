@@ -36,6 +36,13 @@ tests:
       - { series: 'streammesh_archive_set_aside{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_agents{mesh="mesh",state="ready"}', values: '2x80' }
       - { series: 'streammesh_task_oldest_age_seconds{mesh="mesh",capability="read"}', values: '1x80' }
+      # Level at 80 %, growing while nearly empty, and growing without a limit.
+      - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="a"}', values: '8000x80' }
+      - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="a"}', values: '10000x80' }
+      - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="b"}', values: '0+50x80' }
+      - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="b"}', values: '10000x80' }
+      - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="c"}', values: '0+500x80' }
+      - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="c"}', values: '0x80' }
     alert_rule_test:
       - { eval_time: 70m, alertname: StreammeshNoAgent, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshBacklogGrows, exp_alerts: [] }
@@ -53,6 +60,8 @@ tests:
       - { eval_time: 70m, alertname: StreammeshOutboxUndeliverable, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshMemoryFills, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshMemoryFull, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshKeysUnreadable, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshNoNumbers, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshTasksLate, exp_alerts: [] }
@@ -260,6 +269,33 @@ tests:
             exp_annotations:
               summary: "A run has waited for an answer for more than a day"
               cure: "streammesh inbox ls"
+  - name: StreammeshMemoryFills fires
+    interval: 1m
+    input_series:
+      # Growth that fills an empty server in eight hours.
+      - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="a"}', values: '4000+21x80' }
+      - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="a"}', values: '10000x80' }
+    alert_rule_test:
+      - eval_time: 70m
+        alertname: StreammeshMemoryFills
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh, server: a }
+            exp_annotations:
+              summary: "Redis at a will reach maxmemory within 6 hours at its current growth"
+              cure: "streammesh doctor names the largest users, and the retention or limit that would fit"
+  - name: StreammeshMemoryFull fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="a"}', values: '9100x80' }
+      - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="a"}', values: '10000x80' }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: StreammeshMemoryFull
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh, server: a }
+            exp_annotations:
+              summary: "Redis at a uses more than 90% of maxmemory, and rejects new work at 100%"
+              cure: "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users"
   - name: StreammeshKeysUnreadable fires
     interval: 1m
     input_series:

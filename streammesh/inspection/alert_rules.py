@@ -186,6 +186,27 @@ ALERTS = (
         "streammesh inbox ls",
     ),
     Alert(
+        "StreammeshMemoryFills",
+        "max by (mesh, server) (predict_linear(streammesh_redis_memory_used_bytes{}[1h], 6 * 3600))\n"
+        "  > max by (mesh, server) (streammesh_redis_memory_limit_bytes{} > 0)\n"
+        # Memory that grows after a start usually levels off when the first records expire.
+        "and max by (mesh, server) (streammesh_redis_memory_used_bytes{})\n"
+        "  > 0.5 * max by (mesh, server) (streammesh_redis_memory_limit_bytes{})",
+        "15m",
+        "warning",
+        "Redis at {{ $labels.server }} will reach maxmemory within 6 hours at its current growth",
+        "streammesh doctor names the largest users, and the retention or limit that would fit",
+    ),
+    Alert(
+        "StreammeshMemoryFull",
+        "max by (mesh, server) (streammesh_redis_memory_used_bytes{})\n"
+        "  > 0.9 * max by (mesh, server) (streammesh_redis_memory_limit_bytes{} > 0)",
+        "2m",
+        "critical",
+        "Redis at {{ $labels.server }} uses more than 90% of maxmemory, and rejects new work at 100%",
+        "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users",
+    ),
+    Alert(
         "StreammeshKeysUnreadable",
         "max by (mesh) (streammesh_unreadable_keys{}) > 0",
         "5m",

@@ -14,6 +14,7 @@ from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_listing import RunNumbers
 from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
+from streammesh.inspection.server_memory import ServerMemory, read_server_memory
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.archive.queue import ArchiveQueue, Backlog
@@ -60,6 +61,11 @@ _OUTBOX = (
     ("outbox_relay_up", "1 if a relay has reported without an error in the last minute.", "working"),
     ("outbox_report_age_seconds", "Time since any relay reported.", "silent_s"),
 )
+#: Gauges per primary: name, help text and the `ServerMemory` attribute.
+_MEMORY = (
+    ("redis_memory_used_bytes", "Redis memory that counts toward maxmemory, including other data.", "used"),
+    ("redis_memory_limit_bytes", "The maxmemory setting, or 0 if Redis has no limit.", "limit"),
+)
 _TIMES = (
     ("task_wait_seconds", "Time from queueing a task to the start of an attempt.", "wait"),
     ("task_duration_seconds", "Duration of an attempt.", "run"),
@@ -99,7 +105,18 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
     found += archive_metrics(await ArchiveQueue(store, keys).backlog(overview.now_ms))
     found += storage_metrics(await read_storage_health(store, keys, overview))
     found += outbox_metrics(await read_outboxes(store, keys, overview.now_ms))
+    found += memory_metrics(await read_server_memory(store, keys))
     return [*found, *await _questions(store, keys, overview.now_ms)]
+
+
+def memory_metrics(servers: Sequence[ServerMemory]) -> list[Metric]:
+    """Build the metrics of Redis memory. A value that a server hides has no sample."""
+    found = []
+    for name, help_text, attribute in _MEMORY:
+        values = {server.name: getattr(server, attribute) for server in servers}
+        samples = [("", {"server": key}, float(value)) for key, value in values.items() if value is not None]
+        found.append(_metric(name, "gauge", help_text, samples))
+    return found
 
 
 def outbox_metrics(outboxes: Sequence[OutboxStatus]) -> list[Metric]:

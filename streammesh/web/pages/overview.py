@@ -18,6 +18,7 @@ from streammesh.inspection.doctor.server_checks import Finding, examine_server
 from streammesh.inspection.overview import Overview, Rates
 from streammesh.inspection.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
 from streammesh.inspection.run_listing import WorkflowCounts, offered_by
+from streammesh.inspection.server_memory import fullest, memory_text, read_server_memory
 from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console
@@ -40,10 +41,12 @@ async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
 
 
 async def overview(console: Console, request: Request) -> Response:
-    current, runs, counts, history = await asyncio.gather(
+    store, keys = console.mesh.store, console.mesh.keys
+    current, runs, counts, memory, history = await asyncio.gather(
         console.with_rates(),
         console.looks.soon("run numbers", console.mesh.runlist.numbers, 2.0),
         console.looks.soon("workflow counts", console.mesh.runlist.by_workflow, 2.0),
+        console.looks.soon("memory", lambda: read_server_memory(store, keys), CHECK_INTERVAL_S),
         task_chart(console, request),
     )
     checked = await console.looks.soon("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
@@ -56,6 +59,8 @@ async def overview(console: Console, request: Request) -> Response:
         rates=rates(console.past),
         chart=_chart(console.past),
         runs=runs,
+        memory=fullest(memory or []),
+        memory_text=memory_text,
         history=history,
         workflows=_workflows(current, counts or ()),
         most_workflows=MAX_WORKFLOWS,
