@@ -33,7 +33,8 @@ _SHIFTED = (
 _FORKED = 'a forked process may serve other tasks too; pass the key as an argument, or use isolation="process"'
 _OUTSIDE = (
     "no task or local step is running; call it in a handler or step, and start threads there with asyncio.to_thread "
-    "or contextvars.copy_context().run"
+    "or contextvars.copy_context().run. If a unit test calls the function directly, patch the name in the function's "
+    'module: monkeypatch.setattr("your_module.idempotency_key", lambda: "test-key")'
 )
 
 

@@ -179,5 +179,5 @@ async def test_code_that_is_no_running_task_or_step_has_no_key(mesh, serve):
     assert_replays(agent, await run.history(), id=run.id)
     assert ["has ended" in context.run(refusal) for context in contexts] == [True, True]
     assert current_attempt() is None
-    with pytest.raises(ConfigError, match="no task or local step is running"):
+    with pytest.raises(ConfigError, match=r"no task or local step is running.*unit test.*monkeypatch"):
         idempotency_key()
