@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -13,6 +14,7 @@ from streammesh.cli.bulk_prompt_and_progress import confirmed
 from streammesh.cli.exit_codes import WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.run_filters import search_of
+from streammesh.errors import RunNotFound
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -140,6 +142,8 @@ class _Selection:
                 out.note(f"run {id} is {about}: {self.action.unchanged}")
             elif self.action is RETRY:
                 await self._warn_if_child(id)
+            elif self.action is CANCEL:
+                await self._warn_if_halted(id)
             done += verdict == "ok"
         if self.dry_run:
             out.note(f"{done} would be {self.action.done}")
@@ -187,6 +191,14 @@ class _Selection:
                 f"no step of run {id} runs again, because the workflow's own code raised the error. Unless that code "
                 f"was fixed, the run fails the same way. To repeat a step: streammesh run fork {id} --from STEP"
             )
+
+    async def _warn_if_halted(self, id: str) -> None:
+        with suppress(RunNotFound):
+            if (state := (await self.mesh.journal.head(id)).state) in ("paused", "stuck"):
+                self.out.warn(
+                    f"run {id} is {state}, so its cancellation {'would be' if self.dry_run else 'is'} pending until "
+                    f"you resume it; to end the run now, without cleanup: streammesh run terminate {id}"
+                )
 
     async def _warn_if_child(self, id: str) -> None:
         from streammesh.runs.bulk_actions import belongs_to_parent

@@ -16,6 +16,7 @@ from streammesh.inspection.run_listing import RunListing, offered_by, stream_of
 from streammesh.inspection.run_waits import Wait, in_words, signals_of, waited
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.registry.registry import Registry
+from streammesh.runs.engine.journal_records import of_kind
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runs.record import RunRecord
 from streammesh.store.lenient_replies import entries_of, number
@@ -39,7 +40,7 @@ COMPENSATION_GRACE_MS = 5_000
 class RunCause:
     """The reason for a run's state. `word` is a stable code for programs, and `text` is the explanation for people.
 
-    - An ended run: `finished`, `failed` or `cancelled`.
+    - An ended run: `finished`, `failed` or `cancelled`, or `retrying` until a wide retry has reopened it.
     - A running run: `running` or `lease_lost`.
     - A parked run, by what it waits for: `signal`, `call`, `ask`, `timer`, `child`, `limit`, `idle` or `lost`.
     - A queued run: `soon`, or `nobody` if no live agent has its workflow.
@@ -89,8 +90,8 @@ class RunExplainer:
                 word, text = "paused", f"paused by {by}{since}; streammesh run resume {head.id}"
             case _:
                 word, text = await self._parked(run, now)
-        if head.state in ("running", "queued", "parked"):
-            text += _cancellation_note(run, now)
+        if not head.state.final:
+            text += _cancellation_note(run, word, now)
         if unstarted := head.fields.get("unstarted"):
             text += f"; a detached child run could not be started: {unstarted}"
         return RunCause(head.id, head.state, word, text)
@@ -212,8 +213,13 @@ def _workflow_version(head: RunRecord) -> str:
     return f"version {head.fields.get('version', '1')} of {head.workflow}"
 
 
-def _cancellation_note(run: RunSteps, now: int) -> str:
-    """Describe a cancellation that the run has outlived by more than the grace period, if any."""
+def _cancellation_note(run: RunSteps, word: str, now: int) -> str:
+    """Describe a cancellation that waits for an operator, or that the run has outlived by the grace period."""
+    if word in ("stuck", "paused", "nobody") and (pending := run.pending_cancellation):
+        return (
+            f"; a cancellation {pending.name} is pending, and takes effect when the run continues; to end the run "
+            f"now, without cleanup: streammesh run terminate {run.head.id}"
+        )
     cancel = next((step for step in run.steps if step.what == "cancel"), None)
     if cancel is None or cancel.began is None or now - cancel.began < COMPENSATION_GRACE_MS:
         return ""
@@ -231,4 +237,10 @@ def _ended(run: RunSteps, now: int) -> tuple[str, str]:
     if head.state == "succeeded":
         return "finished", f"{ago}{on}"
     error = head.fields.get("error", "")
+    if head.state == "failed" and of_kind("retry", run.records) and not of_kind("end", run.records):
+        # The retry has superseded the end, and changes the state last.
+        return "retrying", (
+            f"its retry is in progress or was interrupted, and any live agent of 0.5 or later completes it; the run "
+            f"had failed with {error}"
+        )
     return head.state, f"{error}; {ago}"

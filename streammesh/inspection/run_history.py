@@ -19,6 +19,7 @@ from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.journal_records import (
     AWAITED,
+    COMMANDS,
     FENCES,
     OLD_WAY,
     OutcomeRecord,
@@ -29,6 +30,7 @@ from streammesh.runs.engine.journal_records import (
     read_record,
     sent_again,
 )
+from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.model_steps import Reply, is_adapter_step, output_of, reply_of, result_of
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
@@ -113,6 +115,16 @@ class RunSteps:
             for index, record in enumerate(self.records)
             if record["what"] == "superseded" and is_adapter_step(record) and index not in self.usage.copied
         ]
+
+    @property
+    def pending_cancellation(self) -> Step | None:
+        """The cancellation that an open run's code has not acted on yet, if any."""
+        cancel = next((step for step in reversed(self.steps) if step.what == "cancel"), None)
+        if cancel is None or self.head.state in _FINAL_STATES:
+            return None
+        commands = (record["after"] for record in self.records if record["what"] in COMMANDS)
+        reached = max([IdlePoint.read(self.head.fields.get("rested", "")).after, *commands])
+        return cancel if reached <= sum(map(is_told, self.records[: cancel.index])) else None
 
     @property
     def input(self) -> Any:

@@ -193,7 +193,8 @@ class RunHandle(Generic[R]):
     async def cancel(self, *, by: str = "client") -> str:
         """Request cancellation. The workflow receives a CancelledError, and can clean up and run compensations.
 
-        ``by`` records who asked. Returns 'ok', or 'closed' if the run has finished. Raises RunNotFound.
+        A stuck or paused run receives it only after `resume`. ``by`` records who asked. Returns 'ok', or 'closed' if
+        the run has finished. Raises RunNotFound.
         """
         return await self._journal.deliver(self.id, "cancel", by)
 

@@ -15,6 +15,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, RunHandle
 from streammesh.errors import RunConflict, RunFailed
+from streammesh.inspection.run_explain import RunExplainer
 from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually
@@ -395,7 +396,10 @@ async def test_an_agent_finishes_the_retry_of_a_client_that_died(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     run, ran = await failed_parent(mesh, kind), list[int]()
+    explainer = RunExplainer(mesh.store, mesh.keys)
+    assert (await explainer.explain(run.id)).word == "failed"
     await interrupted_retry(run, monkeypatch)
+    assert (await explainer.explain(run.id)).word == "retrying"
     await serve(failing_agent(fixed=True))
     await reaches(run, "parked")
     await serve(adder(ran))

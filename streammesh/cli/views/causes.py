@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from streammesh.cli.output import Output
+from streammesh.errors import RunNotFound, TaskNotFound
 
 if TYPE_CHECKING:
     from streammesh.inspection.run_explain import RunCause
@@ -15,14 +16,26 @@ if TYPE_CHECKING:
 async def show_causes(
     out: Output, ids: Sequence[str], explain: Callable[[str], Awaitable[Cause]] | Callable[[str], Awaitable[RunCause]]
 ) -> None:
-    """Print the cause for each ID as soon as it is known, prefixed with the ID if there are several."""
+    """Print the cause for each ID as soon as it is known, prefixed with the ID if there are several.
+
+    Raises RunNotFound or TaskNotFound afterwards if an ID is unknown.
+    """
+    missing = []
     for id in ids:
-        cause = await explain(id)
+        try:
+            cause = await explain(id)
+        except (RunNotFound, TaskNotFound) as error:
+            missing.append(error)
+            continue
         if out.json:
             out.lines([{"id": cause.id, "state": cause.state, "cause": cause.word, "text": cause.text}])
         else:
             prefix = f"{cause.id} " if len(ids) > 1 else ""
             out.line(f"{prefix}{out.state(cause.state)}: {cause.text}")
+    for other in missing[:-1]:
+        out.warn(str(other))
+    if missing:
+        raise missing[-1]
 
 
 def unwanted(step: str) -> str:
