@@ -31,7 +31,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 async def scraped(url: str, *, looking: bool = False) -> dict[str, float]:
-    async with Mesh(url, "mesh", looking=looking) as mesh:
+    async with Mesh(url, "mesh", shards=None, patience=10, name="test", unsafe=False, looking=looking) as mesh:
         found = await read_metrics(mesh.store, mesh.keys, await mesh.status.overview(), await mesh.runlist.numbers())
     return {one.name.split("_")[3]: value for one in found if "memory" in one.name for *_, value in one.samples}
 
