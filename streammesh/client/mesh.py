@@ -26,6 +26,7 @@ from streammesh.inspection.paging import Page
 from streammesh.inspection.run_conditions import RunConditions
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
+from streammesh.runs.start_options import start_pairs
 from streammesh.runtime.argument_copies import as_drawn
 from streammesh.runtime.callers_thread import draw
 from streammesh.serialization import codec
@@ -34,11 +35,10 @@ from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.deduplication import Debounce, Unique
-from streammesh.wire.limit_options import TaskKey, check_key
+from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.names import check_id, check_name, known_id
-from streammesh.wire.option_checks import OnConflict, Priority, addressee, header_fields, seconds, switch, whole
+from streammesh.wire.option_checks import OnConflict, Priority, addressee, switch, whole
 from streammesh.wire.task_options import ENQUEUE_KEYWORDS, ENQUEUE_OPTIONS, take_options
-from streammesh.wire.times import moment, when
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction
@@ -437,13 +437,7 @@ class Mesh(Services):
     ) -> RunHandle[Any]:
         options = {"id": id, "delay": delay, "at": at, "deadline": deadline, "headers": headers, "retention": retention}
         with options_or_fields(options, input):
-            pairs = header_fields(headers) | ({"begins": begins} if (begins := when(delay, at)) else {})
-            if deadline is not None:
-                pairs["deadline"] = moment(deadline, "deadline")
-            if retention is not None:
-                pairs["retention"] = str(int(seconds(retention, "retention") * 1000))
-            if key is not None:
-                pairs["key"] = check_key(key)
+            pairs = start_pairs(delay=delay, at=at, deadline=deadline, headers=headers, retention=retention, key=key)
             id = self.journal.id_for_key(None if id is None else check_id(id, "run id"), pairs.get("key"))
             created, confirmed = await self.journal.start(
                 workflow,

@@ -46,8 +46,10 @@ class ArchiveSearch:
             id, fields = found.head.id, found.head.fields
             verdict = self._erased.selection.verdict(fields)
             if verdict or self._erased.is_related(id):
-                shard, owner = self._keys.shard_of(id), owner_in(fields)
-                items.add(Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner))
+                shard, owner, at = self._keys.shard_of(id), owner_in(fields), fields.get("started_at", "")
+                items.add(
+                    Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner, started_at=at)
+                )
         self._reads_all = False
         return items
 

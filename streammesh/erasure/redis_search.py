@@ -10,7 +10,6 @@ import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import datetime
 from hashlib import sha1
 from typing import Literal
 
@@ -19,6 +18,7 @@ from streammesh.erasure.shard_reads import ShardReads
 from streammesh.runs.archive.file_format import life_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+from streammesh.wire.lives import life_at
 
 _RECORD_KINDS: dict[str, Literal["run", "task", "vote", "auction"]] = {
     "run": "run",
@@ -137,6 +137,7 @@ class RedisSearch:
                     verdict=self._selection.verdict(fields),
                     owner=owner_in(fields),
                     origin=forwarded[1] if forwarded else "",
+                    started_at=fields["started_at"] or "",
                 )
             )
 
@@ -149,7 +150,9 @@ class RedisSearch:
             id, fields = (reply[0], _object(reply[1])) if reply else (None, {})
             verdict = self._selection.verdict(fields)
             if id and (verdict or self._erased.is_related(id)):
-                self.items.add(Item("replaced", id, self._shard, life, copy, verdict=verdict, owner=owner_in(fields)))
+                owner, at = owner_in(fields), fields.get("started_at", "")
+                item = Item("replaced", id, self._shard, life, copy, verdict=verdict, owner=owner, started_at=at)
+                self.items.add(item)
 
     async def _lives(self, ids: list[str]) -> list[str]:
         firsts = await self._reads.replies(("LINDEX", f"{self._reads.prefix}journal:{id}", 0) for id in ids)
@@ -176,7 +179,7 @@ class RedisSearch:
             replies = await self._reads.replies(("EXISTS", f"{self._reads.prefix}{kind}:{id}") for id, _ in page)
             for (id, time), exists in zip(page, replies, strict=True):
                 if not exists:
-                    life, verdict = _life_at(time) if kind == "run" else "", True if matches else None
+                    life, verdict = life_at(time) if kind == "run" else "", True if matches else None
                     self.items.add(Item(kind, id, self._shard, life, stamp=None, verdict=verdict))
 
 
@@ -192,14 +195,3 @@ def _object(text: str | None) -> dict[str, str]:
         if isinstance(found := json.loads(text or "{}"), dict):
             return found
     return {}
-
-
-def _life_at(time: str) -> str:
-    """Return the life of a run that started at an ISO 8601 time. See `life_of` in lua/lib/journal.lua."""
-    ms, life = 0, ""
-    with suppress(ValueError):
-        ms = round(datetime.fromisoformat(time).timestamp() * 1000)
-    while ms > 0:
-        ms, digit = divmod(ms, 36)
-        life = "0123456789abcdefghijklmnopqrstuvwxyz"[digit] + life
-    return life or "0"

@@ -11,6 +11,7 @@ from typing import Literal, Self
 
 from streammesh.errors import ConfigError
 from streammesh.wire.keys import Keys
+from streammesh.wire.lives import is_derived, life_at
 from streammesh.wire.names import known_id
 from streammesh.wire.option_checks import header_fields, several
 
@@ -74,6 +75,7 @@ class Item:
     - ``verdict``: see `Selection.verdict`.
     - ``owner``: the ID and, if known, the life of the run that started the object.
     - ``origin``: the task whose work a proxy task does.
+    - ``started_at``: when a run started.
     """
 
     kind: Kind
@@ -85,6 +87,7 @@ class Item:
     verdict: bool | None = field(default=None, compare=False)
     owner: tuple[str, str | None] | None = field(default=None, compare=False)
     origin: str = field(default="", compare=False)
+    started_at: str = field(default="", compare=False)
 
 
 def root_of(id: str) -> str:
@@ -113,6 +116,10 @@ class ErasedWork:
         self._proxy_prefix = keys.work_of("") if keys.shards > 1 else None
         #: Run ID -> life -> whether it is erased.
         self._runs: dict[str, dict[str, bool]] = {}
+        #: By run ID and derived life: the life that the run's start time would have given it.
+        self._clock_lives: dict[tuple[str, str], str] = {}
+        #: The IDs of erased runs that have expired. Their index entries do not show a derived life.
+        self._expired: set[str] = set()
         self._tasks: set[str] = set()
         #: Only objects whose ID has one of these roots can belong to the erasure without a matching header.
         self.roots = {root_of(id) for id in selection.runs}
@@ -147,6 +154,10 @@ class ErasedWork:
             erased = self._is_erased(item)
             if item.kind in RUN_KINDS:
                 self.add_run(item.id, item.life, erased)
+                if is_derived(item.life):
+                    self._clock_lives[item.id, item.life] = life_at(item.started_at)
+                if erased and item.stamp is None:
+                    self._expired.add(item.id)
             elif erased and item.kind in ("task", "letter"):
                 self.add_task(item.id)
             if erased:
@@ -176,6 +187,8 @@ class ErasedWork:
                 return True
             if life in lives:
                 return lives[life]
+            if life and is_derived(life) and id in self._expired:
+                return True
             if lives and life is None:
                 return all(lives.values())
         return False
@@ -203,14 +216,14 @@ class ErasedWork:
             return True
         if not (lives := self._runs.get(id)):
             return self.has_descendant(id)
-        # A life is the run's start time in base 36.
-        ordered = sorted(lives, key=_started_ms)
-        return lives[next((life for life in reversed(ordered) if _started_ms(life) <= at_ms), ordered[0])]
+        ordered = sorted((self._started_ms(id, life), life) for life in lives)
+        return lives[next((life for ms, life in reversed(ordered) if ms <= at_ms), ordered[0][1])]
+
+    def _started_ms(self, id: str, life: str) -> int:
+        if is_derived(life):
+            life = self._clock_lives.get((id, life), "0")
+        return int(life, 36) if life.isascii() and life.isalnum() else 0
 
     def has_life(self, id: str, life: str) -> bool:
         """Return whether this life of a run is erased."""
         return self._first_known([(id, life or None), *ancestors(id)])
-
-
-def _started_ms(life: str) -> int:
-    return int(life, 36) if life.isascii() and life.isalnum() else 0

@@ -101,7 +101,7 @@ class Calls:
         self.stopping = asyncio.Event()
         self._catalog = Catalog(mesh, [*([expose] if isinstance(expose, str) else expose), *hooks])
         self._quotas = CallerQuotas(self.records, max_calls, max_streams, abandon_after)
-        self._retention = seconds(retention, "retention", least=1)
+        self.retention = seconds(retention, "retention", least=1)
         self._labels = labels or CallLabels()
         self._hooks = hooks
 
@@ -140,6 +140,7 @@ class Calls:
         *,
         key: str | None = None,
         headers: Mapping[str, str] | None = None,
+        cause: str = "",
         quota: bool = True,
     ) -> CallView:
         """Start a call. A repeat with the same ``key`` returns the first call, even if the caller is over quota."""
@@ -169,7 +170,8 @@ class Calls:
                 headers={**self._labels.headers(caller, name, payload), **(headers or {})},
                 key=limit_key,
                 trace=trace_fields(caller, tracing=self.mesh.spans is not None),
-                retention=self._retention,
+                retention=self.retention,
+                cause=cause,
                 deadline=TASK_DEADLINE_S if is_task else None,
             )
         notes = request_of(caller).notes

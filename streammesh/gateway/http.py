@@ -100,9 +100,10 @@ class HttpApi:
         hook.verify(request.headers, body)
         sender, event = in_request(Caller(HOOK_OWNER + name, (name,)), request), await _body(request, None)
         key = hook.delivery_id(request.headers, body, event)
+        cause = hook.cause(request.headers, body, event, self._calls.retention)
         try:
             # Some senders never retry, so a backlog must not reject their events.
-            id = (await self._calls.submit(sender, name, {"event": event}, key=key, quota=False)).id
+            id = (await self._calls.submit(sender, name, {"event": event}, key=key, cause=cause, quota=False)).id
         except KeyConflict:
             # A redelivery may differ in details, such as Stripe's count of pending webhooks.
             id = await self._calls.earlier_id(sender, name, key)

@@ -55,6 +55,7 @@ class CallRecords:
 
     def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
+        self._created_at: str | None = None
 
     async def submit(
         self,
@@ -69,8 +70,12 @@ class CallRecords:
         retention: float = 86400.0,
         deadline: float | None = None,
         notify: bool = False,
+        cause: str = "",
     ) -> bool:
-        """Start a call atomically, and return False if it already existed. Raises PayloadConflict."""
+        """Start a call atomically, and return False if it already existed. Raises PayloadConflict.
+
+        In one mesh, calls with the same ID and ``cause`` have the same idempotency keys.
+        """
         if not _CALL_ID.fullmatch(id) or id[0] != offer.kind[0]:
             raise ValueError(f"invalid call ID {id!r}: expected an ID that the gateway generated for a {offer.kind}")
         kept = max(1, int(seconds(retention, "retention") * 1000))
@@ -79,6 +84,9 @@ class CallRecords:
         pairs["waiters"] = f"{CALL_WAITER}{kept}" + (f" {NOTIFY_WAITER}" if notify else "")
         if deadline is not None:
             pairs["deadline"] = moment(deadline, "deadline")
+        if cause:
+            cause = f"{cause} {await self._mesh_identity()}"
+            pairs |= {"identity": f"{id} {cause}"} if offer.kind == "task" else {"cause": cause}
         if offer.kind == "task":
             extra = tuple(item for pair in pairs.items() for item in pair)
             body = codec.encode(codec.fields_of(payload), limit=codec.MAX_VALUE_BYTES)
@@ -93,6 +101,12 @@ class CallRecords:
         if not confirmed:
             raise unconfirmed(self._mesh.run(id), f"run {id}")
         return created
+
+    async def _mesh_identity(self) -> str:
+        """Return what tells this mesh from another one that gets the same events. Every backup has it."""
+        if self._created_at is None:
+            self._created_at = await self._mesh.store.command("HGET", self._mesh.keys.meta, "created_at") or ""
+        return f"{self._mesh.namespace} {self._created_at}"
 
     async def _enqueue(self, capability: str, id: str, body: bytes, extra: tuple[str, ...]) -> bool:
         values = self._mesh.queue.values

@@ -60,6 +60,15 @@ class Webhook:
         # GitHub does not sign its ID, so the ID alone must not be able to suppress a different event.
         return sha256(body).hexdigest() + (headers.get("x-github-delivery", "") if self.scheme == "github" else "")
 
+    def cause(self, headers: Mapping[str, str], body: bytes, event: object, retention: float) -> str:
+        """Return a secret that is the same for all deliveries of an event, even if Redis has lost the first call."""
+        id = self.delivery_id(headers, body, event)
+        if id == sha256(body).hexdigest():
+            # Without an event ID, an equal body is a new event once the first call has expired.
+            id += f" {int(time.time() // retention)}"
+        # The second hash keeps a signature out of Redis.
+        return sha256(self._sign("cause ", id.encode(errors="surrogatepass"))).hexdigest()[:32]
+
 
 def _standard(headers: Mapping[str, str], name: str) -> str:
     return headers.get(f"webhook-{name}") or headers.get(f"svix-{name}", "")

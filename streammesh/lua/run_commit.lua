@@ -21,8 +21,8 @@
 --        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
 --        stop     'task <id>'. Like drop, but the run is notified when the task ends.
 --        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', number of
---          pairs, those pairs, default bounds. The pairs are the headers, and `key` or else `foreign_key` if the
---          key belongs to another shard.
+--          pairs, those pairs, default bounds. The pairs are `cause` (see `life_of`), the headers, and `key` or
+--          else `foreign_key` if the key belongs to another shard.
 --        new_input no arguments. The next `child` effect replaces the input of a child that a retry has reopened.
 --        status   JSON
 --        redis    `after`, the record's digests as JSON members, number of writes, then for each write: argument
@@ -147,7 +147,7 @@ local function give_new_input(id, arg, now)
     return false
   end
   for j = headers_at + 1, headers_at + 2 * tonumber(ARGV[headers_at]), 2 do
-    redis.call('HSET', key, ARGV[j], ARGV[j + 1])
+    if ARGV[j] ~= 'cause' then redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
   end
   index_run(child, now)
   return true
@@ -202,6 +202,9 @@ local function apply_effect(id, key, effect_at, flow)
     local verdict, other = string.match(status or '', '^(%a+) (%S+)')
     if verdict == 'unique' or verdict == 'debounced' then
       wait_for_task(id, path, other, now)
+    elseif verdict == 'duplicate' then
+      -- The task has outlived an earlier run with the same cause, such as a webhook that was delivered twice.
+      wait_for_task(id, path, task_id, now)
     elseif verdict ~= 'replaced' then
       -- Nothing was enqueued, so fail the step instead of leaving it to wait forever.
       local refused = status and string.match(status, '^refused (.+)$')

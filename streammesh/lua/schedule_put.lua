@@ -5,7 +5,8 @@
 -- ARGV 1 name  2 first occurrence in epoch ms, or ''  3 its due time in ms  4 start of the interval in ms
 --      5 another agent whose declared schedule this agent may replace, or ''
 --      6 '1' to write only over a schedule that an agent declared, or ''
---      then all fields of the definition as pairs, with '' for unset fields
+--      then all fields of the definition as pairs, with '' for unset fields. The random `salt` is set only once. It
+--      makes the lives of the schedule's runs unguessable.
 -- Returns 'created' | 'changed' | 'unchanged' | 'taken' (nothing changed: a third agent has declared the schedule, or
 --      ARGV 6 is set and a client has replaced or removed it)
 -- Called by scheduling.schedules.Schedules.put
@@ -24,7 +25,7 @@ local ignored = stored.digest and 'input' or 'digest'
 for i = 7, #ARGV, 2 do
   if ARGV[i] == 'input' then input = ARGV[i + 1] end
   if ARGV[i] == 'declared' then declared = ARGV[i + 1] end
-  if ARGV[i] ~= ignored and (stored[ARGV[i]] or '') ~= ARGV[i + 1] then
+  if ARGV[i] ~= ignored and ARGV[i] ~= 'salt' and (stored[ARGV[i]] or '') ~= ARGV[i + 1] then
     same = false
     if TIMES[ARGV[i]] then same_times = false end
   end
@@ -39,7 +40,7 @@ end
 for i = 7, #ARGV, 2 do
   if ARGV[i + 1] == '' then
     redis.call('HDEL', key, ARGV[i])
-  else
+  elseif ARGV[i] ~= 'salt' or not stored.state then
     redis.call('HSET', key, ARGV[i], ARGV[i + 1])
   end
 end

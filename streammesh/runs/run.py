@@ -33,7 +33,7 @@ from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidV
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
-from streammesh.runs.engine.call_digest import Digest, library_digest, payload_digest, value_digest
+from streammesh.runs.engine.call_digest import Digest, library_digest, main_part, payload_digest, value_digest
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.failure_causes import blame
@@ -749,11 +749,20 @@ class Run:
         # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode(fields, sort=True, limit=codec.MAX_VALUE_BYTES)) if id else ""
         terms = (child, workflow, version, body, close_policy, "" if wait else "detached", digest)
+        pairs = (*self._cause_of_child(path, record), *pairs)
         effect = Effect("child", path, (*terms, len(pairs) // 2, *pairs))
         commands.issue("child", workflow, {"run": child, **record}, effect, path)
         if not wait:
             return commands.child(path, child)
         return await with_type(commands.outcome(path, (f"child {child} {close_policy}",)))
+
+    def _cause_of_child(self, path: str, record: Record) -> tuple[str, ...]:
+        """Return the pair from which Redis derives a child's life. Journals of early releases lack the parts."""
+        cursor = self._commands.cursor
+        start, call = cursor.start, cursor.known.get(path, record)
+        if not (start.life and "args" in call):
+            return ()
+        return "cause", f"{start.life} {start.generation} {call.get('retry', 0)} {path} {main_part(call)}"
 
     def _is_foreign(self, path: str, key: str) -> bool:
         """Return whether a child's key is in another shard. The journal decides, as a replay may have other shards."""

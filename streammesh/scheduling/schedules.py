@@ -192,6 +192,7 @@ class Schedules:
             **rules,
             "jitter": f"{jitter:g}" if jitter else "",
             "declared": declared,
+            "salt": new_id(),
             **options,
         }
         first = _occurrence_args(name, recurrence.first_after(now), jitter)

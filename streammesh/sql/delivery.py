@@ -10,10 +10,12 @@ from typing import NamedTuple
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidName, MeshError, RunConflict, StoreUnavailable
+from streammesh.runs.start_options import start_pairs
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.runtime.trace_context import continue_trace
 from streammesh.serialization import codec
 from streammesh.sql.messages import OutboxMessage
+from streammesh.tasks.queue import unconfirmed
 from streammesh.wire.error_text import error_text
 
 
@@ -80,9 +82,19 @@ async def _send(mesh: Mesh, message: OutboxMessage) -> None:
     if message.verb == "enqueue":
         await mesh.queue.enqueue(message.name, message.payload, id=message.id, origin=message.origin, **message.options)
     elif message.verb == "start":
-        await mesh.start(message.name, codec.fields_of(message.payload), id=message.id, **message.options)
+        await _start(mesh, message)
     else:
         await _signal(mesh, message)
+
+
+async def _start(mesh: Mesh, message: OutboxMessage) -> None:
+    options = dict(message.options)
+    version = options.pop("version", 1)
+    pairs = start_pairs(**options) | {"cause": message.origin}
+    id = mesh.journal.id_for_key(message.id, pairs.get("key"))
+    _, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
+    if not confirmed:
+        raise unconfirmed(mesh.run(id), f"run {id}")
 
 
 async def _signal(mesh: Mesh, message: OutboxMessage) -> None:

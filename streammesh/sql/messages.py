@@ -36,7 +36,7 @@ class OutboxMessage:
     payload: Any
     options: dict[str, Any]
     trace: dict[str, str] = field(default_factory=dict)
-    #: Identifies the row. A task that is sent again after its record has expired thus keeps its idempotency key.
+    #: Identifies the row. A task or run that is sent again after Redis has lost it thus keeps its idempotency keys.
     origin: str = field(default_factory=new_id)
 
     @staticmethod

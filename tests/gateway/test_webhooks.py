@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from streammesh import Agent, Run, idempotency_key
 from streammesh.errors import ConfigError
 from streammesh.gateway import Caller, webhooks
 from streammesh.gateway.problems import BadRequest
@@ -122,3 +123,37 @@ async def test_templates_without_a_usable_value_do_not_reject_a_signed_delivery(
     stored = await mesh.store.command("HMGET", task, "key", *(f"header.{name}" for name in headers))
     assert stored == ["hook:on_event", None, None, "push"]
     assert (await gateways.client(url).post("/v1/start/echo", json={"text": "x"})).status_code == 422
+
+
+@pytest.mark.parametrize(("scheme", "kind"), [*zip(webhooks.SCHEMES, ["capability", "workflow"] * 2, strict=True)])
+async def test_an_event_keeps_its_idempotency_key_if_redis_has_lost_its_call(gateways, mesh, monkeypatch, scheme, kind):
+    agent, today = Agent("payments"), time.time()
+    if kind == "capability":
+        agent.capability("on_event")(lambda event: idempotency_key())
+    else:
+
+        @agent.workflow("on_event")
+        async def on_event(run: Run, event: dict) -> str:
+            return await run.step(idempotency_key)
+
+    async def key_of(event, days=0):
+        # Only the cause depends on this day. The age of a signature must stay valid.
+        monkeypatch.setattr(webhooks, "_check_age", bool)
+        monkeypatch.setattr(webhooks, "time", SimpleNamespace(time=lambda: today + days * 86400))
+        http = gateways.client(await gateways.serve(expose=[], hooks={f"on_event:{scheme}": SECRET}), None)
+        id = (await deliver(http, scheme, event, f'{{"id":"{event}"}}')).json()["id"]
+        key = await (mesh.task if kind == "capability" else mesh.run)(id).result(30)
+        await mesh.store.command("DEL", mesh.keys.task(id), mesh.keys.run(id))
+        return key
+
+    await gateways.agent(agent)
+    first = await key_of("a")
+    assert await key_of("a") == first != await key_of("b")
+    assert (await key_of("a", days=1) == first) is (scheme != "hmac")
+    await mesh.store.command("HSET", mesh.keys.meta, "created_at", "another mesh")
+    assert await key_of("a") != first
+
+
+def test_senders_with_the_same_event_id_have_different_causes():
+    hooks = webhooks.parse_hooks({"a:stripe": SECRET, "b:stripe": f"{SECRET}2"}).values()
+    assert len({hook.cause({}, BODY, {"id": "evt_1"}, 60) for hook in hooks}) == 2

@@ -26,13 +26,20 @@ local function wake(id, workflow, version, now, from)
   end
 end
 
--- Returns a token for a new life of a run. Everything that the run creates has the token in its ID, so a later run with
--- the same ID never finds leftovers. The token is the epoch time in ms, in base 36, and is greater than `former`.
--- Seconds would not do: a run with a short retention can expire and restart within one second.
-local function life_of(former, now)
+-- Returns a token for a new life of a run. Everything that the run creates has the token in its ID, so another run with
+-- the same ID never finds leftovers. Every release derives idempotency keys and random values from the token.
+-- With a `cause`, it is a digest of nine characters that starts with a letter, so a run that Redis has lost gets the
+-- same token again. Release 0.4 reads no longer tokens. The digest must never change.
+-- Otherwise it is the epoch time in ms, in base 36, and is greater than a `former` token of that kind. Seconds would
+-- not do: a run with a short retention can expire and restart within one second.
+local function life_of(former, now, cause)
   local n, token = math.floor(now), ''
   local before = former and tonumber(former, 36)
-  if before and n <= before then n = before + 1 end
+  if cause then
+    n = 10 * 36 ^ 8 + tonumber(string.sub(redis.sha1hex(cause), 1, 12), 16) % (25 * 36 ^ 8)
+  elseif before and n <= before and before < 10 * 36 ^ 8 then
+    n = before + 1
+  end
   repeat
     local digit = n % 36
     token = string.sub('0123456789abcdefghijklmnopqrstuvwxyz', digit + 1, digit + 1) .. token

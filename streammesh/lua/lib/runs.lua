@@ -49,7 +49,7 @@ end
 -- Starts a run. `records_at` and `pairs_at` are ARGV indexes, and each record gets a timestamp. `policy` handles an
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
--- `path`, on which its limits depend.
+-- `path`, on which its limits depend. The run's life follows from the `cause` in `origin` or in the pairs, if any.
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive')
@@ -101,7 +101,9 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   end
   local at = iso(now)
   redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', version, 'started_at', at)
-  append_journal(id, '{"what":"start","life":"' .. life_of(former, now) .. '",' ..
+  local cause = origin and origin.cause or pair_of('cause', pairs_at)
+  local life = life_of(former, now, cause and table.concat({id, workflow, cause}, ' '))
+  append_journal(id, '{"what":"start","life":"' .. life .. '",' ..
     (generation and '"generation":' .. generation .. ',' or '') .. '"workflow":"' .. workflow .. '","version":' ..
     version .. ',"typed":true,"input":' .. input .. headers_member(pairs_at) .. ',"at":"' .. at .. '"}')
   for j = records_at, records_at + records - 1 do
@@ -120,7 +122,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       elseif name == 'key' then
         limit_key = value
       end
-      head[#head + 1], head[#head + 2] = name, value
+      if name ~= 'cause' then head[#head + 1], head[#head + 2] = name, value end
     end
   end
   if digest and digest ~= '' then head[#head + 1], head[#head + 2] = 'input', digest end

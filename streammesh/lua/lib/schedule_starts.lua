@@ -15,8 +15,9 @@ end
 local function start_occurrence(name, schedule, id, occurrence, now)
   local at = iso(now)
   if schedule.workflow then
+    -- A schedule that release 0.4 created has no salt. Adding one later would make it differ from its backups.
     local status = start_run(id, schedule.workflow, schedule.version, schedule.input, 'attach', 1, 0, 0, now, nil,
-      {key = schedule.key})
+      {key = schedule.key, cause = schedule.salt or schedule.created_at})
     if string.sub(status, 1, 8) == 'unusable' then return false end
     if status == 'ok' then
       redis.call('HSET', TAG .. 'run:' .. id, 'schedule', name, 'occurrence', occurrence)

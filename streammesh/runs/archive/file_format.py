@@ -22,7 +22,9 @@ from typing import NamedTuple
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.runs.archive.line_reader import LineReader
 from streammesh.runs.record import RunRecord
+from streammesh.store.lenient_replies import whole
 from streammesh.store.storage.external_storage import ExternalStorage, safe_name
+from streammesh.wire.lives import is_derived
 
 #: How many first lines `read_heads` reads concurrently.
 CONCURRENT_READS = 16
@@ -70,7 +72,7 @@ class RunCopy(NamedTuple):
 
 
 def life_of(first_record: str) -> str:
-    """Return the token that orders the runs of one ID. Runs from key layout 1 have none, and get "0"."""
+    """Return the token that tells apart the runs of one ID. Runs from key layout 1 have none, and get "0"."""
     found = _LIFE.match(first_record)
     return found[1] if found else "0"
 
@@ -81,7 +83,7 @@ def folder_of(id: str) -> str:
 
 
 def key_of(head: RunRecord, life: str) -> str:
-    """Return the object key. A later run with this ID, or this run after a retry, has a key that sorts later."""
+    """Return the object key. This run after a retry has a key that sorts later. Also see `_newest`."""
     return f"{folder_of(head.id)}/{life:0>9}-{head.fields.get('retries', ''):0>4}.jsonl"
 
 
@@ -143,29 +145,31 @@ async def read_heads(
 
     ``on_damaged`` receives the key and the error of each damaged object. Without it, the error is raised.
     """
-
-    async def read(keys: list[str]) -> list[ArchivedHead]:
-        heads = []
-        outcomes = await asyncio.gather(*(read_head(storage, key) for key in keys), return_exceptions=True)
-        for key, outcome in zip(keys, outcomes, strict=True):
-            if isinstance(outcome, InvalidPayload) and on_damaged:
-                on_damaged(key, outcome)
-            elif isinstance(outcome, BaseException):
-                raise outcome
-            elif outcome is not None:
-                heads.append(outcome)
-        return heads
-
     batch: list[str] = []
     async for found in storage.list("runs"):
         if found.key.endswith(".jsonl") and (wanted is None or wanted(found.key)):
             batch.append(found.key)
         if len(batch) == CONCURRENT_READS:
-            for head in await read(batch):
+            for head in await _read_some(storage, batch, on_damaged):
                 yield head
             batch = []
-    for head in await read(batch):
+    for head in await _read_some(storage, batch, on_damaged):
         yield head
+
+
+async def _read_some(
+    storage: ExternalStorage, keys: list[str], on_damaged: Callable[[str, InvalidPayload], object] | None
+) -> list[ArchivedHead]:
+    heads = []
+    outcomes = await asyncio.gather(*(read_head(storage, key) for key in keys), return_exceptions=True)
+    for key, outcome in zip(keys, outcomes, strict=True):
+        if isinstance(outcome, InvalidPayload) and on_damaged:
+            on_damaged(key, outcome)
+        elif isinstance(outcome, BaseException):
+            raise outcome
+        elif outcome is not None:
+            heads.append(outcome)
+    return heads
 
 
 @asynccontextmanager
@@ -188,7 +192,7 @@ async def open_run(
         keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if item.key.endswith(".jsonl")]
         if progress:
             progress()
-        if not keys or (blocks := await storage.read(newest := max(keys))) is not None:
+        if not keys or (blocks := await storage.read(newest := await _newest(storage, keys))) is not None:
             break
     if blocks is None:
         yield None
@@ -200,6 +204,25 @@ async def open_run(
             raise InvalidPayload(f"{source} is damaged: it should contain run {id}, but contains run {first.head.id}")
         head = RunRecord(id, {**(first if result else _without_result(first)).head.fields, "from_archive": newest})
         yield StreamedRun(head, first.life, first.records, _texts(lines, first, source), lambda: lines.offset)
+
+
+async def _newest(storage: ExternalStorage, keys: list[str]) -> str:
+    """Return the key of the last run with one ID. Keys sort by start time, unless their life is derived."""
+    by_life: dict[str, str] = {}
+    for key in sorted(keys):
+        life = key.rpartition("/")[2].partition("-")[0]
+        by_life[life if is_derived(life) else ""] = key
+    if len(candidates := [*by_life.values()]) == 1:
+        return candidates[0]
+    heads: list[ArchivedHead] = []
+    for start in range(0, len(candidates), CONCURRENT_READS):
+        heads += await _read_some(storage, candidates[start : start + CONCURRENT_READS], None)
+    return max(heads, key=_start_order).key if heads else candidates[0]
+
+
+def _start_order(run: ArchivedHead) -> tuple[str, int]:
+    """A run that replaces another in the same millisecond has a higher generation."""
+    return run.head.fields.get("started_at", ""), whole(run.head.fields.get("generation"))
 
 
 async def _texts(lines: LineReader, first: ArchivedHead, source: str) -> AsyncIterator[str]:
