@@ -40,6 +40,9 @@ FIELDS = (
     "waits",
     "generation",
     "entry",
+    "key",
+    "arrival",
+    "turn",
 )
 #: The maximum number of workflows that one count covers.
 MAX_WORKFLOWS = 500

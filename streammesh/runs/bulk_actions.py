@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
 from streammesh.errors import RunConflict, RunNotFound
 from streammesh.runs.record import RunRecord
@@ -51,14 +52,26 @@ async def apply_to_each(
 async def retry_each(
     runs: Sequence[RunRecord], retry: Callable[[RunRecord], Awaitable[str]]
 ) -> AsyncIterator[tuple[RunRecord, str]]:
-    """Retry each run, and yield it with its verdict. A skipped child (see `belongs_to_parent`) gets 'child'."""
-    levels: dict[int, list[RunRecord]] = {}
-    for run in runs:
+    """Retry each run, and yield it with its verdict. A skipped child (see `belongs_to_parent`) gets 'child'.
+
+    The runs of one key are retried one after the other, oldest first, so that they queue in their original order.
+    """
+    rounds: dict[tuple[int, int], list[RunRecord]] = {}
+    seen = Counter[str]()
+    for run in oldest_first(runs):
         if belongs_to_parent(run):
             yield run, "child"
-        else:
-            levels.setdefault(whole(run.fields.get("hops")), []).append(run)
-    # Retry descendants first. Otherwise an ancestor's retry could reopen them, and they would be reported as unchanged.
-    for hops in sorted(levels, reverse=True):
-        async for outcome in apply_to_each(levels[hops], retry):
+            continue
+        # A run with ``turn`` has passed a limit. Without a key, such runs share one line.
+        key = run.fields.get("key", "-" if "turn" in run.fields else "")
+        # Descendants go first. Otherwise an ancestor's retry could reopen them, and they would count as unchanged.
+        rounds.setdefault((seen[key], -whole(run.fields.get("hops"))), []).append(run)
+        seen[key] += bool(key)
+    for number in sorted(rounds):
+        async for outcome in apply_to_each(rounds[number], retry):
             yield outcome
+
+
+def oldest_first(runs: Iterable[RunRecord]) -> list[RunRecord]:
+    """Sort runs by their start. ``arrival`` orders the starts of one millisecond."""
+    return sorted(runs, key=lambda run: (run.fields.get("started_at", ""), whole(run.fields.get("arrival"))))

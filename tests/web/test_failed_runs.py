@@ -97,7 +97,7 @@ async def test_bulk_retry_is_limited_in_size_and_requires_typing_the_count(
     assert (await browser.submit("/failed/retry", count="1")).status == 400
     assert await outage.retries(*ids) == [0, 0, 0]
     await browser.submit("/failed/retry", *preview.hidden, typed="2")
-    assert await outage.retries(*ids) == [0, 1, 1]
+    assert await outage.retries(*ids) == [1, 1, 0]
 
 
 async def test_time_and_error_filters_carry_over_from_the_list_of_failed_runs_to_the_retry_all_page(

@@ -14,7 +14,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.inspection.failed_run_groups import cause_of_run, group_id_of, grouped_runs
 from streammesh.inspection.letter_groups import pattern_of
 from streammesh.inspection.run_listing import RunsListed
-from streammesh.runs.bulk_actions import belongs_to_parent, retry_each
+from streammesh.runs.bulk_actions import belongs_to_parent, oldest_first, retry_each
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.retry.reopen import check_retry, retry_run
 from streammesh.store.shared_reads import SHARED
@@ -100,7 +100,7 @@ async def show(console: Console, request: Request) -> Response:
 
 
 async def _retry_matches(mesh: Mesh, filters: ListFilter, retry: Callable[[RunRecord], Awaitable[str]]) -> RetryReport:
-    """Call `retry` for the newest failed runs that match the filters, except those that belong to a parent."""
+    """Call `retry` for the oldest failed runs that match the filters, except those that belong to a parent."""
     report, group, search = RetryReport(), filters.values.get("group"), filters.arguments()
     del search["cursor"]
     found: list[RunRecord] = []
@@ -113,11 +113,11 @@ async def _retry_matches(mesh: Mesh, filters: ListFilter, retry: Callable[[RunRe
                 if group is None or group_id_of(run) == group:
                     (report.children if belongs_to_parent(run) else found).append(run)
             if len(found) > MAX_RETRIED:
-                report.more = True
-                break
+                # The oldest runs go first, so that a second request keeps the order of each key.
+                report.more, found = True, oldest_first(found)[:MAX_RETRIED]
     if group and (members := found or report.children):
         report.cause = cause_of_run(members[0])
-    async for run, reply in retry_each(found[:MAX_RETRIED], retry):
+    async for run, reply in retry_each(found, retry):
         verdict, _, about = reply.partition(" ")
         if verdict == "ok":
             report.retried.append(run)
