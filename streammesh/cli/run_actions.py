@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ if TYPE_CHECKING:
 
 #: Applies an action to the run with this ID, and returns the verdict.
 Perform = Callable[[str], Awaitable[str]]
+#: The number of runs that a suggested command names.
+MAX_SUGGESTED = 100
 
 
 @dataclass(frozen=True)
@@ -72,6 +75,8 @@ async def apply_action(
     found = await _matching(mesh, action, filters)
     if not (found or dry_run):
         out.note("no runs match")
+        if action is RETRY and filters.get("since"):
+            out.note("--since selects by start time; for runs that started earlier, use --ended-since")
         return
     count = sum(action is not RETRY or not belongs_to_parent(run) for run in found)
     if count and not dry_run:
@@ -155,7 +160,7 @@ class _Selection:
         from streammesh.runs.bulk_actions import apply_to_each, retry_each
 
         out, action, children = self.out, self.action, []
-        done = halted = rejected = 0
+        done = halted = rejected = changed = 0
         each = retry_each if action is RETRY else apply_to_each
         async for run, reply in each(found, lambda run: self._verdict(run.id, run)):
             verdict, _, about = reply.partition(" ")
@@ -168,18 +173,47 @@ class _Selection:
                 out.warn(about)
             elif verdict == "child":
                 children.append(run)
+            else:
+                changed += 1
         out.note(f"{done} {'would be ' if self.dry_run else ''}{action.done}")
         if children:
             out.note(
                 f"{len(children)} left to their parents, such as {children[0].id} to {children[0].fields['parent']}: "
                 "a filter retries a child run only through its parent"
             )
+        if action is RETRY and not done:
+            await self._explain_no_retry(children, changed)
         if action is CANCEL and halted:
             out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
         if rejected and self.dry_run:
             out.note(f"{rejected} would be rejected")
         elif rejected:
             raise WrongState(f"{rejected} of {count} runs could not be {action.done}; see the reasons above")
+
+    async def _explain_no_retry(self, children: Sequence[RunRecord], changed: int) -> None:
+        """Say what to run after a filter has retried nothing."""
+        from streammesh.runs.retry.advice import failed_root
+
+        if changed:
+            self.out.note(
+                f"{changed} had expired or were no longer failed; to see the others: streammesh run ls --state failed"
+            )
+        shown = children[:MAX_SUGGESTED]
+        roots = [await failed_root(self.mesh.journal, child) for child in shown]
+        parents = [root.id for root, child in zip(roots, shown, strict=True) if root is not child]
+        alone = [child.id for root, child in zip(roots, shown, strict=True) if root is child]
+        for ids, text in (
+            (parents, "their parents have failed too, so retry those"),
+            (
+                alone,
+                "their parents have not failed, and will not get a new result; if the work is still needed, "
+                "retry the children by ID",
+            ),
+        ):
+            if ids:
+                self.out.note(f"{text}: {shlex.join(['streammesh', 'run', 'retry', *dict.fromkeys(ids)])}")
+        if len(children) > len(shown):
+            self.out.note(f"that covers the oldest {len(shown)}; repeat your command to get the next ones")
 
     def _print(self, id: str, verdict: str, about: str) -> None:
         if self.out.json:
@@ -189,7 +223,8 @@ class _Selection:
         if (verdict, about) == ("ok", "nothing"):
             self.out.warn(
                 f"no step of run {id} runs again, because the workflow's own code raised the error. Unless that code "
-                f"was fixed, the run fails the same way. To repeat a step: streammesh run fork {id} --from STEP"
+                f"was fixed, the run fails the same way. To repeat a step: streammesh run fork {id} --from STEP "
+                "--dry-run"
             )
 
     async def _warn_if_halted(self, id: str) -> None:

@@ -14,6 +14,7 @@ from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.engine.journal_records import read_record, untyped, update_signal
 from streammesh.runs.record import RunRecord
 from streammesh.runs.retry.reopen import retry_run
+from streammesh.runs.retry.supplied_results import skip_step
 from streammesh.runs.run_store import Journal
 from streammesh.runs.token_usage import TokenUsage, UsageCounter, needs_result
 from streammesh.serialization import codec
@@ -234,7 +235,8 @@ class RunHandle(Generic[R]):
             return verdict
         _log.warning(
             "run=%s is retried, but no step runs again, because the workflow's own code raised the error; unless that "
-            "code was fixed, the run fails in the same way. To repeat a step: streammesh run fork %s --from STEP",
+            "code was fixed, the run fails in the same way. To repeat a step: streammesh run fork %s --from STEP "
+            "--dry-run",
             self.id,
             self.id,
         )
@@ -262,10 +264,12 @@ class RunHandle(Generic[R]):
     async def skip(self, path: str, result: Any = None, *, by: str = "operator") -> str:
         """Complete the open step at ``path`` with ``result``, and cancel its work. Skipping a timer fires it.
 
+        In a failed run, ``path`` can be a child that `retry` would reopen. The next retry then uses ``result`` instead.
+
         The journal records ``by``. Returns 'ok' or ``closed <state>``. Raises StepNotFound, which lists the open steps,
         or RunNotFound.
         """
-        return await self._journal.skip(self.id, path, result, by=by)
+        return await skip_step(self._journal, self.id, path, result, by)
 
     def __repr__(self) -> str:
         return f"RunHandle({self.id!r})"

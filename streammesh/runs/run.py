@@ -514,7 +514,8 @@ class Run:
         return random.Random(self._seed("random"))
 
     def uuid(self) -> uuid.UUID:
-        """Return a new UUID that is the same in every replay."""
+        """Return a new UUID that is the same in every replay, and in a fork."""
+        self._commands.lifecycle.drew_uuid = True
         return uuid.uuid5(uuid.NAMESPACE_URL, f"streammesh:{self._seed('uuid')}")
 
     @overload
@@ -678,7 +679,7 @@ class Run:
         **input: Any,
     ) -> Any: ...
     async def child(self, workflow: Any, /, *args: Any, **input: Any) -> Any:
-        """Start a child run and return its result, or its ID with ``wait=False``. Raises StepFailed.
+        """Start a child run and return its result, or its ID with ``wait=False``.
 
             summaries = await run.child("digest", texts=["Sales rose. Costs fell."])
 
@@ -696,6 +697,9 @@ class Run:
 
         An awaited child runs within the slots of limits that this run holds.
         When this run continues as new, a child with ``wait=False`` stays attached to it, and an awaited child ends.
+
+        Raises StepFailed if the child fails, and TaskCancelled if it is cancelled or terminated. TaskCancelled is not a
+        StepFailed.
         """
         if isinstance(workflow, str):
             if ("headers" in input or "key" in input) and (not args or args[0] is None):

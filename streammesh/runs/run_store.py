@@ -405,17 +405,26 @@ class Journal:
         first = json.dumps(steps[:RETRY_STEPS_PER_CALL])
         reply = await self._store.run("run_retry", prefix, [token, first, json.dumps(later)])
         if reply == "ok" and later:
-            await self.finish_releases(self._keys.shard_of(id))
+            await self.finish_retry(id)
         return str(reply)
 
-    async def skip(self, id: str, path: str, result: Any = None, *, by: str = "operator") -> str:
-        """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`."""
+    async def finish_retry(self, id: str) -> None:
+        """Apply the steps that `run_retry.lua` has deferred."""
+        await self.finish_releases(self._keys.shard_of(id))
+
+    async def skip(
+        self, id: str, path: str, result: Any = None, *, by: str = "operator", child: tuple[str, int] | None = None
+    ) -> str:
+        """Complete the open command at ``path`` with ``result``. See `RunHandle.skip`.
+
+        For a finished run, ``child`` is the ID of the child at ``path``, and the journal length at which that was read.
+        """
         path, by = check_text(path, "path"), check_text(by, "by")
         shard = self._keys.shard_of(known_id(id, "run id"))
         body = await self.values.stored(
             codec.encode(result, what="result of the step", limit=codec.MAX_VALUE_BYTES), shard
         )
-        args = [id, path, body, by, new_id()]
+        args = [id, path, body, by, new_id(), *(child or ())]
         reply: str = await uploading_again(self._store.run, "run_skip_step", [self._keys.prefix(shard)], args)
         if reply == "not_open":
             open_paths = ", ".join(sorted((await self.head(id)).open)) or "nothing"

@@ -26,6 +26,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, 
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.lifecycle import asked_again
 from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.saga_blocks import Block, Place
 from streammesh.runs.step_arguments.named_objects import attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
 from streammesh.runtime.argument_copies import snapshot
@@ -83,6 +84,11 @@ class Saga:
         self.cause: BaseException | None = None
         #: Resolved when the block's cancelled calls have ended.
         self._cancelled_calls: list[asyncio.Future[Any]] = []
+        self._block = Block(self._place())
+
+    def _place(self) -> Place:
+        scope = self._commands.loop.scope
+        return Place(scope.path, scope.children, len(self._commands.cursor.issued))
 
     def encloses(self, path: str) -> bool:
         """Return whether the task at ``path`` belongs to the block. The tasks of its compensations do not."""
@@ -243,11 +249,11 @@ class Saga:
             while self._cancelled_calls:
                 await asyncio.wait({self._cancelled_calls.pop()})
             try:
-                if run := self._choose(self._compensations.pop()):
-                    await run()
+                await self._run_next()
             except GeneratorExit:
                 raise  # The run is being parked.
             except BaseException as error:
+                self._block.failed = True
                 if self._stuck:
                     await self._wait_for_operator(error)
                 else:
@@ -255,6 +261,18 @@ class Saga:
                     if not self._commands.cursor.start.typed:
                         break  # A run that began under layout 1 stops at the first failure, and raises it.
         return failures
+
+    async def _run_next(self) -> None:
+        """Run the last compensation, and note which commands it issues."""
+        block, start = self._block, self._place()
+        try:
+            if run := self._choose(self._compensations.pop()):
+                await run()
+        finally:
+            if not block.compensations:
+                self._commands.lifecycle.blocks.append(block)
+            block.end = len(self._commands.cursor.issued)
+            block.compensations.append((start, block.end))
 
     def _choose(self, compensation: _Compensation) -> Callable[[], Any] | None:
         """Decide how to run a compensation: as the journal recorded it or, the first time, by its objects' lifetime."""
@@ -384,6 +402,9 @@ async def open_saga(
         # After a failure, other tasks may still register compensations.
         if not saga.undone:
             commands.lifecycle.sagas.remove(saga)
+            if not saga._block.compensations and any(not outer.over for outer in commands.lifecycle.sagas):
+                saga._block.end = len(commands.cursor.issued)
+                commands.lifecycle.blocks.append(saga._block)
 
 
 def _closed_early(commands: Commands, saga: Saga) -> bool:

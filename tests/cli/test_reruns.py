@@ -52,7 +52,7 @@ def test_retrying_the_dead_task_of_a_failed_run_exits_6_and_suggests_run_fork(pr
     for words in (("dead", "replay"), ("task", "retry")):
         refused = press(*words, letter)
         assert (refused.code, refused.out) == (6, "")
-        assert f"repeat the step in a new run: streammesh {cure}" in refused.err
+        assert f"would repeat: streammesh {cure} --dry-run" in refused.err
     assert press.ok("dead", "ls", "-q", "-c", "set-type").lines == [letter]
     press.ok(*cure.split(), "--id", "again", "--input", '{"words": ["ink"]}')
     in_state(press, "again", "parked")

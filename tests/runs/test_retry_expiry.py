@@ -104,7 +104,7 @@ async def test_retry_is_rejected_if_a_child_run_is_missing(mesh, serve, gone):
     await mesh.store.command("DEL", mesh.keys.run(gone), mesh.keys.journal(gone))
     before = await run.history()
     for attempt in (run.retry(), check_retry(mesh.journal, "r")):
-        with pytest.raises(RunConflict, match=f"its child {gone} is no longer in Redis"):
+        with pytest.raises(RunConflict, match=f"{gone} cannot: it is no longer in Redis"):
             await attempt
     assert await run.history() == before
 

@@ -413,7 +413,7 @@ async def test_a_run_is_stuck_if_a_child_disappears_between_two_pieces_of_its_re
     run, last = await failed_parent(mesh, "child"), f"p:{WIDTH - 1}"
     await interrupted_retry(run, monkeypatch)
     await mesh.store.command("DEL", mesh.keys.run(last))
-    await run.retry()
+    assert await run.retry() == "ok"
     head = await run.head()
     assert (head.state, f"run {last} expired or changed" in head.fields["error"]) == ("stuck", True)
     await run.terminate()

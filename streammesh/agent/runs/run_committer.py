@@ -16,6 +16,7 @@ from streammesh.runs.engine.journal_records import read_record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.replay_cursor import IdlePoint
+from streammesh.runs.engine.saga_blocks import compensated_blocks
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
@@ -68,7 +69,11 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     if then in ("failed", "cancelled"):
         # A retry needs these facts, and the journal alone does not show them.
         ending = execution.commands.handlers.ending(failure)
-        ending["compensated"] = execution.lifecycle.compensated
+        ending["compensated"], ending["uuid"] = execution.lifecycle.compensated, execution.lifecycle.drew_uuid
+        if ending["compensated"]:
+            lifecycle = execution.lifecycle
+            blocks = compensated_blocks(lifecycle.blocks, execution.cursor.issued, lifecycle.given_up)
+            ending["blocks"], ending["standing"] = blocks
         if interrupted := execution.cursor.step_numbers.interrupted():
             ending["interrupted"] = interrupted
         if execution.input_problem:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -30,14 +31,23 @@ run_command = runs
     "--from summarize.3 --id digest-17b",
 )
 @click.argument("id")
-@click.option("--from", "path", required=True, metavar="PATH", help="First step to run again.")
+@click.option("--from", "path", metavar="PATH", help="First step to run again. Required without --dry-run.")
 @click.option("--id", "new", metavar="ID", help="ID of the new run. Repeating the fork with this ID creates no other.")
 @click.option("--input", "given", metavar="JSON|@FILE|-", help="Replacement workflow input, as a JSON object.")
-async def fork(mesh: Mesh, out: Output, id: str, path: str, new: str | None, given: str | None) -> None:
+@click.option("--dry-run", is_flag=True, help="List what the fork would repeat, and change nothing.")
+async def fork(
+    mesh: Mesh, out: Output, id: str, path: str | None, new: str | None, given: str | None, dry_run: bool
+) -> None:
     """Start a new run from a step of an existing run and print its ID.
 
-    The new run keeps the results of earlier steps. It executes the given step and all later steps again.
+    The new run keeps the results of earlier steps. It executes the given step and all later steps again. Without
+    --from, a dry run recommends how to recover a failed run.
     """
+    if dry_run:
+        await _preview(mesh, out, id, path)
+        return
+    if path is None:
+        raise click.UsageError(f"Missing option '--from'. To get a recommendation: streammesh run fork {id} --dry-run")
     forked = await mesh.run(id).fork(path, new, payload_of(given, ()) if given is not None else None)
     if out.json:
         out.object({"id": forked.id, "created": forked.created, "forked_of": id, "forked_from": path})
@@ -47,32 +57,53 @@ async def fork(mesh: Mesh, out: Output, id: str, path: str, new: str | None, giv
         out.note("this fork already exists; no new run was started")
 
 
+async def _preview(mesh: Mesh, out: Output, id: str, path: str | None) -> None:
+    from streammesh.runs.retry.advice import Advice, read_outline
+    from streammesh.runs.retry.fork_preview import preview_fork
+    from streammesh.runs.retry.reopen import recovery_advice
+
+    if path is None:
+        advice = await recovery_advice(mesh.journal, id)
+    else:
+        advice = Advice(id, fork=preview_fork(*await read_outline(mesh.journal, id), path))
+    if out.json:
+        out.object({**asdict(advice), "commands": advice.commands})
+    else:
+        for line in advice.lines(limit=None):
+            out.line(line)
+
+
 @command(run_command, epilog="Example: streammesh run skip digest-17 review.0 --result '{\"ok\":true}' --by ada")
 @click.argument("id")
 @click.argument("path")
 @click.option("--result", default="null", show_default=True, metavar="JSON|@FILE|-", help="Result of the step.")
 @click.option("--by", default="operator", show_default=True, metavar="WHO", help="Name to record in the journal.")
 async def skip(mesh: Mesh, out: Output, id: str, path: str, result: str, by: str) -> None:
-    """Complete an open step manually.
+    """Complete an open step manually, or supply the result of a failed run's child.
 
-    Work in progress on the step is cancelled. If the step is a timer, it fires immediately.
+    Work in progress on the step is cancelled. If the step is a timer, it fires immediately. In a failed run, the next
+    `run retry` uses the result instead of retrying the child.
     """
+    from streammesh.runs.retry.advice import failed_root
+
     value = json_of(result, "result")
     verdict, _, state = (await mesh.run(id).skip(path, value, by=by)).partition(" ")
     if out.json:
         out.object({"id": id, "path": path, "verdict": verdict})
     if verdict == "closed":
         advice = (
-            f"retry it: streammesh run retry {id}"
+            f"only a child that a retry would reopen can be skipped now; retry the run: streammesh run retry {id}"
             if state == "failed"
-            else f"fork it: streammesh run fork {id} --from {path}"
+            else f"see what a fork would repeat: streammesh run fork {id} --from {path} --dry-run"
         )
         raise WrongState(f"run {id} has already finished ({state}); {advice}")
     if not out.json:
         out.line(id)
-    state = (await mesh.run(id).head()).state
-    if state in ("stuck", "paused"):
-        out.note(f"the run is still {state}: streammesh run resume {id}")
+    head = await mesh.run(id).head()
+    if head.state in ("stuck", "paused"):
+        out.note(f"the run is still {head.state}: streammesh run resume {id}")
+    elif f"supplied {path}" in head.fields:
+        out.note(f"the next retry uses this result: streammesh run retry {(await failed_root(mesh.journal, head)).id}")
 
 
 @command(

@@ -43,5 +43,6 @@ def unwanted(step: str) -> str:
     run, _, path = step.partition(" ")
     return (
         f"run {run} has continued or finished without it, so its result would be lost; if the run has failed: "
-        f"streammesh run retry {run}; otherwise repeat the step in a new run: streammesh run fork {run} --from {path}"
+        f"streammesh run retry {run}; otherwise see what a new run from the step would repeat: "
+        f"streammesh run fork {run} --from {path} --dry-run"
     )

@@ -50,7 +50,7 @@ def head_json(head: RunRecord) -> dict[str, Any]:
     """Return the run record for JSON output, with decoded values and without the engine's internal fields."""
     value: dict[str, Any] = {"id": head.id, "state": head.state, "workflow": head.workflow}
     for name, text in head.fields.items():
-        if name in ("state", "capability", *_HIDDEN) or name.startswith(("open ", "signal ", "update ")):
+        if name in ("state", "capability", *_HIDDEN) or name.startswith(("open ", "signal ", "supplied ", "update ")):
             continue
         if name in _NUMBERS and text.isdecimal():
             value[name] = whole(text)

@@ -52,6 +52,9 @@ end
 
 local function settle_work(step, readers)
   redis.call('HDEL', TAG .. 'large:' .. step.id, 'late ' .. step.path)
+  if string.sub(step.target, 1, 4) == 'run ' then
+    redis.call('HDEL', TAG .. 'run:' .. step.id, 'supplied ' .. step.path)
+  end
   if step.result ~= '' then
     append_journal(step.id, step.kind == 'kept' and step.result or superseded(step.result))
   else

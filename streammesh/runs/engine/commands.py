@@ -166,7 +166,7 @@ class Commands:
         if self.broken is not None:
             raise self.broken
         cursor = self.cursor
-        cursor.issued.add(path)
+        cursor.issued[path] = None
         if self.lifecycle.over:
             return False
         known = cursor.known.get(path)
@@ -223,7 +223,7 @@ class Commands:
     ) -> None:
         """Start a local step, unless the journal has its outcome. ``shape`` deserializes its result."""
         cursor = self.cursor
-        cursor.issued.add(path)
+        cursor.issued[path] = None
         if self.lifecycle.over:
             return
         known, retry = cursor.known.get(path), cursor.retry
@@ -301,7 +301,7 @@ class Commands:
     ) -> None:
         """Start a local step without copying or inspecting ``function``, unless the journal has its outcome."""
         cursor = self.cursor
-        cursor.issued.add(path)
+        cursor.issued[path] = None
         if self.lifecycle.over:
             return
         self.identify(path, "step", name, fields, digest)
@@ -408,6 +408,8 @@ class Commands:
             self.pending.pop(path, None)
             self.doubts.pop(path, None)
             self.outbox.given_up.add(path)
+            if self.lifecycle.sagas:
+                self.lifecycle.given_up.add(path)
             if drop is not None and not (drop[0].startswith("task ") and self._stop_for_sagas(path, drop)):
                 self.effect("drop", path, drop)
             raise

@@ -11,6 +11,7 @@ from typing import TypedDict, cast
 from streammesh.errors import StepFailed, TaskCancelled, TaskExpired
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.journal_records import Record
+from streammesh.runs.engine.saga_blocks import CompensatedBlock
 
 _BLAMED = "_streammesh_blamed"
 
@@ -50,6 +51,10 @@ class Ending(TypedDict, total=False):
     handling: list[str]
     compensated: bool
     interrupted: list[Record]
+    #: Since 0.5, for a preview of a fork: the results of `compensated_blocks`, and whether `Run.uuid` was called.
+    blocks: list[CompensatedBlock]
+    standing: list[str]
+    uuid: bool
     #: For the callers of a gateway: why the input is invalid, or the reason of a `Reject`.
     invalid: str
     rejected: str

@@ -15,6 +15,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, missed_cancell
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.replay_cursor import ReplayCursor
+from streammesh.runs.engine.saga_blocks import Block
 from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text, leaves_of
 from streammesh.wire.rewording import error_message
@@ -54,6 +55,7 @@ class OpenSaga(Protocol):
     task: asyncio.Task[Any] | None
     undoing: asyncio.Task[Any] | None
     cause: BaseException | None
+    over: bool
 
     def encloses(self, path: str) -> bool: ...
     def await_end(self, end: asyncio.Future[Any]) -> None: ...
@@ -70,8 +72,13 @@ class Lifecycle:
         self.sagas: list[OpenSaga] = []
         #: Whether the tasks that the workflow left running have been cancelled.
         self.winding_up = False
-        #: Whether a saga has started a compensation.
+        #: Whether a saga has started a compensation, and the blocks that did or that succeeded within another block.
         self.compensated = False
+        self.blocks: list[Block] = []
+        #: The paths of the commands whose wait was cancelled while a saga was open.
+        self.given_up: set[str] = set()
+        #: Whether the workflow has called `Run.uuid`.
+        self.drew_uuid = False
         #: The exception that ended the workflow.
         self.failure: BaseException | None = None
         #: The file and line at which the workflow called `continue_as_new`.

@@ -80,9 +80,9 @@ class ReplayCursor:
         self.seen = self.consumed = 0
         #: Counts of notifications, or -1: delivered by earlier executions, before the last command, before the end.
         self.delivered_before = self.last_command_after = self.ended_after = -1
-        #: The journal's commands by path, and the paths that the code has issued.
+        #: The journal's commands by path, and the paths that the code has issued, in order.
         self.known: dict[str, Record] = {}
-        self.issued: set[str] = set()
+        self.issued: dict[str, None] = {}
         self.step_numbers = StepNumbers()
         self._expected: deque[Record] = deque()
         #: This execution's answers to `run.patched` and to the engine's own version marks.

@@ -10,12 +10,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 
-from streammesh.errors import RunConflict
 from streammesh.runs.engine.call_digest import is_provable
 from streammesh.runs.engine.earlier_calls import scope_of
 from streammesh.runs.engine.failure_causes import Ending
 from streammesh.runs.engine.journal_records import KINDS, Record, sent_again
 from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
+
+
+@dataclass(slots=True, eq=False)
+class UnsafeRetry(Exception):
+    """The run ``id`` cannot be retried. A fork must repeat the step at ``path``, if there is one."""
+
+    id: str
+    problem: str
+    path: str = ""
+    #: The parent and the path at which the run is awaited, if a result from an operator would allow the retry.
+    awaited_at: tuple[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,14 +44,12 @@ class RetryPlan:
     kept: int
     #: The indexes of the calls, auctions and children that run again or have no outcome.
     unfinished: list[int]
-    #: Where a fork would start.
-    fork_path: str
     #: The local steps that were issued and left no record (see `step_identity`).
     interrupted: list[Record]
 
 
 def plan_retry(id: str, records: Sequence[Record], ending: Ending | None) -> RetryPlan:
-    """Plan the retry of a failed run, or of a cancelled child. Raises RunConflict if a retry would be unsafe.
+    """Plan the retry of a failed run, or of a cancelled child. Raises UnsafeRetry.
 
     ``ending`` is the ``ending`` field of the run's record. Agents of earlier releases do not write it.
     """
@@ -58,10 +66,9 @@ def plan_retry(id: str, records: Sequence[Record], ending: Ending | None) -> Ret
     steps = {journal.path(index): index for index in retried if index >= cut}
     later = {index for index, record in journal.commands.items() if record["after"] >= number}
     later_paths = {journal.path(index) for index in later}
-    fork_path = next(iter(steps), "") or next(reversed(journal.work), "STEP")
     _check_compensations(id, journal, ending, later_paths if cuts else None)
     _check_repeatable(id, journal, steps)
-    _check_later_steps(id, journal, later_paths - steps.keys(), steps, fork_path)
+    _check_later_steps(id, journal, later_paths - steps.keys(), steps)
     unanswered = _unanswered(journal)
     reissued = {index for index in unanswered if KINDS[records[index]["what"]].is_reissued}
     reissued |= {index for index, record in journal.commands.items() if record["path"] in steps}
@@ -84,7 +91,6 @@ def plan_retry(id: str, records: Sequence[Record], ending: Ending | None) -> Ret
         records[cut].get("at", ""),
         number - 1 if cuts else number,
         unfinished,
-        fork_path,
         [step for step in (ending or {}).get("interrupted", ()) if step["path"] not in journal.work],
     )
 
@@ -112,45 +118,48 @@ def _unanswered(journal: JournalIndex) -> set[int]:
 
 
 def _check_compensations(id: str, journal: JournalIndex, ending: Ending | None, later: set[str] | None) -> None:
-    """Raise RunConflict if compensations have run. ``later`` are the commands after the failed step, if any."""
+    """Raise UnsafeRetry if compensations have run. ``later`` are the commands after the failed step, if any."""
     if ending is not None:
         problem = "its compensations have already run" if ending["compensated"] else ""
-    elif journal.records[-1].get("error") == "terminated with its parent":
-        problem = ""
     else:
-        # Compensations always run in a separate task, and the run waits for their outcomes.
-        possible = any(scope_of(path) and (later is None or path in later) for path in journal.outcomes)
+        possible = may_have_compensated(journal, later)
         problem = "an earlier streammesh release did not record whether compensations ran" if possible else ""
     if problem:
-        raise rejection(id, problem, next(iter(journal.work), "PATH"))
+        raise UnsafeRetry(id, problem)
+
+
+def may_have_compensated(journal: JournalIndex, later: set[str] | None) -> bool:
+    """Return whether compensations may have run, in a run without an `Ending`."""
+    if journal.records[-1].get("error") == "terminated with its parent":
+        return False
+    # Compensations always run in a separate task, and the run waits for their outcomes.
+    return any(scope_of(path) and (later is None or path in later) for path in journal.outcomes)
 
 
 def _check_repeatable(id: str, journal: JournalIndex, steps: Mapping[str, int]) -> None:
-    """Raise RunConflict if a step would run again although it may have had its one permitted effect."""
+    """Raise UnsafeRetry if a step would run again although it may have had its one permitted effect."""
     once = {record["path"] for record in journal.commands.values() if record["what"] == "begin" or "once" in record}
     for path, record in journal.work.items():
         if record["what"] == "begin" or (path in steps and "doubt" in record):
-            raise rejection(
+            raise UnsafeRetry(
                 id,
                 f"the outcome of its at-most-once step {path} is unknown, so a retry could run that step twice",
                 path,
             )
         if path in steps and path in once and "result" in record:
-            raise rejection(
+            raise UnsafeRetry(
                 id, f"its at-most-once step {path} has already succeeded, and a retry would run that step again", path
             )
         if path in steps and (record["what"], record["name"]) == ("step", "redis"):
-            raise rejection(
+            raise UnsafeRetry(
                 id,
                 f"its run.redis(…) step {path} may have applied some of its writes, and a retry would repeat them",
                 path,
             )
 
 
-def _check_later_steps(
-    id: str, journal: JournalIndex, paths: set[str], retried: Mapping[str, int], fork_path: str
-) -> None:
-    """Raise RunConflict unless the retry can recognize the steps at ``paths``, which were issued after the failure."""
+def _check_later_steps(id: str, journal: JournalIndex, paths: set[str], retried: Mapping[str, int]) -> None:
+    """Raise UnsafeRetry unless the retry can recognize the steps at ``paths``, which were issued after the failure."""
     timeout = None
     for path, index in journal.outcomes.items():
         command, outcome = journal.work[path], journal.records[index]
@@ -165,7 +174,7 @@ def _check_later_steps(
                 f"after the failure, the workflow handled the timeout {timeout[0]} and then ran {path}. "
                 f"In a retry, the work that timed out could succeed, so both that work and {path} would take effect"
             )
-            raise rejection(id, problem, fork_path)
+            raise UnsafeRetry(id, problem)
         # An error handler of the failure may run again.
         in_handler = command.get("handling") == "-" or command.get("handling") in retried
         if is_provable(command) or (in_handler and "once" not in command):
@@ -180,12 +189,4 @@ def _check_later_steps(
             f"its step {path} succeeded after the failure and must not run twice. A retry could not recognize that "
             f"step, because {reason}"
         )
-        raise rejection(id, problem, fork_path)
-
-
-def rejection(id: str, problem: str, path: str) -> RunConflict:
-    """Return the error for a retry that is not safe."""
-    return RunConflict(
-        f"run {id} cannot be retried: {problem}. To continue in a new run, start a fork: streammesh run fork {id} "
-        f"--from {path}"
-    )
+        raise UnsafeRetry(id, problem)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,7 +14,9 @@ from streammesh.runs.engine.earlier_calls import RecordedCall, StartedIds, read_
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.journal_records import Record, kind_of, of_kind
 from streammesh.runs.record import RunRecord
-from streammesh.runs.retry.plan import RetryPlan, plan_retry, rejection
+from streammesh.runs.retry.advice import Advice, advise
+from streammesh.runs.retry.fork_preview import ending_of
+from streammesh.runs.retry.plan import RetryPlan, UnsafeRetry, plan_retry
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.wire.names import new_id
@@ -29,27 +32,51 @@ class _Stopping(Exception):
 
 async def retry_run(journal: Journal, id: str, by: str) -> str:
     """Retry the run ``id``, as `RunHandle.retry` does. Return 'ok nothing' if no failed step runs again."""
-    return await _retry(journal, id, check_text(by, "by"), new_id())
+    return await _retry_or_advise(journal, id, check_text(by, "by"), new_id())
 
 
 async def check_retry(journal: Journal, id: str) -> str:
     """Return or raise what `retry_run` would, without changing anything."""
-    return await _retry(journal, id, "", "")
+    return await _retry_or_advise(journal, id, "", "")
 
 
-async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
-    until, pause = time.monotonic() + STOP_TIMEOUT_S, 0.02
+async def recovery_advice(journal: Journal, id: str) -> Advice:
+    """Return whether a retry of the run ``id`` would be rejected, and what to do instead. Raises RunNotFound.
+
+    This changes nothing and does not wait. A retry that would have to wait for cancelled work counts as accepted.
+    """
+    try:
+        with suppress(RunConflict):
+            await _retry(journal, id, "", "", patience=0)
+    except UnsafeRetry as unsafe:
+        return await advise(journal, id, unsafe)
+    return await advise(journal, id, None)
+
+
+async def _retry_or_advise(journal: Journal, id: str, by: str, token: str) -> str:
+    try:
+        return await _retry(journal, id, by, token, STOP_TIMEOUT_S)
+    except UnsafeRetry as unsafe:
+        raise RunConflict(str(await advise(journal, id, unsafe))) from None
+
+
+async def _retry(journal: Journal, id: str, by: str, token: str, patience: float) -> str:
+    """Retry a run, or only check the retry if ``token`` is ''. Raises UnsafeRetry, or RunConflict after a wait."""
+    until, pause = time.monotonic() + patience, 0.02
     while True:
         head = await journal.head(id)
         if head.state != "failed":
             return f"{'closed' if head.state == 'cancelled' else 'unchanged'} {head.state}"
         if head.from_archive:
-            raise RunConflict(
-                f"run {id} cannot be retried, because it is only in the archive and no longer in Redis; continue it as "
-                f"a new run with `streammesh run fork {id} --from STEP`"
-            )
+            raise UnsafeRetry(id, "it is only in the archive and no longer in Redis")
+        records = converted(await journal.history(id))
+        if "releasing" in head.fields and _is_reopened(records) and await journal.has_releases(id):
+            # An earlier retry of a wide run was interrupted.
+            if token:
+                await journal.finish_retry(id)
+            return "ok"
         try:
-            run = await _reopening(journal, head, converted(await journal.history(id)))
+            run = await _reopening(journal, head, records)
             verdict, _, about = (await journal.reopen(id, token, run.steps(by))).partition(" ")
             if verdict == "ok":
                 return "ok" if run.repeats_a_step else "ok nothing"
@@ -58,15 +85,19 @@ async def _retry(journal: Journal, id: str, by: str, token: str) -> str:
             if token:
                 await journal.try_to_finish_releases(id, retries=True)
         if verdict == "missing":
-            owner, path = about.split(" ")
-            raise rejection(
+            owner, path = about.split(" ", 1)
+            raise UnsafeRetry(
                 owner, f"the record of its step {path} has expired, so it is unknown whether that step succeeded", path
             )
-        if time.monotonic() > until:
+        if time.monotonic() >= until:
             what = about or "one of its children"
             raise RunConflict(f"run {id} cannot be retried yet: {what} is still running; try again when it has ended")
         await asyncio.sleep(pause)
         pause = min(1.0, pause * 2)
+
+
+def _is_reopened(records: Sequence[Record]) -> bool:
+    return bool(records) and records[-1]["what"] != "end" and bool(of_kind("retry", records))
 
 
 @dataclass(slots=True)
@@ -106,14 +137,14 @@ class _Reopening:
 
 
 async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record]) -> _Reopening:
-    """Plan the retry of a finished run and its descendants. Raises RunConflict."""
+    """Plan the retry of a finished run and its descendants. Raises UnsafeRetry."""
     if not records or records[-1]["what"] != "end":
         # It is being retried, or was retried or replaced after its record was read.
         earlier = "an earlier retry, which any agent of 0.5 or later completes,"
         raise _Stopping(earlier if "releasing" in head.fields else f"run {head.id}")
     if "releasing" in head.fields and await journal.has_releases(head.id):
         raise _Stopping(f"the cancellation of the tasks and children of run {head.id}")
-    plan = plan_retry(head.id, records, codec.decode(head.fields["ending"]) if "ending" in head.fields else None)
+    plan = plan_retry(head.id, records, ending_of(head))
     calls, ids = read_calls(records), StartedIds(head.id, records)
     failed = [call for call in calls if call.retried and call.is_available and not call.succeeded]
     failed += [call for call in calls if call.path in plan.steps and call.record["what"] != "superseded"]
@@ -127,7 +158,7 @@ async def _reopening(journal: Journal, head: RunRecord, records: Sequence[Record
     for index in plan.unfinished:
         command = records[index]
         if command["what"] == "child":
-            await _add_child(journal, run, ids.of(index, command), index, command)
+            await _add_awaited_child(journal, run, ids.of(index, command), index, command)
         else:
             target = ids.of(index, command) if command["what"] == "call" else command["what"]
             run.work.append((target, command["path"], "failed" if command["path"] in plan.steps else "open"))
@@ -153,8 +184,22 @@ def _children_never_reached(
     ]
 
 
+async def _add_awaited_child(journal: Journal, parent: _Reopening, id: str, index: int, command: Record) -> None:
+    """Add the child ``id``, or the result that an operator has supplied for it. Raises UnsafeRetry."""
+    head, path = parent.head, command["path"]
+    if head.fields.get(f"supplied {path}") == head.fields.get("retries", "0"):
+        parent.work.append((f"run {id}", path, "open" if index in parent.plan.superseded else "kept"))
+        return
+    try:
+        await _add_child(journal, parent, id, index, command)
+    except UnsafeRetry as unsafe:
+        if "detached" not in command and unsafe.id == id:
+            unsafe.awaited_at = head.id, path
+        raise
+
+
 async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, command: Record) -> None:
-    """Add what a retry does with the child ``id``, which has failed or has no outcome. Raises RunConflict."""
+    """Add what a retry does with the child ``id``, which has failed or has no outcome. Raises UnsafeRetry."""
     plan, path, is_live = parent.plan, command["path"], command["what"] == "child"
     failure = plan.steps.get(path) if is_live else None
     if command.get("detached") == "abandon" or f"run {id} could not be started" in (failure or {}).get("error", ""):
@@ -162,10 +207,8 @@ async def _add_child(journal: Journal, parent: _Reopening, id: str, index: int, 
     try:
         head = await journal.head(id, archive=False)
     except RunNotFound:
-        problem = (
-            f"its child {id} is no longer in Redis, and starting that child again would repeat its successful steps"
-        )
-        raise rejection(parent.head.id, problem, path if is_live else plan.fork_path) from None
+        problem = "it is no longer in Redis, and starting it again would repeat its successful steps"
+        raise UnsafeRetry(id, problem) from None
     if head.fields.get("parent") != parent.head.id:
         return
     if head.state == "succeeded":

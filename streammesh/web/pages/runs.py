@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -17,6 +16,7 @@ from streammesh.inspection.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.model_steps import is_model_step
 from streammesh.runs.record import RunState
+from streammesh.runs.retry.reopen import recovery_advice
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
 from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
@@ -106,6 +106,8 @@ async def show(console: Console, request: Request) -> Response:
     if wanted := request.query_params.get("download"):
         return await download(mesh, wanted, [run.input, run.result, *(step.value for step in run.steps)])
     await console.overview()
+    failed = run.head.state is RunState.FAILED
+    advice = await console.read(("advice", id), lambda: recovery_advice(mesh.journal, id)) if failed else None
     ended = run.head.state.final
     began, finished = (ms_of(run.head.fields.get(name)) for name in ("started_at", "finished_at"))
     until = (finished or run.last or console.now) if ended else console.now
@@ -124,7 +126,7 @@ async def show(console: Console, request: Request) -> Response:
         inputs=await step_inputs(mesh.store, mesh.keys, run, drawn.steps),
         headers=redacted(headers),
         waits=_grouped_waits(run),
-        fork=_fork(run),
+        advice=advice,
         child=belongs_to_parent(run.head),
         command=["run", "show", id],
         redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
@@ -138,15 +140,6 @@ def _grouped_waits(run: RunSteps) -> list[tuple[Wait, int]]:
         if not wait.update:
             groups.setdefault((wait.kind, wait.name), []).append(wait)
     return [(waits[0], len(waits)) for waits in groups.values()]
-
-
-def _fork(run: RunSteps) -> str:
-    """Build the command that forks a failed run from its last failed step, or else its last step. May be empty."""
-    paths = [step.path for step in run.steps if step.path]
-    failed = [step.path for step in run.steps if step.path and step.error]
-    if run.head.state is not RunState.FAILED or not paths:
-        return ""
-    return shlex.join(["streammesh", "run", "fork", run.head.id, "--from", (failed or paths)[-1]])
 
 
 async def act(console: Console, request: Request) -> Response:
