@@ -12,10 +12,10 @@ from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.archive_listing import search_archive
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.archive.file_format import ArchivedHead
-from streammesh.runs.record import RunRecord, RunState
+from streammesh.runs.record import CONTINUED, RunRecord, RunState, is_generation
 
 #: A listing keeps only these fields and the headers, so that it needs little memory for each run.
-_LISTED = frozenset(("state", "capability", "version", "started_at", "finished_at", "error", "parent", "retries"))
+_LISTED = frozenset(("state", "capability", "version", "started_at", "finished_at", "error", "parent", "generation"))
 
 
 async def archived_runs(
@@ -33,7 +33,8 @@ async def archived_runs(
         out.warn(str(error))
 
     runs: list[ArchivedHead] = []
-    states = states_of(filters["states"] or None, RunState)
+    wanted = set(filters["states"])
+    states = wanted & {CONTINUED} | states_of(wanted - {CONTINUED} if wanted else None, RunState)
     async for run in search_archive(mesh.store.external, states, report, **await search_of(mesh, filters)):
         fields = {name: text for name, text in run.head.fields.items() if name in _LISTED or name.startswith("header.")}
         runs.append(run._replace(head=RunRecord(run.head.id, fields)))
@@ -44,5 +45,8 @@ async def archived_runs(
 
 def _newest_first(runs: list[ArchivedHead]) -> list[ArchivedHead]:
     """Sort the runs. Of the copies of a retried run, keep the last."""
-    distinct = {(run.head.id, run.life): run for run in sorted(runs, key=lambda run: run.key)}
+    distinct = {
+        run.key if is_generation(run.head.fields) else (run.head.id, run.life): run
+        for run in sorted(runs, key=lambda run: run.key)
+    }
     return sorted(distinct.values(), key=lambda run: (run.head.fields.get("started_at", ""), run.key), reverse=True)

@@ -18,6 +18,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 full_option = click.option("--full", is_flag=True, help="Fetch values over 1 MiB instead of showing their size.")
+generation_option = click.option(
+    "--generation",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Read an earlier generation of a run that has continued as new, from the archive. The first is 0.",
+)
 cursor_option = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
 
 

@@ -42,9 +42,9 @@ class Export:
         self._printed: set[tuple[str, str]] = set()
         self._failed = 0
 
-    async def named(self, ids: tuple[str, ...]) -> None:
-        """Print the runs with these IDs. Raises the error of the first run that is missing or unavailable."""
-        errors = [error for id in ids if (error := await self._run(id, reported=len(ids) > 1))]
+    async def named(self, ids: tuple[str, ...], key: str = "") -> None:
+        """Print the runs with these IDs, or the archived ``key`` of one. Raises the first error of a run."""
+        errors = [error for id in ids if (error := await self._run(id, key, reported=len(ids) > 1))]
         self._finish(errors[0] if errors else None)
 
     async def matching(self, filters: Mapping[str, Any], *, include_archive: bool) -> None:
@@ -93,11 +93,7 @@ class Export:
     async def _attempt(self, id: str, key: str, lines: RunLines) -> bool:
         """Print a run. Return False if a corrupt value was found, which the next attempt omits."""
         try:
-            if key:
-                async with self._mesh.journal.archived(id, key=key, result=True) as run:
-                    await self._print(lines, run)
-            else:
-                await self._mesh.journal.stream(id, partial(self._print, lines), result=True)
+            await self._mesh.journal.stream(id, partial(self._print, lines), key=key, result=True)
         except UnreadableValue:
             return False
         return True
@@ -113,7 +109,7 @@ class Export:
         self._printed.add((run.head.id, run.life))
 
 
-async def print_journal(mesh: Mesh, id: str) -> None:
+async def print_journal(mesh: Mesh, id: str, key: str = "") -> None:
     """Print a run's journal records with their large values, as JSON Lines."""
 
     async def lines(run: StreamedRun) -> AsyncIterator[str]:
@@ -121,7 +117,7 @@ async def print_journal(mesh: Mesh, id: str) -> None:
             await mesh.journal.values.fill([record := untyped(read_record(text))])
             yield json_text(record) + "\n"
 
-    await mesh.journal.stream(id, lambda run: _print_if_complete(lines(run)))
+    await mesh.journal.stream(id, lambda run: _print_if_complete(lines(run)), key=key)
 
 
 def _as_ascii(text: str) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from streammesh.runs.inbox import Question
 from streammesh.runs.open_questions import AwaitedQuestion
+from streammesh.runs.record import first_workflow
 from streammesh.serialization import codec
 from streammesh.tasks.results import is_open
 from streammesh.wire.gateway_calls import CALL_HEADER, UNINHERITED_HEADERS, call_retention, input_problem
@@ -83,7 +84,7 @@ def call_record(id: str, fields: Mapping[str, str], questions: Sequence[AwaitedQ
     return CallRecord(
         id=id,
         kind="run" if is_run else "task",
-        name=fields.get("capability", ""),
+        name=first_workflow(fields)[0],
         owner=headers.get(CALL_HEADER, ""),
         state=state,
         final=not is_open(state),

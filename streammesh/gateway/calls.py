@@ -24,6 +24,7 @@ from streammesh.gateway.validation import validate
 from streammesh.gateway.views import CallView, ChunksLost, view_of
 from streammesh.inspection.paging import Page
 from streammesh.runs.inbox import Question
+from streammesh.runs.record import first_workflow
 from streammesh.serialization import codec
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
 from streammesh.text.printable import logger
@@ -159,7 +160,7 @@ class Calls:
                 await self._quotas.check_call(caller)
             if earlier is not None and not is_task:
                 # A retry must not conflict because a newer version was deployed in between.
-                version = int((await self.mesh.run(id).head()).fields.get("version", 1))
+                version = int(first_workflow((await self.mesh.run(id).head()).fields)[1])
             if exposed.human:
                 headers = {**(headers or {}), HUMAN_HEADER: "true"}
             created = await self.records.submit(

@@ -37,13 +37,16 @@ def sized_field(text: str) -> Any:
         return text
 
 
-async def sized_run(journal: Journal, id: str) -> tuple[RunRecord, list[Record], Any]:
-    """Return a run's record, journal and result, with a `LargeValue` in place of a large value. Raises RunNotFound."""
-    if stored := await journal.in_redis(id):
+async def sized_run(journal: Journal, id: str, key: str = "") -> tuple[RunRecord, list[Record], Any]:
+    """Return a run's record, journal and result, with a `LargeValue` in place of a large value.
+
+    ``key`` selects an object of the archive. Raises RunNotFound.
+    """
+    if not key and (stored := await journal.in_redis(id)):
         with legible(f"run {id}"):
             return stored.head, [*map(read_record, stored.texts)], sized_field(stored.head.fields.get("result", "null"))
     records, kept = list[Record](), 0
-    async with journal.archived(id) as run:
+    async with journal.archived(id, key=key) as run:
         offset = run.offset()
         async for text in run.texts:
             record, size = read_record(text), run.offset() - offset

@@ -41,6 +41,7 @@ class RunCause:
     """The reason for a run's state. `word` is a stable code for programs, and `text` is the explanation for people.
 
     - An ended run: `finished`, `failed` or `cancelled`, or `retrying` until a wide retry has reopened it.
+    - An earlier generation: `continued`.
     - A running run: `running` or `lease_lost`.
     - A parked run, by what it waits for: `signal`, `call`, `ask`, `timer`, `child`, `limit`, `idle` or `lost`.
     - A queued run: `soon`, or `nobody` if no live agent has its workflow.
@@ -94,7 +95,7 @@ class RunExplainer:
             text += _cancellation_note(run, word, now)
         if unstarted := head.fields.get("unstarted"):
             text += f"; a detached child run could not be started: {unstarted}"
-        return RunCause(head.id, head.state, word, text)
+        return RunCause(head.id, head.fields["state"], word, text)
 
     async def _running(self, run: RunSteps, now: int) -> tuple[str, str]:
         holder = run.head.fields.get("agent", "")
@@ -234,6 +235,8 @@ def _ended(run: RunSteps, now: int) -> tuple[str, str]:
     head = run.head
     ago = f"{duration((now - run.last) / 1000)} ago" if run.last is not None else ""
     on = f" on {head.fields['agent']}" if head.fields.get("agent") else ""
+    if "continued_as" in head.fields:
+        return "continued", f"as {head.fields['continued_as']}, {ago}{on}"
     if head.state == "succeeded":
         return "finished", f"{ago}{on}"
     error = head.fields.get("error", "")

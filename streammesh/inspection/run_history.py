@@ -144,9 +144,10 @@ class RunHistory:
         self._keys = keys
         self._journal = Journal(store, keys)
 
-    async def read(self, id: str, *, full: bool = False) -> RunSteps:
+    async def read(self, id: str, *, full: bool = False, generation: int | None = None) -> RunSteps:
         """Return the run with all its steps. Large values are fetched only with ``full``. Raises `RunNotFound`."""
-        head, records, result = await (self._whole_run(id) if full else sized_run(self._journal, id))
+        key = await self._journal.key_of_generation(id, generation)
+        head, records, result = await (self._whole_run(id, key) if full else sized_run(self._journal, id, key))
         with legible(f"run {id}"):
             steps = await self._join(head, _JournalSteps(id, converted(records), head).all())
             usage = UsageCounter()
@@ -154,9 +155,9 @@ class RunHistory:
                 usage.add(record)
             return RunSteps(head, records, steps, _waits(head, steps, records), result, usage)
 
-    async def _whole_run(self, id: str) -> tuple[RunRecord, list[Record], Any]:
+    async def _whole_run(self, id: str, key: str) -> tuple[RunRecord, list[Record], Any]:
         while True:
-            run = await self._journal.copy(id)
+            run = await self._journal.copy(id, key)
             with legible(f"run {id}"):
                 records = [*map(read_record, run.texts)]
             end: Record = {"result": sized_field(run.head.fields.get("result", "null"))}

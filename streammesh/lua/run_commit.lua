@@ -2,12 +2,13 @@
 -- Commits activations: the journal records, their effects, and whether the run continues, parks or ends. Each run's
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
--- Uses record_index, child_retention, reopened_children
--- Uses gateway_calls, run_statistics, run_limits, deferred_releases
+-- Uses record_index, reopened_children
+-- Uses gateway_calls, run_statistics, run_limits, deferred_releases, continue_as_new
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      the header, the suffix of the last seen record, the value of the next state (for park: the awaited signal names
---      as JSON, or ''), the records (JSON), then for each effect: type, path, number of arguments, the arguments
+--      as JSON, or ''; for again: '<workflow> <version>', or ''), the records (JSON), then for each effect: type, path,
+--      number of arguments, the arguments. For again, the records from the `start` record on are the next journal.
 --      The header joins these with spaces: attempt, commit token (unique within the attempt), seen (number of journal
 --      records already read), next state (continue | park | succeeded | failed | cancelled | stuck | again),
 --      retention ms, number of records, number of effects, run ID
@@ -142,7 +143,8 @@ local TRACE_HEADERS = {'header.tracestate', 'header.baggage'}
 local function give_new_input(id, arg, now)
   local child, version, input, digest, headers_at = ARGV[arg], ARGV[arg + 2], ARGV[arg + 3], ARGV[arg + 6], arg + 7
   local key = TAG .. 'run:' .. child
-  if redis.call('HGET', key, 'version') ~= version
+  local current = redis.call('HMGET', key, 'capability', 'version')
+  if current[1] ~= ARGV[arg + 1] or current[2] ~= version
     or not replace_input(id, child, input, digest, headers_member(headers_at), now) then
     return false
   end
@@ -404,7 +406,16 @@ local function commit_item()
       table.insert(tail, 1, 'more')
       reply = tail
     else
-      for j = first_record_at, last_record_at do append_journal(id, ARGV[j]) end
+      local last_appended, start_at, archived = last_record_at, first_record_at, false
+      if next_state == 'again' then
+        for j = first_record_at, last_record_at do
+          if string.find(ARGV[j], '^{"what": ?"start"') then start_at = j end
+        end
+        -- Only the archive needs the last records of a generation.
+        archived = archives_generations(workflow, version)
+        last_appended = archived and start_at - 1 or 0
+      end
+      for j = first_record_at, last_appended do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
         TRACE_HEADERS[2], 'waiters', 'key')
       unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
@@ -457,28 +468,7 @@ local function commit_item()
           count_run(id, stream, nil, 'stuck', now)
           event('run.stuck', 'run', id, 'workflow', workflow, 'msg', value, 'at', at)
         elseif next_state == 'again' then
-          -- Continue as new: restart the journal with the unread signals. Release everything but detached children.
-          local head = fields(redis.call('HGETALL', key))
-          keep_children(id, head, text(tonumber(head.generation) or 0))
-          retain_children(id, head, 0, now)
-          local kept = {}
-          for name in pairs(head) do kept[#kept + 1] = string.match(name, '^keeps .*') end
-          in_batches(kept, function(...) soft('HDEL', key, ...) end)
-          release_all(id, head, now)
-          local unread = {}
-          for j = first_record_at, last_record_at do
-            unread[string.match(ARGV[j], '"name": ?"update .-"payload": ?{"id": ?"([^"]+)"') or ''] = true
-          end
-          fail_updates(id, head, ' continued as new before it answered; send the update again', unread, now)
-          redis.call('DEL', journal, TAG .. 'large:' .. id)
-          for j = first_record_at, last_record_at do append_journal(id, ARGV[j]) end
-          redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested')
-          redis.call('HINCRBY', key, 'generation', 1)
-          -- New steps reuse the paths of earlier steps and number their chunks from 0 again.
-          if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then
-            add_chunks('run ' .. id, head.waiters, readers, 'attempt', '0', 'mark', 'anew')
-          end
-          wake(id, workflow, version, now)
+          continue_as_new(id, start_at, last_record_at, value, archived, readers, now)
         else
           finish_run(id, next_state, value, retention_ms, now)
         end

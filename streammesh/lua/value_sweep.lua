@@ -14,7 +14,7 @@ local function kept_for(kind, holder, id)
     local capability, entry = string.match(holder, '^(.*) (%S+)$')
     return (soft('XRANGE', TAG .. 'dead:' .. capability, entry, entry) or {})[1] and math.huge
   end
-  -- The copy of a run whose ID was reused exists until it is archived.
+  -- The copy of a replaced run or of a generation exists until it is archived.
   if kind == 'replaced' then return redis.call('EXISTS', TAG .. 'large:' .. holder) == 1 and math.huge end
   local key, held = TAG .. kind .. ':' .. holder, false
   if kind == 'run' then

@@ -10,6 +10,9 @@ from typing import Any
 from streammesh.errors import MeshError
 from streammesh.serialization import codec
 
+#: The stored state of an archived generation that ended with `Run.continue_as_new`. No run has this state.
+CONTINUED = "continued"
+
 
 class RunState(StrEnum):
     """The state of a run.
@@ -45,6 +48,8 @@ class RunRecord:
         try:
             return RunState(self.fields["state"])
         except (KeyError, ValueError):
+            if is_generation(self.fields):
+                return RunState.SUCCEEDED
             raise MeshError(
                 f"the record of run {self.id} cannot be read, because its state field in Redis has the invalid value "
                 f"{self.fields.get('state')!r}"
@@ -74,3 +79,16 @@ class RunRecord:
     def open(self) -> dict[str, str]:
         """The task, child, timer, vote or auction that each unfinished step waits for, by journal path."""
         return {name[5:]: value for name, value in self.fields.items() if name.startswith("open ")}
+
+
+def is_generation(fields: Mapping[str, str]) -> bool:
+    """Return whether a record describes an earlier generation of a run."""
+    return fields.get("state") == CONTINUED
+
+
+def first_workflow(fields: Mapping[str, str]) -> tuple[str, str]:
+    """Return the workflow and version as which a run was started, even if it has continued as another since."""
+    if "moved_from" not in fields:
+        return fields.get("capability", ""), fields.get("version", "1")
+    workflow, _, version = fields["moved_from"].partition(" ")[0].partition("@")
+    return workflow, version or "1"

@@ -209,6 +209,8 @@ def _infer_id(journal: Sequence[Record]) -> str:
 def _remark(last: Record, ended: str, value: Any) -> str:
     if last["what"] != "end":
         return ""
+    if (last["state"], ended) == ("continued", "again"):
+        return ""
     if last["state"] != ended:
         return f"the journal ends as {last['state']}, the code as {ended}"
     actual = codec.decode(value, what="result", limit=codec.MAX_VALUE_BYTES) if ended == "succeeded" else value

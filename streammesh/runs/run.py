@@ -774,21 +774,44 @@ class Run:
             return bool(known.get("foreign_key") == key)
         return self._keys.shard_of(key) != self._shard
 
-    def continue_as_new(self, **input: Any) -> NoReturn:
-        """Restart the workflow with a new input and an empty journal, under the same run ID.
+    @overload
+    def continue_as_new(self, workflow: Callee[P, Any], /, *args: P.args, **input: P.kwargs) -> NoReturn: ...
+    @overload
+    def continue_as_new(self, /, **input: Any) -> NoReturn: ...
+    def continue_as_new(self, workflow: Any = None, /, *args: Any, **input: Any) -> NoReturn:
+        """Restart the run with a new input and an empty journal, under the same run ID.
 
-        Use it to keep the journal of a long-running workflow short. The call does not return. Unread signals, a pending
-        cancellation and children started with ``wait=False`` carry over. All other pending work is cancelled.
+            run.continue_as_new(month=month + 1)
+
+        Use it to keep the journal of a long-running workflow short. The call does not return. The key, the headers,
+        unread signals, a pending cancellation and children started with ``wait=False`` carry over. All other pending
+        work is cancelled.
+
+        To move the run to another version or workflow, pass its declared function or a `remote_workflow` first. The run
+        then follows the limits of that workflow. Every keyword argument is an input field, even ``version=``.
+
+        Raises InvalidPayload if the input is invalid, and ConfigError if ``workflow`` is not a declared function.
         """
         self._commands.check_inside()
-        # Validate now, while the workflow can still handle the error.
-        if self._takes is not None:
-            self._takes.check_classes(input, self._commands.cursor.start.workflow)
-        fields: dict[str, Any] = codec.decode_own(self._commands.encode(input, "input"))
+        name, takes, target = self._commands.cursor.start.workflow, self._takes, None
+        if isinstance(workflow, str | Mapping):
+            raise ConfigError(
+                f"continue_as_new takes a declared workflow function as its first argument, got {workflow!r:.80}; pass "
+                "the input as keyword arguments, and declare a workflow of another program with @remote_workflow"
+            )
+        if workflow is not None or args:
+            call = given("workflow", workflow, args, input, ())
+            name, takes, target, input = call.name, call.declaration.takes, (call.name, call.version), call.payload
+        elif takes is not None:
+            takes.check_classes(input, name)
+        body = self._commands.encode(input, "input")
+        # Validate now, while the journal still exists and the workflow can handle the error.
+        if takes is not None:
+            takes.bind(codec.decode_own(body), "input of continue_as_new", f"workflow {name}")
         if not self._commands.loop.scope.path and self._commands.mark("keeps-signals"):
             self._commands.signals.keep(self._commands.loop.next_number())
         self._commands.lifecycle.continued_at = self._commands.lifecycle.where()
-        raise ContinueAsNew(fields)
+        raise ContinueAsNew(codec.decode_own(body), target)
 
     def key(self, name: str) -> str:
         """Return the Redis key ``name`` for use with `redis`. All runs on the same shard share the key."""

@@ -23,7 +23,7 @@ from streammesh.errors import (
 )
 from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
-from streammesh.runs.archive.file_format import RunCopy, StreamedRun, life_of, open_run
+from streammesh.runs.archive.file_format import RunCopy, StreamedRun, generation_key, life_of, open_run
 from streammesh.runs.engine.journal_records import Record, only, read_record, untyped
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
@@ -462,6 +462,30 @@ class Journal:
         async with self.archived(id, result=result) as run:
             return run.head
 
+    async def key_of_generation(self, id: str, generation: int | None) -> str:
+        """Return the archive key of an earlier generation, or '' for None or the latest one. Raises RunNotFound."""
+        if generation is None:
+            return ""
+        head = None
+        with suppress(RunNotFound):
+            head = await self.head(id)
+        latest = head and head.fields.get("generation", "0")
+        if latest == str(generation):
+            return ""
+        if self.storage and (key := await generation_key(self.storage, id, generation)):
+            return key
+        if head is None:
+            raise self._not_found(id)
+        why = (
+            f"its latest generation is {latest}"
+            if generation > int(latest or 0)
+            else "only the archive keeps earlier generations, so set STREAMMESH_STORAGE_URL"
+            if self.storage is None
+            else f"the archive in {self.storage.where} does not have it. A generation is written within seconds of its "
+            "end, unless the archive is off, the workflow has opted out, or an agent of release 0.4 executed it"
+        )
+        raise RunNotFound(f"generation {generation} of run {id} was not found: {why}", id=id)
+
     async def in_redis(self, id: str) -> RunCopy | None:
         """Return a run's record and journal, or None if Redis does not have the run."""
         with suppress(RunNotFound):
@@ -471,11 +495,14 @@ class Journal:
                 return run
         return None
 
-    async def copy(self, id: str) -> RunCopy:
-        """Return a run's record and whole journal, from Redis or else from the archive. Raises RunNotFound."""
-        if stored := await self.in_redis(id):
+    async def copy(self, id: str, key: str = "") -> RunCopy:
+        """Return a run's record and whole journal, from Redis or else from the archive. Raises RunNotFound.
+
+        ``key`` selects an object of the archive instead.
+        """
+        if not key and (stored := await self.in_redis(id)):
             return stored
-        async with self.archived(id, result=True) as run:
+        async with self.archived(id, key=key, result=True) as run:
             return RunCopy(run.head, [text async for text in run.texts])
 
     async def fill(self, run: RunCopy, records: Iterable[Record]) -> bool:
@@ -495,12 +522,14 @@ class Journal:
             if await self.fill(run, records := [*map(read_record, run.texts)]):
                 return run.head, records
 
-    async def stream(self, id: str, consume: Callable[[StreamedRun], Awaitable[_T]], *, result: bool = False) -> _T:
-        """Pass a run from Redis or else from the archive to ``consume``. Raises RunNotFound.
+    async def stream(
+        self, id: str, consume: Callable[[StreamedRun], Awaitable[_T]], *, key: str = "", result: bool = False
+    ) -> _T:
+        """Pass a run from Redis or else from the archive, or the archived ``key``, to ``consume``. Raises RunNotFound.
 
         If the run expires or restarts meanwhile, ``consume`` is interrupted and called again.
         """
-        while flat := await self._store.command("HGETALL", self._keys.run(known_id(id, "run id"))):
+        while not key and (flat := await self._store.command("HGETALL", self._keys.run(known_id(id, "run id")))):
             run = await self.streamed(RunRecord(id, dict(zip(flat[::2], flat[1::2], strict=True))), id)
             if not run.length and not await self._store.command("EXISTS", self._keys.run(id)):
                 break
@@ -512,7 +541,7 @@ class Journal:
                 # The values of an expired run are deleted.
                 if [life_of(text) async for text in self.read(id, 1)] == [run.life] or not run.length:
                     raise
-        async with self.archived(id, result=result) as run:
+        async with self.archived(id, key=key, result=result) as run:
             return await consume(run)
 
     async def streamed(self, head: RunRecord, id: str) -> StreamedRun:

@@ -41,6 +41,7 @@ EVENTS = {
     "run.terminate": "an operator terminated a run",
     "run.skip": "an operator skipped a step and supplied its result",
     "run.forked": "a run was forked from another run",
+    "run.moved": "a run continued as another workflow or version",
     "run.stuck": "a run needs an operator; `msg` gives the reason",
     "run.misfit": "an agent's workflow code does not match a run's journal; other agents will try",
     "run.mended": "lost state of a run was repaired",

@@ -9,7 +9,7 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
 
     <run>~<generation>/<path>      a run's task, vote, auction or unnamed child; each start of an ID is a new generation
     <run>:<id>, <run>/<id>         a child with an explicit ID; the second form is for IDs that contain a colon
-    <run>~~<digest>                the copy of a replaced run, until it is archived
+    <run>~~<digest>                the copy of a replaced run or of a generation, until it is archived
     <auction>/work                 the task that an auction awards
     <schedule>~<time>              the task or run of one occurrence; a name over 80 characters is shortened
     <task>~failure-<digest>        the task that `on_failure` starts for one end of a task

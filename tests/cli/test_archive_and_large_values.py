@@ -114,7 +114,7 @@ def test_the_archive_is_listed_and_exported_with_filters(
 ) -> None:
     assert "STREAMMESH_STORAGE_URL" in cli("archive", "ls").err
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", directory_url)
-    assert "the archive is empty" in cli.ok("archive", "ls").err
+    assert "the archive has no finished runs" in cli.ok("archive", "ls").err
     for id, workflow in (("Order:1", "report"), ("order-2", "report@2"), ("order-2", "other"), ("other", "other")):
         cli.ok("run", "start", workflow, "--id", id, "--header", f"workflow={workflow}")
         cli.ok("run", "terminate", id)

@@ -233,6 +233,7 @@ def _count(line: Line) -> None:
     helped([sys.executable, "-m", "ops.bench.counts"], names)
 
 
+@held("python -m tests.releases.moving_runs")
 @held("python -m tests.sql.kill")
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:

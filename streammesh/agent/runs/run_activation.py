@@ -477,8 +477,9 @@ class RunActivation:
         if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
         if then == "again":
-            written, value = self._next_generation(value), ""
-            encoded = [*map(codec.encode_record, written)]
+            following = self._next_generation(value)
+            written, encoded = [*records, *following], [*encoded, *map(codec.encode_record, following)]
+            value = " ".join(map(str, execution.lifecycle.target or ()))
         suspected = self._steps.suspected(records)
         notes = head_effects(execution, then, alone=bool(effects) and not (records or part), suspected=suspected)
         if self._loader.cache_result and then != "continue":

@@ -31,12 +31,16 @@ def archive_command() -> None:
     epilog="The archive has no index. The command reads the first line of every archived run, or with --prefix only of "
     "the runs with that prefix. Example: streammesh archive ls --state failed --since 30d",
 )
-@run_filters(("succeeded", "failed", "cancelled"))
+@run_filters(("succeeded", "failed", "cancelled", "continued"))
 @limit_option()
 @click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
 async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: Any) -> None:
-    """List archived runs, newest first. Exits with 1 if an object is damaged."""
+    """List archived runs, newest first. Exits with 1 if an object is damaged.
+
+    With --state continued, list the earlier generations of runs that have continued as new.
+    """
     from streammesh.cli.archive_search import archived_runs
+    from streammesh.cli.views.run import state_of
     from streammesh.inspection.run_listing import stream_of
 
     found, damaged = await archived_runs(mesh, out, filters, None if everything else limit + 1)
@@ -45,14 +49,16 @@ async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: A
         rows = [
             (
                 head.id,
-                head.state,
+                state_of(head),
                 stream_of(head),
                 *(out.moment(head.fields.get(name)) for name in ("started_at", "finished_at")),
-                head.fields.get("error", ""),
+                f"generation {head.fields.get('generation')}"
+                if state_of(head) == "continued"
+                else head.fields.get("error", ""),
             )
             for head in (run.head for run in runs)
         ]
-        empty = "no archived runs match" if any(filters.values()) else "the archive is empty"
+        empty = "no archived runs match" if any(filters.values()) else "the archive has no finished runs"
         out.table(("RUN", "STATE", "WORKFLOW", "STARTED", "FINISHED", ""), rows, empty=empty)
     if len(runs) < len(found):
         out.note(f"showing the newest {limit}; use --limit or --all for more")
@@ -65,12 +71,14 @@ async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: A
 
 
 def _listed_json(run: ArchivedHead) -> dict[str, Any]:
+    from streammesh.cli.views.run import state_of
     from streammesh.store.lenient_replies import whole
 
     head = run.head
-    named = {"id": head.id, "state": head.state, "workflow": head.workflow}
+    named = {"id": head.id, "state": state_of(head), "workflow": head.workflow}
     fields = {name: head.fields.get(name) for name in ("started_at", "finished_at", "error", "parent")}
     numbers = {"version": whole(head.fields.get("version", "1")), "records": run.records}
+    numbers["generation"] = whole(head.fields.get("generation"))
     return {**named, **fields, **numbers, "headers": head.headers, "life": run.life, "key": run.key}
 
 

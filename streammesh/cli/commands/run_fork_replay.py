@@ -11,6 +11,7 @@ from streammesh.cli.commands.run_cancel_pause import run_command as runs
 from streammesh.cli.commands.runs import STATES
 from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.input_files import read_text
+from streammesh.cli.list_options import generation_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import json_of, payload_of
 from streammesh.cli.run_filters import run_filters
@@ -121,19 +122,20 @@ async def skip(mesh: Mesh, out: Output, id: str, path: str, result: str, by: str
     show_default=True,
     help="Output format.",
 )
-async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
+@generation_option
+async def graph(mesh: Mesh, out: Output, id: str, form: str, generation: int | None) -> None:
     """Draw a run's steps with their states, durations, attempts and agents."""
-    from streammesh.cli.views.run import step_json
+    from streammesh.cli.views.run import state_of, step_json
     from streammesh.cli.views.run_graph import dot, flow, mermaid, tree
     from streammesh.inspection.run_history import RunHistory
 
-    seen = await RunHistory(mesh.store, mesh.keys).read(id)
-    nodes = flow(seen)
+    seen = await RunHistory(mesh.store, mesh.keys).read(id, generation=generation)
+    nodes, state = flow(seen), state_of(seen.head)
     if out.json or form == "json":
         steps = [{"key": node.key, "after": node.after or None, **step_json(node.step)} for node in nodes]
-        out.object({"run": id, "workflow": seen.head.workflow, "state": seen.head.state, "steps": steps})
+        out.object({"run": id, "workflow": seen.head.workflow, "state": state, "steps": steps})
         return
-    title = f"{seen.head.workflow} {id}\n{seen.head.state}"
+    title = f"{seen.head.workflow} {id}\n{state}"
     draw = {"text": tree, "mermaid": mermaid, "dot": dot}[form]
     for line in draw(title if form != "text" else title.replace("\n", "  "), nodes):
         out.line(line)
@@ -143,7 +145,10 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str) -> None:
 @click.argument("ids", metavar="[ID]...", nargs=-1)
 @run_filters(STATES)
 @click.option("--include-archive", is_flag=True, help="Also search the archive for runs that Redis no longer has.")
-async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], include_archive: bool, **filters: Any) -> None:
+@generation_option
+async def export(
+    mesh: Mesh, out: Output, ids: tuple[str, ...], include_archive: bool, generation: int | None, **filters: Any
+) -> None:
     """Print runs with their journals as JSON Lines, in the archive's format.
 
     Without IDs, all runs in Redis that match the filters are printed. An ID also finds an archived run. A run that
@@ -153,8 +158,10 @@ async def export(mesh: Mesh, out: Output, ids: tuple[str, ...], include_archive:
 
     if ids and any(filters.values()):
         raise click.UsageError("give run IDs or filters, not both")
+    if generation is not None and len(ids) != 1:
+        raise click.UsageError("--generation requires exactly one run ID")
     if ids:
-        await Export(mesh, out).named(ids)
+        await Export(mesh, out).named(ids, await mesh.journal.key_of_generation(ids[0], generation))
     else:
         await Export(mesh, out).matching(filters, include_archive=include_archive)
 

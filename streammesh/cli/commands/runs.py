@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.exit_codes import Ended, WrongState, code_of
-from streammesh.cli.list_options import cursor_option, full_option, limit_option
+from streammesh.cli.list_options import cursor_option, full_option, generation_option, limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.run_filters import run_filters, search_of
@@ -247,13 +247,14 @@ def _waits(head: RunRecord, now: int) -> str:
 @limit_option(1000, 1_000_000, "Maximum number of steps to show, keeping the newest.")
 @click.option("--depth", type=click.IntRange(0, 20), default=0, show_default=True, help="Levels of child runs to show.")
 @full_option
-async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int, full: bool) -> None:
+@generation_option
+async def show(mesh: Mesh, out: Output, id: str, limit: int, depth: int, full: bool, generation: int | None) -> None:
     """Show a run's steps, their agents, its LLM tokens, and what the run is waiting for."""
     from streammesh.cli.views.run import run_json, show_run
 
     now = await mesh.status.now_ms()
     shown: dict[str, dict[str, Any]] = {}
-    async for seen, cause, wait_reasons in _with_children(mesh, id, depth, set(), full):
+    async for seen, cause, wait_reasons in _with_children(mesh, id, depth, set(), full, generation):
         if out.json:
             run_object = shown[seen.head.id] = run_json(seen, cause, limit, wait_reasons)
             # Parents come first.
@@ -273,7 +274,7 @@ _MAX_EXPLAINED_TASKS = 30
 
 
 async def _with_children(
-    mesh: Mesh, id: str, depth: int, visited: set[str], full: bool
+    mesh: Mesh, id: str, depth: int, visited: set[str], full: bool, generation: int | None = None
 ) -> AsyncIterator[tuple[RunSteps, RunCause, dict[str, str]]]:
     """Yield a run and its descendants depth-first, each with its cause and the reasons its open tasks wait."""
     from streammesh.errors import RunNotFound, TaskNotFound
@@ -282,7 +283,7 @@ async def _with_children(
     from streammesh.inspection.task_explain import TaskExplainer
 
     visited.add(id)
-    seen = await RunHistory(mesh.store, mesh.keys).read(id, full=full)
+    seen = await RunHistory(mesh.store, mesh.keys).read(id, full=full, generation=generation)
     wait_reasons: dict[str, str] = {}
     for wait in [wait for wait in seen.waits if wait.kind == "call"][:_MAX_EXPLAINED_TASKS]:
         with contextlib.suppress(TaskNotFound):
@@ -308,7 +309,8 @@ async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 
 @command(run_command, looks=True, epilog="Raw equivalent: redis-cli LRANGE '{mesh}:journal:ID' 0 -1")
 @click.argument("id")
-async def history(mesh: Mesh, out: Output, id: str) -> None:
+@generation_option
+async def history(mesh: Mesh, out: Output, id: str, generation: int | None) -> None:
     """Print a run's journal, one record per line.
 
     The --json output includes large values, so that `run replay --journal` can read it.
@@ -317,10 +319,11 @@ async def history(mesh: Mesh, out: Output, id: str) -> None:
     from streammesh.cli.views.run import record_row
     from streammesh.inspection.large_value_sizes import sized_run
 
+    key = await mesh.journal.key_of_generation(id, generation)
     if out.json:
-        await print_journal(mesh, id)
+        await print_journal(mesh, id, key)
     else:
-        _, records, _ = await sized_run(mesh.journal, id)
+        _, records, _ = await sized_run(mesh.journal, id, key)
         rows = [(str(number), *record_row(out, record)) for number, record in enumerate(records)]
         out.table(("", "AT", "WHAT", ""), rows, right=[""])
 

@@ -12,6 +12,7 @@ from streammesh.cli.views.task_json import shown
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.run_waits import waits_of_head
 from streammesh.runs.engine.journal_records import Record
+from streammesh.runs.record import CONTINUED, is_generation
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
 from streammesh.text.printable import json_text
@@ -46,9 +47,14 @@ _HIDDEN = (
 )
 
 
+def state_of(head: RunRecord) -> str:
+    """Return the state to show, which is `continued` for an earlier generation."""
+    return CONTINUED if is_generation(head.fields) else head.state
+
+
 def head_json(head: RunRecord) -> dict[str, Any]:
     """Return the run record for JSON output, with decoded values and without the engine's internal fields."""
-    value: dict[str, Any] = {"id": head.id, "state": head.state, "workflow": head.workflow}
+    value: dict[str, Any] = {"id": head.id, "state": state_of(head), "workflow": head.workflow}
     for name, text in head.fields.items():
         if name in ("state", "capability", *_HIDDEN) or name.startswith(("open ", "signal ", "supplied ", "update ")):
             continue
@@ -74,7 +80,7 @@ def run_json(seen: RunSteps, cause: RunCause, limit: int, wait_reasons: Mapping[
     steps = [step_json(step) for step in seen.steps[-limit:]]
     return {
         **head_json(seen.head),
-        **({"result": seen.result} if seen.head.state == "succeeded" else {}),
+        **({"result": seen.result} if state_of(seen.head) == "succeeded" else {}),
         "input": seen.input,
         "headers": seen.head.headers,
         "usage": {**_usage_json(seen.usage.total), "complete": not seen.usage.uncounted},
@@ -110,14 +116,14 @@ def show_run(
     """Print a run's fields, steps and cause. ``wait_reasons`` maps a step path to the reason its task is waiting."""
     steps = seen.steps[-limit:]
     if out.quiet:
-        out.line(seen.head.state)
+        out.line(state_of(seen.head))
         return
     head = seen.head.fields
     decoded = {"status": json.loads(head.get("status", "null")), "result": seen.result}
     out.pairs(
         [
             ("run", seen.head.id),
-            ("state", seen.head.state),
+            ("state", state_of(seen.head)),
             (
                 "workflow",
                 seen.head.workflow + (f" version {head['version']}" if head.get("version", "1") != "1" else ""),
@@ -128,6 +134,7 @@ def show_run(
             ("agent", head.get("agent")),
             ("activation", head.get("attempt")),
             ("generation", head.get("generation")),
+            ("moved_from", head.get("moved_from")),
             ("retries", head.get("retries")),
             ("tokens", str(seen.usage) or None),
             ("from_archive", head.get("from_archive")),

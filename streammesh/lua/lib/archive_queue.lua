@@ -1,5 +1,5 @@
 -- Keeps finished runs in Redis until an agent has archived them. See runs/archive/archiver.py.
--- Uses journal, large_values
+-- Uses journal, large_values, record_index
 --
 -- The `archive` field of a finished run is the epoch ms at which its retention ends (-1 for never) while it is queued.
 -- It is 'done' if the run is archived, or if its workflow has opted out.
@@ -15,10 +15,13 @@ local function archive_excluded() return TAG .. 'started:~archive:excluded' end
 
 local function keys_of_run(id) return {TAG .. 'run:' .. id, TAG .. 'journal:' .. id, TAG .. 'large:' .. id} end
 
+local function is_excluded_from_archive(workflow, version)
+  return soft('HEXISTS', archive_excluded(), versioned_name(workflow, version)) == 1
+end
+
 -- Queues a finished run whose keys have no expiry. Returns whether it was queued.
 local function queue_for_archive(id, workflow, version, expires, now)
-  local name = (workflow or '') .. ((version or '1') ~= '1' and '@' .. version or '')
-  if soft('HEXISTS', archive_excluded(), name) == 1 then
+  if is_excluded_from_archive(workflow, version) then
     redis.call('HSET', TAG .. 'run:' .. id, 'archive', 'done')
     return false
   end
@@ -37,13 +40,15 @@ local function queue_if_missed(id, now)
   for _, kept in ipairs(keys_of_run(id)) do redis.call('PERSIST', kept) end
 end
 
--- Copies an unarchived run whose ID is about to be reused. The copy has a journal, but no `run:` key, so no listing
--- shows it. RENAME would be cheaper, but existing ACL rules do not allow it.
-local function set_aside_for_archive(id, life, now)
+-- Copies an unarchived run whose journal is about to be replaced. `life` distinguishes the copies of one ID, and `head`
+-- replaces the run's record. The copy has a journal, but no `run:` key, so no listing shows it. RENAME would be
+-- cheaper, but existing ACL rules do not allow it.
+local function set_aside_for_archive(id, life, now, head)
   local copy = string.match(id, '^[^:~/]*') .. '~~' .. string.sub(redis.sha1hex(id .. ' ' .. (life or '')), 1, 24)
   if not soft('ZADD', archive_queue(), text(now), 'replaced ' .. copy) then return end
   local large = TAG .. 'large:' .. copy
-  redis.call('HSET', large, 'id', id, 'head', cjson.encode(fields(redis.call('HGETALL', TAG .. 'run:' .. id))))
+  head = head or fields(redis.call('HGETALL', TAG .. 'run:' .. id))
+  redis.call('HSET', large, 'id', id, 'head', cjson.encode(head))
   for from = 0, (soft('LLEN', TAG .. 'journal:' .. id) or 0) - 1, 500 do
     local records = redis.call('LRANGE', TAG .. 'journal:' .. id, text(from), text(from + 499))
     redis.call('RPUSH', TAG .. 'journal:' .. copy, unpack(records))

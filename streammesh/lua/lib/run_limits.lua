@@ -78,6 +78,22 @@ local function enter_line(run, bucket, joined, now, freed)
   return holds
 end
 
+-- Returns the buckets that a run with this key has to join, in order.
+local function wanted_lines(workflow, version, limit_key)
+  local wanted = split_words(run_gates(runs_of(workflow, version)))
+  for n, name in ipairs(wanted) do
+    local _, per_key = run_limit(name)
+    if per_key then wanted[n] = name .. ':' .. (limit_key or '-') end
+  end
+  return wanted
+end
+
+local function common_prefix(first, second)
+  local count = 0
+  while first[count + 1] and first[count + 1] == second[count + 1] do count = count + 1 end
+  return count
+end
+
 -- Moves a run through its lines as far as it can go. Returns whether it may execute.
 local function pass_lines(run, now, freed)
   local key = TAG .. 'run:' .. run.id
@@ -85,12 +101,8 @@ local function pass_lines(run, now, freed)
     if run.waits_for then redis.call('HDEL', key, 'waits_for') end
     return true
   end
-  local wanted, joined, kept = split_words(run_gates(runs_of(run.workflow, run.version))), split_words(run.lines), 0
-  for n, name in ipairs(wanted) do
-    local _, per_key = run_limit(name)
-    if per_key then wanted[n] = name .. ':' .. (run.key or '-') end
-    if kept == n - 1 and joined[n] == wanted[n] then kept = n end
-  end
+  local wanted, joined = wanted_lines(run.workflow, run.version, run.key), split_words(run.lines)
+  local kept = common_prefix(joined, wanted)
   -- The workflow's limits have changed. Keeping a later slot while waiting for an earlier one could deadlock.
   for n = kept + 1, #joined do vacate(joined[n], run.id, freed) end
   for n, bucket in ipairs(wanted) do
@@ -200,22 +212,28 @@ local function adopt_key(id)
   if inherited then redis.call('HSET', TAG .. 'run:' .. id, 'key', inherited) end
 end
 
--- Frees the slots of a run that has ended. Guests that are still open become holders, so no other run overlaps them.
-local function leave_lines(id, now)
+-- Frees the slots of a run that has ended, or all but the first `kept` of a run that moves to another workflow version.
+-- Guests that are still open become holders, so no other run overlaps them.
+local function leave_lines(id, now, kept)
   local key, freed = TAG .. 'run:' .. id, {}
   local head = fields(redis.call('HGETALL', key))
-  local buckets = split_words(head.lines)
+  local joined, stays = split_words(head.lines), (kept or 0) > 0
+  local buckets = {unpack(joined, (kept or 0) + 1)}
   for name in pairs(head) do
     local guest = string.match(name, '^guest (.+)$')
     for _, bucket in ipairs(guest and buckets or {}) do
       local shares = member_of_line(bucket, guest) and not place_in_line(bucket, guest)
       if shares and place_in_line(bucket, id) == 'holds' then put_in_line(bucket, guest, true, now) end
     end
-    if guest then redis.call('HDEL', key, name) end
+    if guest and not stays then redis.call('HDEL', key, name) end
   end
-  for _, host in ipairs(split_words(head.hosts)) do soft('HDEL', TAG .. 'run:' .. host, 'guest ' .. id) end
   for _, bucket in ipairs(buckets) do vacate(bucket, id, freed) end
-  redis.call('HDEL', key, 'lines', 'waits_for', 'hosts')
+  if stays then
+    redis.call('HSET', key, 'lines', table.concat(joined, ' ', 1, kept))
+  else
+    for _, host in ipairs(split_words(head.hosts)) do soft('HDEL', TAG .. 'run:' .. host, 'guest ' .. id) end
+    redis.call('HDEL', key, 'lines', 'waits_for', 'hosts')
+  end
   -- A retry has to wait again, even if a client of an earlier release requests it.
   redis.call('HSET', key, 'turn', head.attempt or '0')
   fill_slots(freed, now)

@@ -46,18 +46,32 @@ local function deliver_start_signals(id, final, records_at, records, pairs_at, n
   return 'attached '
 end
 
+-- Returns whether a run has moved on from this workflow version, or from any version if `version` is nil. Its field
+-- `moved_from` lists the versioned names, starting with the one under which it was started.
+local function has_been(moved_from, workflow, version)
+  for name in string.gmatch(moved_from or '', '%S+') do
+    if name == versioned_name(workflow, version) or not version and string.match(name, '^[^@]*') == workflow then
+      return true
+    end
+  end
+  return false
+end
+
 -- Starts a run. `records_at` and `pairs_at` are ARGV indexes, and each record gets a timestamp. `policy` handles an
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
 -- `path`, on which its limits depend. The run's life follows from the `cause` in `origin` or in the pairs, if any.
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
-  local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive')
+  local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive',
+    'moved_from')
   if existing.err then return 'unusable ' .. key end
   local state = existing[1]
   if existing[2] and existing[2] == pair_of('made', pairs_at) then return 'ok' end
   local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
-  if policy == 'again' then policy = final and existing[5] == workflow and 'replace' or 'attach' end
+  local moved_from = existing[7]
+  local same_workflow = existing[5] == workflow or moved_from and has_been(moved_from, workflow)
+  if policy == 'again' then policy = final and same_workflow and 'replace' or 'attach' end
   local stream = runs_of(workflow, version)
   if (not state or policy == 'replace') and not stream_kind(stream) then return 'unusable ' .. stream end
   -- The generation counts restarts, so that questions of different generations never share a path.
@@ -73,9 +87,15 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     if policy == 'fail' then return 'conflict ' .. state end
     if policy ~= 'replace' then
       local stored = redis.call('HMGET', key, 'capability', 'input', 'version')
-      if stored[1] ~= workflow then return 'other workflow ' .. tostring(stored[1]) end
-      if stored[3] and stored[3] ~= tostring(version) then return 'other version ' .. stored[3] end
-      if digest and digest ~= '' and stored[2] and stored[2] ~= digest then return 'other input ' .. state end
+      if not (moved_from and has_been(moved_from, workflow, tostring(version))) then
+        if stored[1] ~= workflow then return 'other workflow ' .. tostring(stored[1]) end
+        if stored[3] and stored[3] ~= tostring(version) then return 'other version ' .. stored[3] end
+      end
+      -- The stored digest is that of the first input, and a later version may take other fields.
+      local comparable = not moved_from or string.match(moved_from, '^%S+') == string.sub(stream, #TAG + 6)
+      if comparable and digest and digest ~= '' and stored[2] and stored[2] ~= digest then
+        return 'other input ' .. state
+      end
       return (records > 0 and deliver_start_signals(id, final, records_at, records, pairs_at, now) or 'attached ') ..
         state
     end
@@ -86,7 +106,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     end
     if not final then
       local old = redis.call('HMGET', key, 'capability', 'version', 'entry')
-      if old[1] ~= workflow then return 'other workflow ' .. tostring(old[1]) end
+      if not same_workflow then return 'other workflow ' .. tostring(old[1]) end
       ack_and_delete(runs_of(old[1], old[2]), {old[3] or nil})
       unarchived = finish_run(id, 'cancelled', 'replaced by a new start', '1', now)
     end

@@ -1,4 +1,4 @@
-"""Writes finished runs to the external storage. Every agent that has the storage takes part.
+"""Writes finished runs and generations to the external storage. Every agent that has the storage takes part.
 
 While the archive is on, a run that finishes joins a queue and gets no expiry (`lua/lib/archive_queue.lua`). An agent
 writes the run, and only then sets the expiry. The object key depends only on the run, so repeating a write after a
@@ -16,12 +16,12 @@ from typing import TypeVar
 
 from streammesh.errors import Forbidden, MeshError, StoreUnavailable
 from streammesh.runs.archive.cleanup import clean_up
-from streammesh.runs.archive.file_format import StreamedRun, key_of
+from streammesh.runs.archive.file_format import StreamedRun, key_of, key_of_ending, stored_record
 from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.runs.archive.run_writer import RunLines
-from streammesh.runs.record import RunRecord
+from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.run_store import Journal, JournalChanged
-from streammesh.store.lenient_replies import fields_of
+from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.store.store import Store
@@ -205,8 +205,17 @@ class Archiver:
         for error in lines.unreadable.values():
             _log.warning("run=%s is archived with a reference in place of a value: %s", head.id, error)
         if "retries" in head.fields:
-            await clean_up(self._storage, self._queue, shard, f"older {key_of(head, run.life)}")
+            await self._delete_failed_copies(shard, run, id)
         return _version(head)
+
+    async def _delete_failed_copies(self, shard: int, run: StreamedRun, journal: str) -> None:
+        """Delete the objects that were written before the run was retried. The journal still shows those failures."""
+        head = run.head
+        if not is_generation(head.fields):
+            await clean_up(self._storage, self._queue, shard, f"older {key_of(head, run.life)}")
+        elif [True async for text in self._journal.read(journal) if text.startswith('{"what":"retry"')]:
+            for retries in range(whole(head.fields["retries"])):
+                await clean_up(self._storage, self._queue, shard, f"erased {key_of_ending(head.id, run.life, retries)}")
 
     async def _checked(self, member: str, run: StreamedRun, lines: RunLines) -> AsyncGenerator[bytes, None]:
         async with aclosing(lines.of(run)) as pieces:
@@ -230,7 +239,7 @@ class Archiver:
             fields = json.loads(text or "{}")
         else:
             id, fields = member, fields_of(await self._store.command("HGETALL", self._keys.run(member)))
-        return None if fields.pop("archive", "done") == "done" else RunRecord(id, fields)
+        return None if fields.pop("archive", "done") == "done" else stored_record(id, fields)
 
     async def _in_time(self, call: Awaitable[_T]) -> _T:
         """Limit a Redis call, which on an agent would wait for the server indefinitely."""

@@ -1,6 +1,6 @@
 """Deletes archived objects that must not stay. A cleanup that fails is recorded in Redis, and retried later.
 
-A cleanup is ``older <key>`` for all but the newest copy of a retried run, or ``erased <key>`` for an erased run.
+A cleanup is ``older <key>`` for all but the newest copy of a retried run, or ``erased <key>`` for that object.
 """
 
 from __future__ import annotations

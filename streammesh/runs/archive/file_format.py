@@ -7,7 +7,8 @@ A run is one line for its record, followed by one line for each journal record:
     {"run":"order-7","life":"mjn0a1b2","seq":1,"record":{"what":"end",…}}
 
 ``life`` distinguishes runs that had the same ID. Journal records are copied as text, so no value is encoded again.
-This module reads the format, and `run_lines` writes it.
+Each generation that has continued as new is an object in the same format, with the state ``continued``.
+This module reads the format, and `run_writer` writes it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.runs.archive.line_reader import LineReader
-from streammesh.runs.record import RunRecord
+from streammesh.runs.record import RunRecord, is_generation
 from streammesh.store.lenient_replies import whole
 from streammesh.store.storage.external_storage import ExternalStorage, safe_name
 from streammesh.wire.lives import is_derived
@@ -31,6 +32,7 @@ CONCURRENT_READS = 16
 
 _LIFE = re.compile(r'\{"what":"start","life":"([0-9a-z]+)"')
 _RECORD_LINE = re.compile(r'\{"run":"(?:[^"\\]|\\.)*","life":"\w*","seq":\d+,"record":')
+_GENERATION_SUFFIX = "-generation.jsonl"
 _RESULT = re.compile(rb'[{,]"result":"')
 
 
@@ -84,7 +86,34 @@ def folder_of(id: str) -> str:
 
 def key_of(head: RunRecord, life: str) -> str:
     """Return the object key. This run after a retry has a key that sorts later. Also see `_newest`."""
-    return f"{folder_of(head.id)}/{life:0>9}-{head.fields.get('retries', ''):0>4}.jsonl"
+    if is_generation(head.fields):
+        return f"{folder_of(head.id)}/{life:0>9}{_generation_suffix(head.fields.get('generation', '0'))}"
+    return key_of_ending(head.id, life, head.fields.get("retries", ""))
+
+
+def key_of_ending(id: str, life: str, retries: int | str) -> str:
+    """Return the object key of a run that has ended after this many retries."""
+    return f"{folder_of(id)}/{life:0>9}-{retries:0>4}.jsonl"
+
+
+def _generation_suffix(generation: int | str) -> str:
+    return f"--{generation:0>10}{_GENERATION_SUFFIX}"
+
+
+async def generation_key(storage: ExternalStorage, id: str, generation: int) -> str:
+    """Return the key of the newest archived generation with this number, or ''. Raises StorageUnavailable."""
+    suffix = _generation_suffix(generation)
+    keys = [item.key async for item in storage.list(folder_of(id)) if item.key.endswith(suffix)]
+    return await _newest(storage, keys) if keys else ""
+
+
+def stored_record(id: str, fields: dict[str, str]) -> RunRecord:
+    """Return the record with these stored fields. `lua/lib/continue_as_new.lua` misuses ``retries`` for release 0.4."""
+    if fields.get("retries", "").endswith("-generation"):
+        del fields["retries"]
+        if "real_retries" in fields:
+            fields["retries"] = fields.pop("real_retries")
+    return RunRecord(id, fields)
 
 
 def parse_runs(lines: Iterable[bytes], source: str) -> Iterator[RunCopy]:
@@ -113,7 +142,7 @@ def _first_line(text: str, key: str, source: str) -> ArchivedHead:
         raise InvalidPayload(
             f"{source} is damaged: expected a JSON line that describes a run, got {text[:80]!r}"
         ) from None
-    return ArchivedHead(key, life, count, RunRecord(id, fields))
+    return ArchivedHead(key, life, count, stored_record(id, fields))
 
 
 async def read_head(storage: ExternalStorage, key: str) -> ArchivedHead | None:
@@ -189,7 +218,7 @@ async def open_run(
     blocks, newest = None, key
     # A retried run's copy can be replaced between the listing and the read.
     for _ in range(3):
-        keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if item.key.endswith(".jsonl")]
+        keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if _is_ending(item.key)]
         if progress:
             progress()
         if not keys or (blocks := await storage.read(newest := await _newest(storage, keys))) is not None:
@@ -204,6 +233,10 @@ async def open_run(
             raise InvalidPayload(f"{source} is damaged: it should contain run {id}, but contains run {first.head.id}")
         head = RunRecord(id, {**(first if result else _without_result(first)).head.fields, "from_archive": newest})
         yield StreamedRun(head, first.life, first.records, _texts(lines, first, source), lambda: lines.offset)
+
+
+def _is_ending(key: str) -> bool:
+    return key.endswith(".jsonl") and not key.endswith(_GENERATION_SUFFIX)
 
 
 async def _newest(storage: ExternalStorage, keys: list[str]) -> str:

@@ -152,10 +152,13 @@ class Execution:
         """Build the initial journal after continue-as-new, with unread signals and a late cancellation."""
         start, late = self.cursor.start, self.lifecycle.late_cancel
         first: Record = {"what": "start", "life": start.life} if start.life else {"what": "start"}
-        first |= {"workflow": start.workflow, "version": start.version, "typed": True, "input": input}
+        workflow, version = self.lifecycle.target or (start.workflow, start.version)
+        # A parent's retry may replace everything from the input on. See `replace_input` in the scripts.
+        first |= {"generation": start.generation + 1, "workflow": workflow, "version": version, "typed": True}
+        first["input"] = input
         if self.cursor.headers:
             first["headers"] = dict(self.cursor.headers)
-        records: list[Record] = [{**first, "generation": start.generation + 1, "at": at}]
+        records: list[Record] = [{**first, "at": at}]
         for name, value in self.signals.unread():
             records.append({"what": "signal", "name": name, "payload": value, "at": at})
         return [*records, {**late, "carried": True}] if late else records

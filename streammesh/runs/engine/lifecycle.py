@@ -28,9 +28,12 @@ _CAUGHT_CONTINUE_AS_NEW = (
 
 
 class ContinueAsNew(BaseException):
-    """Ends this execution. The run continues with a new input and an empty journal."""
+    """Ends this execution. The run continues with a new input and an empty journal.
 
-    def __init__(self, fields: dict[str, Any]) -> None:
+    ``target`` is the workflow and version as which it continues, or None to keep both.
+    """
+
+    def __init__(self, fields: dict[str, Any], target: tuple[str, int] | None = None) -> None:
         super().__init__(
             error_message(
                 "continue-elsewhere",
@@ -38,7 +41,7 @@ class ContinueAsNew(BaseException):
                 "and let the workflow function wait for that event and then call run.continue_as_new(…)",
             )
         )
-        self.fields = fields
+        self.fields, self.target = fields, target
 
 
 def asked_again(error: BaseException | None) -> ContinueAsNew | None:
@@ -83,6 +86,8 @@ class Lifecycle:
         self.failure: BaseException | None = None
         #: The file and line at which the workflow called `continue_as_new`.
         self.continued_at: str | None = None
+        #: The workflow and version as which the run continues, if the code has named them. Set by `ending`.
+        self.target: tuple[str, int] | None = None
         #: The last cancellation that was delivered, and one that arrived or was deferred until after the end.
         self._cancel: Record | None = None
         self.late_cancel: Record | None = None
@@ -210,5 +215,7 @@ class Lifecycle:
             raise
         except BaseException as error:
             self.failure = error
-        again = asked_again(self.failure)
-        return ("failed", error_text(self.failure)) if again is None else ("again", again.fields)
+        if (again := asked_again(self.failure)) is None:
+            return "failed", error_text(self.failure)
+        self.target = again.target
+        return "again", again.fields
