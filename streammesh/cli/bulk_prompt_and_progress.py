@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import click
@@ -36,3 +37,22 @@ async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIter
         yield outcome
     if reported < count:
         out.note(f"agents processed the other {count - reported}; see: streammesh bulk show {act}")
+
+
+def shows_progress(out: Output) -> bool:
+    return not out.quiet and sys.stderr.isatty()
+
+
+@contextmanager
+def progress_bar(out: Output, total: int, uncounted: str = "") -> Iterator[Callable[[str, int], object]]:
+    """Show a bar on a terminal, or a counter if ``total`` is 0. The yielded function takes a phase and a count."""
+    if not shows_progress(out):
+        yield lambda phase, count: None
+        return
+    from rich.console import Console
+    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        row = progress.add_task("searching", total=total or None)
+        yield lambda phase, count: progress.update(row, description=phase, advance=0 if phase == uncounted else count)

@@ -44,6 +44,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "archive": ("archive", "List archived runs, and manage the archive."),
         "outbox": ("outbox", "Manage the reports of SQL outboxes."),
         "storage": ("storage", "Assign the external storage to this mesh."),
+        "prune": ("prune", "Delete finished runs and tasks early, to free memory."),
         "erase": ("erase", "Permanently delete the runs and tasks of a customer."),
         "acl": ("acl", "Print the Redis ACL rule for a role."),
         "migrate": ("migrate", "Convert a mesh from key layout 1 to the current layout."),

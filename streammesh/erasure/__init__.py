@@ -1,1 +1,1 @@
-"""Erases the runs and tasks that a filter selects, with every copy of their data. See `erasure.Erasure`."""
+"""Deletes runs and tasks early: every copy of a customer's data (`erasure`), or finished work (`pruning`)."""

@@ -126,7 +126,6 @@ class RedisSearch:
             kind, fields = _RECORD_KINDS[word], dict(zip(read, reply, strict=True))
             time = {"run": "started_at", "task": "enqueued_at"}.get(kind)
             stamp = " ".join(fields[name] or "" for name in (time, *header)) if time else ""
-            forwarded = _FORWARDED.search(fields["waiters"] or "")
             self.items.add(
                 Item(
                     kind,
@@ -136,8 +135,8 @@ class RedisSearch:
                     stamp=stamp,
                     verdict=self._selection.verdict(fields),
                     owner=owner_in(fields),
-                    origin=forwarded[1] if forwarded else "",
                     started_at=fields["started_at"] or "",
+                    origin=origin_in(fields["waiters"]),
                 )
             )
 
@@ -188,6 +187,11 @@ def owner_in(fields: Mapping[str, str | None]) -> tuple[str, str | None] | None:
     if parent := fields.get("parent"):
         return parent, fields.get("life") or None
     return (run, None) if (run := fields.get("run")) else None
+
+
+def origin_in(waiters: str | None) -> str:
+    """Return the task whose work a proxy task does, or an empty string for any other record."""
+    return found[1] if (found := _FORWARDED.search(waiters or "")) else ""
 
 
 def _object(text: str | None) -> dict[str, str]:

@@ -20,11 +20,11 @@ class ShardReads:
         self.shard = shard
         self.prefix = keys.prefix(shard)
 
-    async def names(self, type: str) -> AsyncIterator[list[str]]:
-        """Yield the names of all keys of a Redis type, in pages. A name can occur twice."""
+    async def names(self, type: str, start: str = "") -> AsyncIterator[list[str]]:
+        """Yield the names of all keys of a Redis type that begin with ``start``, in pages. A name can occur twice."""
         cursor = "0"
         while True:
-            page = ("MATCH", f"{self.prefix}*", "COUNT", 1000, "TYPE", type)
+            page = ("MATCH", f"{self.prefix}{start}*", "COUNT", 1000, "TYPE", type)
             cursor, keys = await self._store.command("SCAN", cursor, *page)
             yield [key.removeprefix(self.prefix) for key in keys]
             if str(cursor) == "0":

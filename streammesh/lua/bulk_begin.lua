@@ -3,6 +3,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operation ID  2 shard number  3 replay | remove (dead letters) | cancel (tasks)  4 description of the
 --      selection  5 who asks  6 ms without a step after which an agent takes over
+--      7 '1' to remove the task records with their dead letters
 -- Returns the number of items. A repeated call changes nothing.
 -- Called by tasks.bulk_acts.BulkActs._begin
 local type_error = check_types('due', 'zset', 'bulks', 'zset')
@@ -15,6 +16,8 @@ local count = redis.call('LLEN', list)
 redis.call('PERSIST', list)
 redis.call('HSET', key, 'state', 'running', 'verb', ARGV[3], 'choice', ARGV[4], 'by', ARGV[5], 'count', count,
   'done', 0, 'refused', 0, 'began_at', iso(now))
+-- This is no separate verb, because an agent of 0.4 would take an unknown verb for `cancel`.
+if ARGV[7] == '1' then redis.call('HSET', key, 'records', '1') end
 redis.call('ZADD', TAG .. 'due', text(now + tonumber(ARGV[6])), 'bulk ' .. id .. '/' .. ARGV[2])
 -- The records of older operations have expired.
 redis.call('ZREMRANGEBYSCORE', TAG .. 'bulks', '-inf', text(now - 604800000))

@@ -1,10 +1,10 @@
 #!lua
 -- Processes the next items of a bulk operation. Each item is processed once, even with several callers.
--- Uses tasks, task_rerun
+-- Uses tasks, task_rerun, pruning
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operation ID  2 shard number  3 maximum number of items  4 ms without a step after which an agent takes over
--- Returns {'running' | 'done' | 'stopped' | 'missing', item, status, item, status...}. A status comes from task_retry
---      or task_cancel. For a removed dead letter, it is 'ok' or 'missing'.
+-- Returns {'running' | 'done' | 'stopped' | 'missing', item, status, item, status...}. A status comes from task_retry,
+--      task_cancel or letter_remove.
 -- Called by tasks.bulk_acts.BulkActs._step
 local id, now = ARGV[1], clock()
 local key, list, member = TAG .. 'bulk:' .. id, TAG .. 'chosen:' .. id, 'bulk ' .. ARGV[1] .. '/' .. ARGV[2]
@@ -22,7 +22,7 @@ for _ = 1, tonumber(ARGV[3]) do
   if operation.verb == 'replay' then
     status = retry_task(task, capability, letter, id .. ' ' .. letter, now)
   elseif operation.verb == 'remove' then
-    status = soft('XDEL', TAG .. 'dead:' .. capability, letter) == 1 and 'ok' or 'missing'
+    status = remove_letter(capability, letter, task, operation.records, now)
   else
     status = cancel_task(item, operation.by, '3600000', now)
   end

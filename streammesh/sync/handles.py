@@ -318,9 +318,9 @@ class DeadLetters:
         """
         return self._portal.ask(lambda m: m.dead.replay(letter))
 
-    def remove(self, letter: DeadLetter) -> bool:
+    def remove(self, letter: DeadLetter, *, keep_record: bool = True) -> bool:
         """Delete a dead letter permanently. Returns False if it was already deleted."""
-        return self._portal.ask(lambda m: m.dead.remove(letter))
+        return self._portal.ask(lambda m: m.dead.remove(letter, keep_record=keep_record))
 
 
 class Inbox:

@@ -58,15 +58,19 @@ class BulkActs:
         """Start replaying dead letters and return the operation's ID. ``choice`` describes the selection."""
         return await self._begin("replay", _letter_items(letters), choice, by)
 
-    async def remove(self, letters: Iterable[DeadLetter], choice: str, *, by: str = "client") -> str:
-        """Start deleting dead letters permanently and return the operation's ID."""
-        return await self._begin("remove", _letter_items(letters), choice, by)
+    async def remove(
+        self, letters: Iterable[DeadLetter], choice: str, *, by: str = "client", keep_records: bool = True
+    ) -> str:
+        """Start deleting dead letters permanently and return the operation's ID. See `DeadLetters.remove`."""
+        return await self._begin("remove", _letter_items(letters), choice, by, records=not keep_records)
 
     async def cancel(self, ids: Iterable[str], choice: str, *, by: str = "client") -> str:
         """Start cancelling tasks and return the operation's ID. Running tasks stop when their agent can stop them."""
         return await self._begin("cancel", ((self._keys.shard_of(id), id) for id in ids), choice, by)
 
-    async def _begin(self, action: str, items: Iterable[tuple[int, str]], choice: str, by: str) -> str:
+    async def _begin(
+        self, action: str, items: Iterable[tuple[int, str]], choice: str, by: str, *, records: bool = False
+    ) -> str:
         id, by = new_id(), check_text(by, "by")
         by_shard: dict[int, list[str]] = {}
         for shard, item in items:
@@ -76,7 +80,7 @@ class BulkActs:
                 args = [id, start, *shard_items[start : start + ADD_BATCH_SIZE]]
                 await self._store.run("bulk_add", [self._keys.prefix(shard)], args)
         for shard in by_shard:
-            args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000)]
+            args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000), int(records)]
             await self._store.run("bulk_begin", [self._keys.prefix(shard)], args)
         return id
 

@@ -195,12 +195,19 @@ class DeadLetters:
         )
         return replies[0]
 
-    async def remove(self, letter: DeadLetter) -> bool:
+    async def remove(self, letter: DeadLetter, *, keep_record: bool = True) -> bool:
         """Delete a dead letter permanently. Returns False if it was already deleted.
 
-        The task record stays until its retention period ends.
+        The task record stays until its retention period ends. With ``keep_record=False``, it is deleted too unless
+        other work needs it, and its ID stops deduplicating.
         """
-        return bool(await self._store.command("XDEL", self._keys.dead(letter.capability, letter.shard), letter.entry))
+        return await self._remove(letter, keep_record) != "missing"
+
+    async def _remove(self, letter: DeadLetter, keep_record: bool) -> str:
+        """Do the same as `remove`, and return the reply of `letter_remove.lua`."""
+        args = [letter.capability, letter.entry, letter.id, int(not keep_record)]
+        reply: str = await self._store.run("letter_remove", [self._keys.prefix(letter.shard)], args)
+        return reply
 
 
 def _ms(entry: str) -> float:

@@ -78,6 +78,7 @@ def words(name: str, command: Command, there: Mapping[str, str]) -> list[str]:
         # Any file with enough characters works as a token.
         "inbox link": ["--token-file", __file__],
         "erase": ["--run", there["run"], "--dry-run"],
+        "prune": ["--older-than", "0", "--dry-run"],
         "dead rm": ["-y"],
         "dead replay": ["-y"],
     }

@@ -79,6 +79,15 @@ def test_replay_reruns_dead_letters_under_the_same_id(shop: Cli, letters: list[s
     assert shop.ok("dead", "replay", "d1", "--json").json == {"id": "d1", "verdict": "ok"}
 
 
+@pytest.mark.parametrize("selection", [("d1",), ("--all", "--yes")])
+@pytest.mark.parametrize(("options", "state"), [((), ""), (("--keep-records",), "dead")])
+def test_rm_deletes_the_task_records_unless_told_to_keep_them(
+    shop: Cli, letters: list[str], selection: tuple[str, ...], options: tuple[str, ...], state: str
+) -> None:
+    shop.ok("dead", "rm", *selection, *options)
+    assert shop.state("d1") == state
+
+
 def test_rm_removes_dead_letters(shop: Cli, letters: list[str]) -> None:
     assert shop.ok("dead", "rm", "d3").out == "d3\n"
     assert sorted(shop.ok("dead", "rm", "--all", "-y", "--json").out.splitlines()) == [

@@ -201,7 +201,13 @@ async def _select_letters(
 
 
 async def _apply(
-    mesh: Mesh, out: Output, verb: str, letters: list[DeadLetter], ids: tuple[str, ...], **filters: Any
+    mesh: Mesh,
+    out: Output,
+    verb: str,
+    letters: list[DeadLetter],
+    ids: tuple[str, ...],
+    keep_records: bool = True,
+    **filters: Any,
 ) -> AsyncIterator[tuple[str, str]]:
     """Replay or remove the dead letters, and yield each ID and outcome.
 
@@ -212,11 +218,14 @@ async def _apply(
             if verb == "replay":
                 yield letter.id, await mesh.dead.replay(letter)
             else:
-                yield letter.id, "ok" if await mesh.dead.remove(letter) else "missing"
+                yield letter.id, await mesh.dead._remove(letter, keep_records)
     elif letters:
         choice = ", ".join(f"{name} {value}" for name, value in filters.items() if value is not None) or "all"
-        begin = mesh.bulk.replay if verb == "replay" else mesh.bulk.remove
-        async for outcome in follow_act(mesh, out, await begin(letters, choice, by="cli"), len(letters)):
+        if verb == "replay":
+            act = await mesh.bulk.replay(letters, choice, by="cli")
+        else:
+            act = await mesh.bulk.remove(letters, choice, by="cli", keep_records=keep_records)
+        async for outcome in follow_act(mesh, out, act, len(letters)):
             yield outcome
 
 
@@ -247,14 +256,18 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
 
 @command(dead_command, epilog=BULK)
 @_selection_options
-async def rm(mesh: Mesh, out: Output, **choice: Any) -> None:
-    """Remove dead letters permanently."""
+@click.option("--keep-records", is_flag=True, help="Keep the task records until they expire.")
+async def rm(mesh: Mesh, out: Output, keep_records: bool, **choice: Any) -> None:
+    """Remove dead letters and their task records permanently. Their IDs stop deduplicating."""
     letters = await _select_letters(mesh, out, "remove", **choice)
-    removed = 0
-    async for id, verdict in _apply(mesh, out, "remove", letters, **_selectors(choice)):
-        if verdict == "ok":
+    removed = kept = 0
+    async for id, verdict in _apply(mesh, out, "remove", letters, keep_records=keep_records, **_selectors(choice)):
+        if verdict != "missing":
             removed += 1
+            kept += verdict == "ok kept"
             out.lines([{"id": id, "verdict": "removed"}]) if out.json else out.line(id)
+    if kept:
+        out.note(f"{kept} of the task records were kept, because other work needs them; see `streammesh prune --help`")
     if letters:
         out.note(f"{removed} removed")
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import click
 
-from streammesh.cli.bulk_prompt_and_progress import confirmed
+from streammesh.cli.bulk_prompt_and_progress import confirmed, progress_bar
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import header_pairs
 from streammesh.cli.session import command
@@ -62,7 +59,7 @@ async def erase_command(
         raise click.UsageError("select what to erase either with --header NAME=VALUE, or by ID with --run or --task")
     header = header_pairs(headers)
     erasure = Erasure(mesh.store, mesh.keys, Selection.of(header, runs, tasks), expired_events=expired_events)
-    with _progress(out, 0) as erasure.on_progress:
+    with progress_bar(out, 0) as erasure.on_progress:
         items = await erasure.find()
     if dry_run:
         listed = [{"kind": _KINDS.get(item.kind, item.kind), "id": item.id} for item in items if item.stamp is not None]
@@ -75,7 +72,7 @@ async def erase_command(
         if not yes:
             out.note(f"found {_counts(erasure.summary(items))}")
         confirmed("erase", sum(item.stamp is not None for item in items), "records", yes)
-        with _progress(out, len(items)) as erasure.on_progress:
+        with progress_bar(out, len(items), uncounted="searching") as erasure.on_progress:
             erased = await erasure.carry_out(items)
         if out.json:
             out.object(asdict(erased))
@@ -89,20 +86,3 @@ def _counts(erased: Erased) -> str:
     counts = {"run": erased.runs, "task": erased.tasks, "archived run": erased.archived}
     counts["dead letter"] = erased.dead_letters
     return ", ".join(f"{count} {noun}{'' if count == 1 else 's'}" for noun, count in counts.items())
-
-
-@contextmanager
-def _progress(out: Output, total: int) -> Iterator[Callable[[str, int], object]]:
-    """Show a bar for ``total`` deletions on a terminal. Without a total, count the archived runs that are read."""
-    if out.quiet or not sys.stderr.isatty():
-        yield lambda phase, count: None
-        return
-    from rich.console import Console
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
-    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        row = progress.add_task("searching", total=total or None)
-        yield lambda phase, count: progress.update(
-            row, description=phase, advance=count if phase == "deleting" or not total else 0
-        )
