@@ -170,7 +170,9 @@ class MeshClock:
             _log.warning(message, timeout, ", ".join(busy) or "the work has just finished")
 
     async def _busy_streams(self) -> list[str]:
-        """Return the streams that hold queued or running work."""
+        """Return the outboxes and streams that hold queued or running work."""
+        # Work moves from an outbox to a stream, so look in that order.
+        outside = [await backlog() for backlog in [*self._mesh.testing_hooks.outside_backlogs]]
         keys = self._mesh.keys
         streams: set[str] = set()
         for agent in await self._mesh.agents():
@@ -183,7 +185,7 @@ class MeshClock:
         listed = sorted(streams)
         lengths = await self._mesh.store.commands([("XLEN", stream) for stream in listed])
         found = zip(listed, lengths, strict=True)
-        return [stream for stream, length in found if isinstance(length, int) and length > 0]
+        return [*filter(None, outside), *(stream for stream, length in found if isinstance(length, int) and length > 0)]
 
 
 def _ms(by: timedelta) -> int:
