@@ -305,7 +305,7 @@ class Declined(StepFailed):
 
 
 class StepInDoubt(RunError):
-    """An agent died while running an ``at_most_once`` step. The step may or may not have taken effect."""
+    """An ``at_most_once`` step may or may not have taken effect, because its agent died or Redis lost writes."""
 
 
 class RunFailed(RunError):

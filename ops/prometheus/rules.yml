@@ -122,6 +122,14 @@ groups:
         annotations:
           summary: "The outbox of {{ $labels.database }} has rows that cannot be sent"
           cure: "streammesh doctor shows the newest error, and how to retry or delete the row"
+      - alert: StreammeshOutboxLost
+        expr: |
+          max by (mesh, database) (streammesh_outbox_lost{mesh="mesh"}) > 0
+        for: 0m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Redis has lost work that the outbox of {{ $labels.database }} had sent"
+          cure: "send it again or dismiss it with streammesh outbox recover"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0

@@ -58,6 +58,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshOutboxNoRelay, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxUndeliverable, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshOutboxLost, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshMemoryFills, exp_alerts: [] }
@@ -219,6 +220,19 @@ tests:
             exp_annotations:
               summary: "A row has waited in the outbox of shop for more than a minute"
               cure: "streammesh doctor; read the logs of the agents that run the relay"
+  - name: StreammeshOutboxLost fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_outbox_lost{mesh="mesh",database="shop"}', values: '12x10' }
+      - { series: 'streammesh_outbox_lost{mesh="mesh",database="billing"}', values: '0x10' }
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: StreammeshOutboxLost
+        exp_alerts:
+          - exp_labels: { mesh: mesh, database: shop, severity: critical }
+            exp_annotations:
+              summary: "Redis has lost work that the outbox of shop had sent"
+              cure: "send it again or dismiss it with streammesh outbox recover"
   - name: StreammeshOutboxUndeliverable fires
     interval: 1m
     input_series:

@@ -42,7 +42,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "keys": ("keys", "List the mesh's Redis keys, with redis-cli commands to read them."),
         "doctor": ("doctor", "Check the server, mesh and client, and suggest fixes."),
         "archive": ("archive", "List archived runs, and manage the archive."),
-        "outbox": ("outbox", "Manage the reports of SQL outboxes."),
+        "outbox": ("outbox", "Recover the lost rows of SQL outboxes, and retire outboxes."),
         "storage": ("storage", "Assign the external storage to this mesh."),
         "prune": ("prune", "Delete finished runs and tasks early, to free memory."),
         "erase": ("erase", "Permanently delete the runs and tasks of a customer."),

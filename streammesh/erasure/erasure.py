@@ -14,6 +14,7 @@ from itertools import groupby
 from typing import TypeVar
 
 from streammesh.erasure.archive_search import ArchiveSearch
+from streammesh.erasure.outbox_rows import OutboxRows
 from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
@@ -40,7 +41,9 @@ class Erased:
     - ``runs``, ``tasks``: The records in Redis, including child runs and the tasks of runs.
     - ``archived``: The objects in the archive. A run can count both here and in ``runs``.
     - ``dead_letters``: The dead letters.
-    - ``warnings``: One message for each kind of data that remains because its owner is unknown.
+    - ``warnings``: One message for each kind of data that remains because its owner is unknown, or for each SQL outbox
+      whose rows may remain.
+    - ``outbox_rows``: The waiting and the sent rows of SQL outboxes. A dry run does not count them.
     """
 
     runs: int
@@ -48,6 +51,7 @@ class Erased:
     archived: int
     dead_letters: int
     warnings: tuple[str, ...]
+    outbox_rows: int = 0
 
 
 class Erasure:
@@ -61,6 +65,7 @@ class Erasure:
         self._expired_events = expired_events
         self._erased = ErasedWork(selection, keys)
         self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
+        self._outboxes = OutboxRows(store, keys, selection)
         #: Shard -> the fields of its notes that this erasure has taken into account.
         self._notes: dict[int, set[str]] = {shard: set() for shard in self._shards}
         #: Shard -> the ms until which an archiver may write an erased run.
@@ -73,6 +78,7 @@ class Erasure:
     async def find(self) -> list[Item]:
         """Return what the erasure would delete now. This only reads."""
         await self._check_storage()
+        await self._outboxes.find(int(await self._now_ms(0)))
         for shard in self._shards:
             notes = await self._store.command("HGETALL", self._keys.erasure(self._selection.digest, shard))
             for name, lease in fields_of(notes).items():
@@ -87,6 +93,8 @@ class Erasure:
         deleted: set[Item] = set()
         for _ in range(MAX_ROUNDS):
             deleted.update(await self._delete(items))
+            # Before the next search, which finds what a relay has sent in the meantime.
+            await self._outboxes.delete(self._erased.run_ids())
             await self._outwait_archivers()
             # An entry of a damaged index can outlast its deletion. It has only a digest and an ID.
             if not (items := [item for item in await self._search() if item.stamp is not None or item not in deleted]):
@@ -108,14 +116,14 @@ class Erasure:
     def summary(self, items: Iterable[Item], warnings: Sequence[str] = ()) -> Erased:
         """Count ``items``, and add the warnings of the search."""
         counts = Counter(item.kind for item in items if item.stamp is not None)
-        found = [*warnings, *filter(None, [self._damage()])]
+        found = [*warnings, *self._outboxes.warnings.values(), *filter(None, [self._damage()])]
         if self._unidentified_letters:
             found.append(
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
                 "records have expired; review them with `streammesh dead ls`"
             )
         runs, tasks = counts["run"] + counts["replaced"], counts["task"] + counts["entry"]
-        return Erased(runs, tasks, counts["archived"], counts["letter"], tuple(found))
+        return Erased(runs, tasks, counts["archived"], counts["letter"], tuple(found), self._outboxes.deleted)
 
     def _damage(self) -> str:
         if not (self._archive and self._store.external and (damaged := self._archive.unidentified())):

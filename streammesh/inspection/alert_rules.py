@@ -166,6 +166,14 @@ ALERTS = (
         "streammesh doctor shows the newest error, and how to retry or delete the row",
     ),
     Alert(
+        "StreammeshOutboxLost",
+        "max by (mesh, database) (streammesh_outbox_lost{}) > 0",
+        "0m",
+        "critical",
+        "Redis has lost work that the outbox of {{ $labels.database }} had sent",
+        "send it again or dismiss it with streammesh outbox recover",
+    ),
+    Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
         "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"

@@ -5,6 +5,7 @@ One hash holds all reports of a mesh. A field is a kind and an outbox name, and 
     counts <name>    the newest report that has counts
     working <name>   when a relay last reported no error
     error <name>     the newest error of a relay
+    resent <name>    when a relay last sent lost rows again by itself, and how many it has sent in all
 
 Several relays report on one outbox. With separate fields, a broken relay and a working relay do not hide each other.
 Reports never expire, because an outbox without a relay is the problem that they must show.
@@ -14,7 +15,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
@@ -28,6 +29,9 @@ STALE_S = 60.0
 MAX_ERROR_CHARS = 500
 _KINDS = ("counts", "working", "error")
 
+#: Whether the relay can use ``streammesh_sent``. It is '' if that is unknown, as with a relay of 0.4.
+SentTable = Literal["used", "missing", "forbidden", ""]
+
 
 class _Mesh(Protocol):
     @property
@@ -40,7 +44,8 @@ class _Mesh(Protocol):
 class OutboxReport:
     """One relay's view of the outbox of the database ``name``. An unknown count is None.
 
-    ``last_error`` describes the newest undeliverable row. ``relay_error`` says why this relay cannot work.
+    ``last_error`` describes the newest undeliverable row. ``relay_error`` says why this relay cannot work. ``held``
+    counts the signals that wait for their run, and ``lost`` the rows that wait for `streammesh outbox recover`.
     """
 
     name: str
@@ -49,6 +54,9 @@ class OutboxReport:
     undeliverable: int | None
     last_error: str = ""
     relay_error: str = ""
+    held: int | None = None
+    lost: int | None = None
+    sent_table: SentTable = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +68,9 @@ class OutboxStatus:
     silent_s: float
     #: Whether a relay has recently reported without an error.
     working: bool
+    #: How many lost rows relays have sent again by themselves, and the seconds since the last one.
+    resent: int = 0
+    resent_age_s: float | None = None
 
 
 async def publish_report(mesh: _Mesh, report: OutboxReport) -> None:
@@ -75,9 +86,18 @@ async def publish_report(mesh: _Mesh, report: OutboxReport) -> None:
             "oldest_age_s": 0 if report.backlog == 0 else report.oldest_age_s,
             "undeliverable": report.undeliverable,
             "text": clean(report.last_error[:MAX_ERROR_CHARS]),
+            "held": report.held,
+            "lost": report.lost,
+            "sent_table": report.sent_table,
         }
     pairs = [item for kind, part in parts.items() for item in (f"{kind} {report.name}", codec.encode(part))]
     await mesh.store.run("outbox_report", [mesh.keys.prefix(), mesh.keys.outboxes], pairs)
+
+
+async def note_loss(mesh: _Mesh, name: str, rows: int, text: str, *, resent: bool) -> None:
+    """Add the event for rows that Redis has lost, and count them if the relay sends them again by itself."""
+    args = [name, "resent" if resent else "lost", rows, text]
+    await mesh.store.run("outbox_note_loss", [mesh.keys.prefix(), mesh.keys.outboxes], args)
 
 
 async def read_outboxes(store: Store, keys: Keys, now_ms: int) -> list[OutboxStatus]:
@@ -87,8 +107,9 @@ async def read_outboxes(store: Store, keys: Keys, now_ms: int) -> list[OutboxSta
 
 
 async def forget_outbox(store: Store, keys: Keys, name: str) -> bool:
-    """Delete the reports of a retired outbox, and return whether it had any."""
-    return bool(await store.command("HDEL", keys.outboxes, *(f"{kind} {name}" for kind in _KINDS)))
+    """Delete the reports and requests of a retired outbox, and return whether it had any reports."""
+    await store.command("DEL", keys.outbox_requests(name))
+    return bool(await store.command("HDEL", keys.outboxes, *(f"{kind} {name}" for kind in (*_KINDS, "resent"))))
 
 
 def _status(name: str, stored: dict[str, str], now_ms: int) -> OutboxStatus:
@@ -101,13 +122,22 @@ def _status(name: str, stored: dict[str, str], now_ms: int) -> OutboxStatus:
             with suppress(PayloadError):
                 fresh[kind] = codec.decode_object(body)
     counts = fresh.get("counts", {})
-    backlog, oldest, undeliverable = map(counts.get, ("backlog", "oldest_age_s", "undeliverable"))
+    backlog, undeliverable, held, lost = (
+        None if counts.get(name) is None else whole(counts[name])
+        for name in ("backlog", "undeliverable", "held", "lost")
+    )
+    oldest, table = counts.get("oldest_age_s"), counts.get("sent_table")
     report = OutboxReport(
         name,
-        None if backlog is None else whole(backlog),
+        backlog,
         None if oldest is None else max(0.0, number(oldest)),
-        None if undeliverable is None else whole(undeliverable),
+        undeliverable,
         str(counts.get("text", "")),
         str(fresh.get("error", {}).get("text", "")),
+        held,
+        lost,
+        table if table in ("used", "missing", "forbidden") else "",
     )
-    return OutboxStatus(report, min(ages), "working" in fresh)
+    at, _, resent = stored.get(f"resent {name}", "").partition(" ")
+    resent_age_s = abs(now_ms - whole(at)) / 1000 if resent else None
+    return OutboxStatus(report, min(ages), "working" in fresh, whole(resent), resent_age_s)

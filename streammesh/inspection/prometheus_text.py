@@ -53,11 +53,14 @@ _RUN_COUNTERS = (
     ("run_cache_hits_total", "Wake-ups of runs with long journals that continued from memory.", "cache_hits"),
     ("run_cache_misses_total", "Wake-ups of runs with long journals that needed a replay.", "cache_misses"),
 )
-#: Gauges per SQL outbox: name, help text and the `OutboxStatus` attribute.
+#: Metrics per SQL outbox: name, help text and the `OutboxStatus` attribute.
 _OUTBOX = (
     ("outbox_waiting", "Outbox rows that wait to be sent.", "report.backlog"),
     ("outbox_oldest_age_seconds", "Age of the oldest waiting outbox row, or 0.", "report.oldest_age_s"),
     ("outbox_undeliverable", "Outbox rows that have an error and need an operator.", "report.undeliverable"),
+    ("outbox_held_signals", "Outbox signals that wait for a failed run, or behind lost rows.", "report.held"),
+    ("outbox_lost", "Sent rows that Redis has lost, and that wait for an operator.", "report.lost"),
+    ("outbox_resent_total", "Sent rows that Redis has lost, and that a relay sent again by itself.", "resent"),
     ("outbox_relay_up", "1 if a relay has reported without an error in the last minute.", "working"),
     ("outbox_report_age_seconds", "Time since any relay reported.", "silent_s"),
 )
@@ -125,7 +128,7 @@ def outbox_metrics(outboxes: Sequence[OutboxStatus]) -> list[Metric]:
     for name, help_text, attribute in _OUTBOX:
         values = {outbox.report.name: attrgetter(attribute)(outbox) for outbox in outboxes}
         samples = [("", {"database": key}, float(value)) for key, value in values.items() if value is not None]
-        found.append(_metric(name, "gauge", help_text, samples))
+        found.append(_metric(name, "counter" if name.endswith("_total") else "gauge", help_text, samples))
     return found
 
 

@@ -1,14 +1,17 @@
 #!lua flags=allow-oom
 -- Delivers a signal or a cancellation request to a run, and wakes the run.
 -- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
--- Uses journal, runs
+-- Uses journal, runs, outbox_links
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
 --      6 journal length at which signals are rejected  7 update ID, if the signal carries an update
 --      8 digest of the update's name and arguments, if the caller chose the update ID
+--      9 the link, if an SQL outbox relay sends the signal (see lib/outbox_links.lua)
 -- Returns 'ok' | 'duplicate' (the signal ID was already accepted) | 'conflict' (the ID belongs to another update) |
---      'closed' | 'missing' | 'full <what>' (too many records or signal bytes; an event reports this once)
+--      'closed' | 'missing' | 'full <what>' (too many records or signal bytes; an event reports this once) |
+--      'unlinked' (the link does not follow the outbox's position)
 -- Called by runs.run_store.Journal.deliver
+if ARGV[9] and not follow_link(ARGV[9]) then return 'unlinked' end
 local now = clock()
 local key = TAG .. 'run:' .. ARGV[1]
 local state = redis.call('HGET', key, 'state')

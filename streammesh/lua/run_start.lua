@@ -1,16 +1,17 @@
 #!lua
 -- Starts runs. Atomically creates each run's head, first journal record and wake-up.
--- Uses runaway_limits, runs
+-- Uses runaway_limits, runs, outbox_links
 -- KEYS 1 prefix of the shard
 -- ARGV 1 number of items, then for each item: run ID, workflow, version, input (JSON), policy for an existing ID
 --      (attach | fail | replace | again), number of initial signal records, those records (JSON), number of pairs, then
 --      field/value pairs for the head: waiters, parent, path, close, 'signal <token>' (marks a start with signals),
 --      the input digest (if the caller chose the ID), key, and the flow fields correlation, causation, hops, via,
---      traceparent, by and bounds. The pair `cause` is not stored (see `life_of`).
+--      traceparent, by and bounds. The pairs `cause` (see `life_of`) and `link` (see `follow_link`) are not stored.
 -- Returns one status per item: 'ok' | 'attached <state>' | 'late <state>' (the run has ended, so the signals were not
 --      delivered) | 'conflict <state>' | 'other workflow <name>', 'other version <number>' or 'other input <state>'
 --      (the existing run differs) | 'refused <guard> <limit>' | 'refused due <ms>' (the run would start that long after
---      its deadline) | 'unusable <key>' (nothing changed: the key has the wrong type)
+--      its deadline) | 'unusable <key>' (nothing changed: the key has the wrong type) | 'unlinked' (the link does
+--      not follow the outbox's position)
 -- Called by runs.run_store.Journal.start
 local now = clock()
 local replies = {}
@@ -21,7 +22,8 @@ for n = 1, tonumber(ARGV[1]) do
   local head = {}
   for j = pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at]), 2 do head[ARGV[j]] = ARGV[j + 1] end
   local exists = head.bounds and redis.call('EXISTS', TAG .. 'run:' .. ARGV[i]) == 1
-  local refused = not exists and check_flow(head, 'task ' .. ARGV[i + 1], now)
+  local refused = head.link and not follow_link(head.link) and 'unlinked' or
+    not exists and check_flow(head, 'task ' .. ARGV[i + 1], now)
   if head.begins and head.deadline and not refused and redis.call('EXISTS', TAG .. 'run:' .. ARGV[i]) == 0 then
     local late = tonumber(earliest(head.begins, now)) - tonumber(earliest(head.deadline, now))
     refused = late > 0 and 'refused due ' .. text(late)

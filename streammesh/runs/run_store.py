@@ -46,6 +46,7 @@ from streammesh.wire.names import check_id, check_name, check_run_id, known_id, 
 from streammesh.wire.option_checks import one_of, whole
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
+from streammesh.wire.sent_rows import Unlinked
 from streammesh.wire.text_checks import check_text
 
 _log = logger("streammesh.mesh")
@@ -208,12 +209,14 @@ class Journal:
         *,
         update: str = "",
         again: bool = False,
+        link: str = "",
     ) -> str:
         """Deliver a signal or a cancellation, and return 'ok', 'duplicate' or 'closed'.
 
         ``update`` is the ID of the update that the signal carries, and ``again`` means that the caller may reuse it.
         An update returns 'missing' if Redis has no such run, because its caller reads the archive under a timeout.
-        Raises RunNotFound, HistoryFull, or PayloadConflict if the ID belongs to a different update.
+        Raises RunNotFound, HistoryFull, or PayloadConflict if the ID belongs to a different update. An SQL outbox relay
+        adds its ``link``, and gets `Unlinked` if that is out of date.
         """
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
         signal_id = check_id(signal_id, "signal id") if signal_id != "" else ""
@@ -234,11 +237,13 @@ class Journal:
                 signal_id,
                 MAX_RECORDS_FOR_SIGNALS,
                 update,
-                *([digest] if digest else []),
+                *([digest, link] if link else [digest] if digest else []),
             ],
         )
         if reply != "ok":
             await self.values.release(body)
+        if reply == "unlinked":
+            raise Unlinked
         if reply == "conflict":
             raise PayloadConflict(
                 f"run {id} already has an update {update} with a different name or arguments; give each update a "
@@ -250,6 +255,11 @@ class Journal:
                 "run.continue_as_new(…) to start an empty journal"
             )
         return "closed" if reply == "missing" and not update and await self.archived_head(id) else reply
+
+    async def was_resent(self, id: str) -> bool:
+        """Return whether a relay has recently sent a lost start or signal again, to this run or to an ancestor."""
+        ids = [id, *(id[:at] for at, character in enumerate(id) if character in ":~/" and at)]
+        return bool(await self._store.command("EXISTS", *map(self._keys.outbox_resent, ids)))
 
     async def act(self, id: str, action: str, *, by: str = "client") -> str:
         """Terminate, pause or resume a run. Return 'ok', 'closed <state>' or 'unchanged <state>'."""
@@ -743,6 +753,8 @@ def _without_value(text: str) -> Record:
 
 def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -> None:
     """Raise the matching exception if a `run_start` reply is an error."""
+    if reply == "unlinked":
+        raise Unlinked
     if reply.startswith("conflict"):
         raise RunConflict(
             f"run {id} already exists ({reply.partition(' ')[2]}); use a different ID, or attach to the run with "

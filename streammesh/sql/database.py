@@ -50,37 +50,46 @@ class Database:
       ``connection``. Engines, sessionmakers and pools may be async.
     - ``retention``: The age at which `relay` deletes the marker of a `transaction`, in seconds or as a timedelta.
       A retry after that time repeats the write.
+    - ``keep_sent``: How long `relay` keeps a sent row, to send it again if Redis loses it. Make it longer than the age
+      of any Redis backup that you would restore. It is at most ``retention``.
     - ``name``: The outbox's name in logs, metrics and ``doctor``. The default is the database's name.
 
     Raises `ConfigError` for any other source or kind of database.
     """
 
     def __init__(
-        self, source: Any, *, retention: float | timedelta = timedelta(days=30), name: str | None = None
+        self,
+        source: Any,
+        *,
+        retention: float | timedelta = timedelta(days=30),
+        keep_sent: float | timedelta = timedelta(days=2),
+        name: str | None = None,
     ) -> None:
         self._driver = driver_for(source)
         self._statements = Statements(self._driver.dialect)
         self._retention = seconds(retention, "retention", least=1)
+        # Without its marker, work that is sent again would commit twice.
+        self._keep_sent = min(seconds(keep_sent, "keep_sent", least=1), self._retention)
         self._name = (PurePath(self._driver.database).name or "default") if name is None else check_id(name, "name")
 
     def create_tables(self) -> Any:
-        """Create the tables ``streammesh_outbox`` and ``streammesh_done``, unless they exist.
+        """Create the tables ``streammesh_outbox``, ``streammesh_sent`` and ``streammesh_done``, unless they exist.
 
         Await the call if the source is async. Several processes may call it concurrently.
         """
         if not self._driver.supports_blocking:
             return self._create_tables_async()
         with self._driver.begin() as connection:
-            if not self._driver.execute(connection, self._statements.tables_exist).rows[0][0]:
-                for statement in self._statements.create_tables:
-                    self._driver.execute(connection, statement)
+            found = self._driver.execute(connection, self._statements.tables_exist)
+            for statement in self._statements.create_tables(*found.rows[0]):
+                self._driver.execute(connection, statement)
         return None
 
     async def _create_tables_async(self) -> None:
         async with self._driver.begin_async() as connection:
-            if not (await self._driver.execute(connection, self._statements.tables_exist)).rows[0][0]:
-                for statement in self._statements.create_tables:
-                    await self._driver.execute(connection, statement)
+            found = await self._driver.execute(connection, self._statements.tables_exist)
+            for statement in self._statements.create_tables(*found.rows[0]):
+                await self._driver.execute(connection, statement)
 
     @overload
     def outbox(self, tx: _BlockingConnection | None = None) -> TransactionalOutbox[str]: ...
@@ -102,7 +111,8 @@ class Database:
         file = self._driver.database
         if not self._statements.postgres and (not file or ":memory:" in file or "mode=memory" in file):
             raise ConfigError("the relay needs a separate connection, so it cannot use in-memory SQLite; use a file")
-        async with OutboxRelay(mesh, self._driver, self._statements, self._name, self._retention).running():
+        relay = OutboxRelay(mesh, self._driver, self._statements, self._name, self._retention, self._keep_sent)
+        async with relay.running():
             yield
 
     @overload

@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 from itertools import groupby
 from typing import NamedTuple
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import ConfigError, InvalidName, MeshError, RunConflict, StoreUnavailable
+from streammesh.errors import ConfigError, InvalidName, MeshError, RunConflict, RunNotFound, StoreUnavailable
 from streammesh.runs.start_options import start_pairs
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.runtime.trace_context import continue_trace
 from streammesh.serialization import codec
+from streammesh.sql.chain import Chain
 from streammesh.sql.messages import OutboxMessage
+from streammesh.sql.sent_statements import Sent
+from streammesh.sql.waiting_signals import BEHIND_LOST, FAILED, MISSING
 from streammesh.tasks.queue import unconfirmed
 from streammesh.wire.error_text import error_text
+from streammesh.wire.sent_rows import Unlinked
 
 
 class OutboxRow(NamedTuple):
@@ -26,32 +31,49 @@ class OutboxRow(NamedTuple):
     text: str
 
 
-#: For each finished row, None if it was sent, or the reason why it is undeliverable.
-Outcomes = dict[OutboxRow, str | None]
+#: For each finished row, its error, or what to keep of it if it was sent. That is None without ``streammesh_sent``.
+Outcomes = dict[OutboxRow, str | Sent | None]
 
 
-async def deliver(mesh: Mesh, rows: Iterable[OutboxRow], outcomes: Outcomes, until: float) -> None:
-    """Send ``rows`` in order, and add each one to ``outcomes`` when it is finished.
+@dataclass(slots=True)
+class RowBatch:
+    """The rows to send, and what decides their fate."""
 
-    Starts no further round trip after the monotonic time ``until``. Raises MeshError in an outage, and sends no later
-    rows.
-    """
-    for _, group in groupby(_parsed(rows, outcomes), _round_trip):
-        # The client combines concurrent calls into one round trip, in the order in which they start.
-        sending = [background_task(_deliver_row(mesh, row, message, outcomes)) for row, message in group]
-        for error in await asyncio.gather(*sending, return_exceptions=True):
-            if error is not None:
-                raise error
-        if time.monotonic() >= until:
-            return
+    messages: dict[OutboxRow, OutboxMessage]
+    chain: Chain | None
+    #: Run ID -> the error of the signals that wait for that run.
+    waits: dict[str, str] = field(default_factory=dict)
+    #: The targets whose lost rows wait for an operator, and those of them whose run this batch has started anew.
+    lost: set[str] = field(default_factory=set)
+    replaced: set[str] = field(default_factory=set)
 
 
-def _parsed(rows: Iterable[OutboxRow], outcomes: Outcomes) -> Iterator[tuple[OutboxRow, OutboxMessage]]:
+def parse(rows: Iterable[OutboxRow], outcomes: Outcomes) -> dict[OutboxRow, OutboxMessage]:
+    """Return the valid messages, and add the errors of the others to ``outcomes``."""
+    messages = {}
     for row in rows:
         try:
-            yield row, OutboxMessage.decode(row.text)
+            messages[row] = OutboxMessage.decode(row.text)
         except MeshError as error:
             outcomes[row] = error_text(error)
+    return messages
+
+
+async def deliver(mesh: Mesh, batch: RowBatch, outcomes: Outcomes, until: float) -> None:
+    """Send a batch in order, and add each row to ``outcomes`` when it is finished.
+
+    Starts no further round trip after the monotonic time ``until``, or after a shard has refused a link. Raises
+    MeshError in an outage, and sends no later rows.
+    """
+    for _, group in groupby(batch.messages.items(), _round_trip):
+        # The client combines concurrent calls into one round trip, in the order in which they start.
+        sending = [background_task(_deliver_row(mesh, batch, row, message, outcomes)) for row, message in group]
+        errors = [error for error in await asyncio.gather(*sending, return_exceptions=True) if error is not None]
+        for error in errors:
+            if not isinstance(error, Unlinked):
+                raise error
+        if errors or time.monotonic() >= until:
+            return
 
 
 def _round_trip(item: tuple[OutboxRow, OutboxMessage]) -> str | int:
@@ -60,15 +82,22 @@ def _round_trip(item: tuple[OutboxRow, OutboxMessage]) -> str | int:
     return row.seq if message.verb == "signal" or len(row.text.encode()) > codec.MAX_BYTES else message.verb
 
 
-async def _deliver_row(mesh: Mesh, row: OutboxRow, message: OutboxMessage, outcomes: Outcomes) -> None:
+async def _deliver_row(mesh: Mesh, batch: RowBatch, row: OutboxRow, message: OutboxMessage, outcomes: Outcomes) -> None:
+    if message.verb == "signal":
+        if batch.lost and message.target in batch.lost:
+            batch.waits.setdefault(message.run, BEHIND_LOST + message.run)
+        if message.run in batch.waits:
+            outcomes[row] = batch.waits[message.run]
+            return
+    link, sent = batch.chain.link_message(message) if batch.chain else ("", None)
     try:
-        await _send(mesh, message)
+        await _send(mesh, batch, message, link)
     except Exception as error:
-        if _is_outage(error):
+        if isinstance(error, Unlinked) or _is_outage(error):
             raise
         outcomes[row] = error_text(error)
     else:
-        outcomes[row] = None
+        outcomes[row] = batch.waits.get(message.run, sent) if message.verb == "signal" else sent
 
 
 def _is_outage(error: Exception) -> bool:
@@ -76,34 +105,47 @@ def _is_outage(error: Exception) -> bool:
     return isinstance(error, StoreUnavailable | ConfigError) and not isinstance(error, InvalidName)
 
 
-async def _send(mesh: Mesh, message: OutboxMessage) -> None:
+async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str) -> None:
     if mesh.spans is not None:
         continue_trace(message.trace)
     if message.verb == "enqueue":
-        await mesh.queue.enqueue(message.name, message.payload, id=message.id, origin=message.origin, **message.options)
+        options = {"id": message.id, "origin": message.origin, "link": link, **message.options}
+        await mesh.queue.enqueue(message.name, message.payload, **options)
     elif message.verb == "start":
-        await _start(mesh, message)
-    else:
-        await _signal(mesh, message)
+        if await _start(mesh, message, link) and batch.lost and message.target in batch.lost:
+            batch.lost.remove(message.target)
+            batch.replaced.add(message.target)
+    elif reason := await _signal(mesh, message, link):
+        batch.waits[message.run] = reason + message.run
 
 
-async def _start(mesh: Mesh, message: OutboxMessage) -> None:
+async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
+    """Start the run, and return whether it is new."""
     options = dict(message.options)
     version = options.pop("version", 1)
-    pairs = start_pairs(**options) | {"cause": message.origin}
+    pairs = start_pairs(**options) | {"cause": message.origin} | ({"link": link} if link else {})
     id = mesh.journal.id_for_key(message.id, pairs.get("key"))
-    _, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
+    created, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
     if not confirmed:
         raise unconfirmed(mesh.run(id), f"run {id}")
+    return created
 
 
-async def _signal(mesh: Mesh, message: OutboxMessage) -> None:
-    run = message.options["run"]
-    if await mesh.run(run).signal(message.name, message.payload, id=message.id) != "closed":
-        return
+async def _signal(mesh: Mesh, message: OutboxMessage, link: str) -> str:
+    """Send the signal. Return '' if the run has it, or else the reason why it must wait."""
+    run = message.run
+    try:
+        if await mesh.journal.deliver(run, "signal", message.name, message.payload, message.id, link=link) != "closed":
+            return ""
+    except RunNotFound:
+        if not link:
+            raise
+        return MISSING
     # If a relay has sent this row before, the signal itself may have finished the run.
-    if not await mesh.store.command("HEXISTS", mesh.keys.run(run), f"signal {message.id}"):
-        raise RunConflict(
-            f"run {run} has finished and cannot receive the signal {message.name!r}; if you retry the run, "
-            "clear this row's error afterwards"
-        )
+    state, received = await mesh.store.command("HMGET", mesh.keys.run(run), "state", f"signal {message.id}")
+    if received:
+        return ""
+    if state in (None, "succeeded", "cancelled"):
+        raise RunConflict(f"run {run} has finished and cannot receive the signal {message.name!r}")
+    # If the run is open, it was retried a moment ago, and the wait ends at once.
+    return FAILED

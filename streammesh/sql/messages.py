@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,9 +15,12 @@ from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
+from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
+from streammesh.wire.sent_rows import header_digest, target_digest
 from streammesh.wire.task_options import RECORD_OPTIONS, TaskOptions
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import moment, when
+from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
 
 FORMAT = 1
 _COMMON_OPTIONS = ("id", "delay", "at", "deadline", "headers", "key")
@@ -28,7 +32,7 @@ _MAX_BYTES = codec.MAX_VALUE_BYTES + codec.MAX_BYTES
 
 @dataclass(frozen=True)
 class OutboxMessage:
-    """A call of `Mesh.enqueue`, `Mesh.start` or `RunHandle.signal`. The only option of a signal is its ``run``."""
+    """A call of `Mesh.enqueue`, `Mesh.start` or `RunHandle.signal`. A signal's options are ``run`` and ``headers``."""
 
     id: str
     verb: str
@@ -38,6 +42,23 @@ class OutboxMessage:
     trace: dict[str, str] = field(default_factory=dict)
     #: Identifies the row. A task or run that is sent again after Redis has lost it thus keeps its idempotency keys.
     origin: str = field(default_factory=new_id)
+    #: If Redis has lost the row: the Unix time at which it was first sent. See `SentStatements.resend`.
+    first_sent: int = 0
+
+    @property
+    def run(self) -> str:
+        """The ID of the run that the message starts or signals, or '' for a task."""
+        return "" if self.verb == "enqueue" else self.id if self.verb == "start" else self.options["run"]
+
+    @property
+    def target(self) -> str:
+        """The `target_digest` of the message's task or run."""
+        return target_digest("run", self.run) if self.run else target_digest("task", self.id)
+
+    @property
+    def header_digests(self) -> list[str]:
+        """The `header_digest` of each header."""
+        return [header_digest(*header) for header in self.options.get("headers", {}).items()]
 
     @staticmethod
     def for_call(verb: str, name: str, payload: Mapping[str, Any], options: Mapping[str, Any]) -> OutboxMessage:
@@ -45,6 +66,7 @@ class OutboxMessage:
         is_task = verb == "enqueue"
         name = check_name(name, "capability" if is_task else "workflow")
         checked, id = _checked_options(options), options.get("id")
+        checked |= _with_run_headers(checked.get("headers", {}))
         if id is not None:
             id = check_id(id, "task id") if is_task else check_run_id(id)
         elif "key" in checked:
@@ -59,13 +81,16 @@ class OutboxMessage:
         """Build the message for a signal. Raises the errors of `RunHandle.signal` for an invalid argument."""
         id = new_id() if id == "" else check_id(id, "signal id")
         name = check_text(name, "the name of a signal")
-        return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), {"run": known_id(run, "run id")})
+        # The run does not receive these headers. They only let `erase` find the row.
+        options = {"run": known_id(run, "run id"), **_with_run_headers({})}
+        return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), options)
 
     def encode(self) -> str:
         """Return the JSON for the ``message`` column. `prefixes_of` relies on the order of the fields."""
         fields = {"v": FORMAT, **vars(self)}
-        if not self.trace:
-            del fields["trace"]
+        for optional in ("trace", "first_sent"):
+            if not fields[optional]:
+                del fields[optional]
         return codec.encode(fields, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1).decode()
 
     @staticmethod
@@ -83,16 +108,34 @@ class OutboxMessage:
                 known_only(options, OPTIONS[verb], "the outbox")
                 times = {name: datetime.fromisoformat(options[name]) for name in options.keys() & {"at", "deadline"}}
                 options = _checked_options(options | times)
+            else:
+                known_id(options["run"], "run id")
+                sent_headers(dict(options.get("headers", {})))
             id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
-            return OutboxMessage(id, verb, stored["name"], stored["payload"], options, trace, origin)
+            first_sent = int(stored.get("first_sent", 0))
+            return OutboxMessage(id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent)
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None
+
+    @staticmethod
+    def kind_of(start: str) -> str:
+        """Return the verb and the name from the ``start`` of a stored message, such as ``start invoice``."""
+        found = re.search(r'"verb":"(\w+)","name":"((?:[^"\\]|\\.)*)"', start)
+        return f"{found[1]} {found[2]}" if found else "other"
 
 
 def prefixes_of(id: str) -> tuple[str, str]:
     """Return the prefixes of a stored task and a stored run with this ID. The query needs equal lengths."""
     start = f'{{"v":{FORMAT},"id":"{known_id(id)}","verb":"'
     return f"{start}enque", f"{start}start"
+
+
+def _with_run_headers(own: Mapping[str, str]) -> dict[str, Any]:
+    """Return the option ``headers`` with those of the run whose step or task is running, or no option."""
+    work = current_work.get()
+    inherited = work.claim.run_headers if isinstance(work, WorkAttempt) and work.claim and work.problem != ENDED else {}
+    headers = {name: value for name, value in inherited.items() if name not in HEADERS_TAKEN} | dict(own)
+    return {"headers": headers} if sent_headers(headers) else {}
 
 
 def _as_json(value: Any, what: str) -> Any:

@@ -91,7 +91,8 @@ class TransactionalOutbox(Generic[Id_co]):
     def signal(self, run_id: str, name: str, payload: Any = None, *, id: str = "") -> Id_co:
         """Send a signal to a run after the commit, and return the signal's ID. See `RunHandle.signal`.
 
-        The row is undeliverable if the run does not exist or has finished when the relay sends the signal.
+        Signals to a failed run wait in order for its retry. The row is undeliverable if the run does not exist, has
+        succeeded or was cancelled.
         """
         return self._insert(OutboxMessage.for_signal(run_id, name, payload, id))
 

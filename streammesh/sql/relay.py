@@ -1,7 +1,7 @@
-"""The relay moves committed outbox rows to Redis, reports on the outbox and deletes old markers.
+"""The relay moves committed outbox rows to Redis, reports on the outbox and deletes old rows.
 
-A row is deleted only after Redis has accepted it. The relay keeps no position, so it never skips a transaction that
-commits late.
+A row leaves the outbox only after Redis has accepted it. The relay always reads from the start of the table, so it
+never skips a transaction that commits late. See `sent_rows` for what happens if Redis then loses the row.
 """
 
 from __future__ import annotations
@@ -15,13 +15,18 @@ from contextlib import asynccontextmanager, suppress
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.inspection.outbox_reports import OutboxReport, publish_report
+from streammesh.inspection.outbox_reports import OutboxReport, SentTable, publish_report
 from streammesh.runtime.protected_tasks import background_task
+from streammesh.sql.chain import Chain
 from streammesh.sql.database_errors import describe
-from streammesh.sql.delivery import OutboxRow, Outcomes, deliver
+from streammesh.sql.delivery import RowBatch, OutboxRow, Outcomes, deliver, parse
 from streammesh.sql.drivers.driver import Driver
-from streammesh.sql.relay_connection import Query, RelayConnection
+from streammesh.sql.relay_checks import RelayChecks
+from streammesh.sql.relay_connection import RelayConnection, Statement, Transaction
+from streammesh.sql.sent_rows import SentRows
+from streammesh.sql.sent_statements import Sent
 from streammesh.sql.statements import CLEANUP_ROWS, Statements
+from streammesh.sql.waiting_signals import HELD, MISSING, read_errors, waits_in
 from streammesh.text.printable import logger
 
 _log = logger("streammesh.sql")
@@ -38,19 +43,29 @@ FROZEN_S = 15.0
 STARTUP_S, SHUTDOWN_S = 5.0, 1.0
 #: How long `run_until_idle` waits for a poll. After a slower poll, the outbox counts as busy.
 IDLE_CHECK_S = 1.0
+#: No row has a higher ``seq``.
+_END = 2**63 - 1
 
 
 class OutboxRelay:
     """The relay of one agent for one database."""
 
-    def __init__(self, mesh: Mesh, driver: Driver, statements: Statements, name: str, retention: float) -> None:
+    def __init__(
+        self, mesh: Mesh, driver: Driver, statements: Statements, name: str, retention: float, keep_sent: float
+    ) -> None:
         self._mesh = mesh
         self._connection = RelayConnection(driver)
         self._sql = statements
         self._name = name
-        self._retention = math.ceil(retention)
-        #: Rows whose outcome is not committed yet. This relay does not send them again, however long that takes.
+        self._retention, self._keep_sent = math.ceil(retention), math.ceil(keep_sent)
+        self._sent = SentRows(mesh, statements.sent)
+        self._checks = RelayChecks(mesh, statements, self._sent, name)
+        #: The last batch, and its rows whose outcome is not committed yet. While Redis has them, this relay does not
+        #: send them again, however long the commit takes.
+        self._batch = RowBatch({}, None)
         self._outcomes: Outcomes = {}
+        #: Whether the last batch finished no row.
+        self._stalled = False
         self._sending: asyncio.Task[None] | None = None
         self._error = ""
         self._report_at = self._cleanup_at = 0.0
@@ -84,6 +99,7 @@ class OutboxRelay:
     async def _backlog(self) -> str:
         """Poll now, and describe the waiting work for `run_until_idle`. Return '' if there is none."""
         batch = self._next_batch
+        self._checks.expire()
         self._wake.set()
         await _wait(batch, IDLE_CHECK_S)
         busy, self._saw_rows = self._saw_rows or not batch.is_set(), False
@@ -98,6 +114,7 @@ class OutboxRelay:
             except Exception as error:
                 busy = False
                 self._set_error(describe(error))
+                await self._checks.failed(error)
             else:
                 self._set_error("")
             batch.set()
@@ -106,7 +123,7 @@ class OutboxRelay:
                     continue
                 return
             if time.monotonic() >= self._cleanup_at and not self._error:
-                await self._delete_old_markers()
+                await self._delete_old_rows()
             if time.monotonic() >= self._report_at:
                 await self._report()
             if not busy:
@@ -122,51 +139,67 @@ class OutboxRelay:
             _log.info("outbox=%s the relay has resumed", self._name)
         self._error, self._report_at = error, 0.0
 
-    @asynccontextmanager
-    async def _transaction(self) -> AsyncIterator[Query]:
-        if not self._sql.postgres:
-            # An open SQLite transaction blocks the application's writes, and only the lock needs a transaction.
-            yield self._connection.query_and_commit
-            return
-        async with self._connection.begin() as query:
-            await query(self._sql.read_committed)
-            yield query
-
     # -- moving rows
 
     async def _move_batch(self) -> bool:
-        """Send the oldest rows and record their outcomes. Return whether there were any."""
+        """Send the oldest rows and record their outcomes. Return whether there was anything to do."""
         # If the last transaction failed, its rows may still be on their way.
         await self._finish_sending()
-        async with self._transaction() as query:
-            if not await self._lock(query):
+        async with self._connection.begin() as tx:
+            if not await self._lock(tx):
                 # Another relay is working, so the outbox may have rows.
-                self._saw_rows = True
+                self._saw_rows, self._checks.complete = True, False
                 return False
-            rows = [OutboxRow(*row) for row in (await query(self._sql.read_batch)).rows]
-            self._saw_rows |= bool(rows)
+            rows = [OutboxRow(*row) for row in (await tx.query(self._sql.read_batch)).rows]
             self._outcomes = {row: self._outcomes[row] for row in rows if row in self._outcomes}
-            await self._start_sending([row for row in rows if row not in self._outcomes])
-            finished = dict(self._outcomes)
-            await self._record(query, finished)
-        for row, error in finished.items():
+            if not (rows or self._checks.due):
+                return False
+            chain, changed = await self._checks.run(tx, rows[-1].seq if rows else _END, may_advance=not self._outcomes)
+            self._saw_rows |= bool(rows) or changed
+            finished = {} if changed or not rows else await self._send_and_record(tx, chain, rows)
+        for row, outcome in finished.items():
             del self._outcomes[row]
-            if error is not None:
-                _log.error(
-                    "outbox=%s row seq=%d is undeliverable and stays in the table: %s", self._name, row.seq, error
-                )
+            if isinstance(outcome, str):
+                self._log_error(row, outcome)
+        await self._checks.committed()
+        if changed:
+            self._report_at = min(self._report_at, time.monotonic() + POLL_S)
         await self._finish_sending()
-        return bool(rows)
+        return bool(rows) or changed
 
-    async def _lock(self, query: Query) -> bool:
+    async def _lock(self, tx: Transaction) -> bool:
         if self._sql.postgres:
-            return bool((await query(self._sql.lock_postgres, timeout_ms=f"{FROZEN_S * 1000:.0f}")).rows[0][0])
+            return bool((await tx.query(self._sql.lock_postgres, timeout_ms=f"{FROZEN_S * 1000:.0f}")).rows[0][0])
         return True
 
-    async def _start_sending(self, rows: Sequence[OutboxRow]) -> None:
-        if rows:
-            self._sending = background_task(deliver(self._mesh, rows, self._outcomes, time.monotonic() + SEND_S))
-            await asyncio.wait([self._sending], timeout=SEND_S)
+    async def _send_and_record(self, tx: Transaction, chain: Chain | None, rows: list[OutboxRow]) -> Outcomes:
+        await self._drop_unconfirmed_outcomes(tx, chain)
+        if not self._outcomes:
+            # A script that fails for one row makes the links of its whole batch stale, so find that row.
+            await self._start_sending(tx, chain, rows[:1] if self._stalled else rows)
+        finished = dict(self._outcomes)
+        self._stalled = not finished
+        await tx.together(*self._recording(chain, finished))
+        return finished
+
+    async def _drop_unconfirmed_outcomes(self, tx: Transaction, chain: Chain | None) -> None:
+        """Forget the outcomes of an earlier transaction unless Redis provably still has their rows."""
+        sent = [outcome for outcome in self._outcomes.values() if not isinstance(outcome, str)]
+        if chain is None or all(outcome and chain.confirms(outcome, self._batch.chain) for outcome in sent):
+            return
+        # While the database refuses to record rows, several relays would otherwise send them again and again.
+        await tx.together(*self._recording(chain, {OutboxRow(0, ""): Sent(0, 0, "", [])}))
+        self._outcomes = {}
+
+    async def _start_sending(self, tx: Transaction, chain: Chain | None, rows: Sequence[OutboxRow]) -> None:
+        batch = RowBatch(parse(rows, self._outcomes), chain)
+        self._batch, messages = batch, batch.messages.values()
+        if any(message.verb == "signal" for message in messages):
+            batch.waits = waits_in(await read_errors(tx, self._sql, rows[-1].seq))
+        if chain is not None:
+            batch.lost = await self._sent.lost_targets(tx, chain, {one.target for one in messages if one.run})
+        self._sending = background_task(deliver(self._mesh, batch, self._outcomes, time.monotonic() + SEND_S))
+        await asyncio.wait([self._sending], timeout=SEND_S)
 
     async def _finish_sending(self) -> None:
         """Wait for the rows that are on their way. An agent's client retries for as long as Redis is unavailable."""
@@ -180,33 +213,58 @@ class OutboxRelay:
         self._sending = None
         sending.result()
 
-    async def _record(self, query: Query, outcomes: Outcomes) -> None:
-        if sent := [row.seq for row, error in outcomes.items() if error is None]:
-            await query(self._sql.delete_messages(sent))
+    def _recording(self, chain: Chain | None, outcomes: Outcomes) -> list[Statement]:
+        """Return the statements that keep and delete the sent rows, and give the others their errors."""
+        statements: list[Statement] = []
+        if chain is not None:
+            kept = {row.seq: outcome for row, outcome in outcomes.items() if isinstance(outcome, Sent)}
+            statements += [*self._sent.keep(chain, kept), *self._sent.replace(chain, self._batch.replaced)]
+        if sent := [row.seq for row, outcome in outcomes.items() if not isinstance(outcome, str)]:
+            statements.append((self._sql.delete_messages(sent), {}))
         for row, error in outcomes.items():
-            if error is not None:
-                await query(self._sql.set_error, seq=row.seq, error=error)
+            if isinstance(error, str):
+                statement = self._sql.begin_wait if error.startswith(MISSING) else self._sql.set_error
+                statements.append((statement, {"seq": row.seq, "error": error}))
+        return statements
+
+    def _log_error(self, row: OutboxRow, error: str) -> None:
+        if error.startswith(HELD):
+            _log.warning("outbox=%s row seq=%d is %s", self._name, row.seq, error)
+        else:
+            _log.error("outbox=%s row seq=%d is undeliverable and stays in the table: %s", self._name, row.seq, error)
 
     # -- periodic work, which must not stop the rows
 
-    async def _delete_old_markers(self) -> None:
+    async def _delete_old_rows(self) -> None:
         self._cleanup_at = time.monotonic() + CLEANUP_S
-        try:
-            async with self._transaction() as query:
-                deleted = await query(self._sql.delete_old_markers, retention=self._retention)
-        except Exception as error:
-            _log.warning("outbox=%s cannot delete old rows of streammesh_done: %s", self._name, describe(error))
-        else:
-            if deleted.changed == CLEANUP_ROWS:
-                self._cleanup_at = 0.0
+        cleanups = [("streammesh_done", self._sql.delete_old_markers, {"retention": self._retention})]
+        # After a long outage, the old rows may be just those that Redis has lost.
+        if self._checks.complete and self._checks.keeps:
+            cleanups.append(("streammesh_sent", self._sql.sent.delete_old, {"keep": self._keep_sent}))
+        for table, statement, values in cleanups:
+            try:
+                async with self._connection.begin() as tx:
+                    deleted = await tx.query(statement, **values)
+            except Exception as error:
+                _log.warning("outbox=%s cannot delete old rows of %s: %s", self._name, table, describe(error))
+            else:
+                if deleted.changed == CLEANUP_ROWS:
+                    self._cleanup_at = 0.0
+
+    async def _read_report(self, tx: Transaction) -> OutboxReport:
+        backlog, age, errors, undeliverable = (await tx.query(self._sql.count_rows, held=HELD)).rows[0]
+        newest = (await tx.query(self._sql.last_error, held=HELD)).rows if undeliverable else []
+        last_error = "row seq={}: {}".format(*newest[0]) if newest else ""
+        usable = await self._sent.is_usable(tx)
+        lost = (await self._sent.count_lost(tx, await self._sent.names(tx)))[0] if usable else None
+        sent_table: SentTable = "used" if usable else "missing" if usable is None else "forbidden"
+        counts = backlog, max(0, age or 0), undeliverable
+        return OutboxReport(self._name, *counts, last_error, self._error, errors - undeliverable, lost, sent_table)
 
     async def _report(self) -> None:
         try:
-            async with self._transaction() as query:
-                backlog, age, undeliverable = (await query(self._sql.count_rows)).rows[0]
-                newest = (await query(self._sql.last_error)).rows if undeliverable else []
-            last_error = "row seq={}: {}".format(*newest[0]) if newest else ""
-            report = OutboxReport(self._name, backlog, max(0, age or 0), undeliverable, last_error, self._error)
+            async with self._connection.begin() as tx:
+                report = await self._read_report(tx)
         except Exception as error:
             report = OutboxReport(self._name, None, None, None, relay_error=describe(error))
         # If the report is not written, `doctor` and the alerts see that the last one is stale.

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from streammesh.errors import ConfigError
+from streammesh.sql.sent_statements import SentStatements
+from streammesh.wire.sent_rows import SENT_TABLE
 
 BATCH_ROWS = 200
 #: A batch ends with the row that exceeds this size.
@@ -25,18 +27,31 @@ class Statements:
         "ORDER BY seq LIMIT 1"
     )
     set_error = "UPDATE streammesh_outbox SET error = :error WHERE seq = :seq"
-    last_error = "SELECT seq, error FROM streammesh_outbox WHERE error IS NOT NULL ORDER BY seq DESC LIMIT 1"
+    #: Whether a row has an error that does not end by itself. ``:held`` is the start of the other errors.
+    _undeliverable = "substr(error, 1, length(:held)) <> :held"
+    last_error = f"SELECT seq, error FROM streammesh_outbox WHERE {_undeliverable} ORDER BY seq DESC LIMIT 1"
+    #: Why signals wait. It reads no further than the batch that ends at ``:last``, so a backlog costs nothing.
+    errors_before = (
+        "SELECT DISTINCT error FROM streammesh_outbox WHERE seq <= :last "
+        "AND (substr(error, 1, length(:held)) = :held OR substr(error, 1, length(:missing)) = :missing)"
+    )
+    read_page = (
+        "SELECT seq, message FROM streammesh_outbox WHERE seq > :after AND created_at <= :until "
+        f"ORDER BY seq LIMIT {BATCH_ROWS}"
+    )
     read_result = "SELECT result FROM streammesh_done WHERE id = :id"
     save_result = "UPDATE streammesh_done SET result = :result WHERE id = :id"
 
     #: At a stricter level, the relay could cause serialization failures in the application.
     read_committed = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
     #: The lock and the settings end with the transaction, as PgBouncer requires. The statistics of a queue table are
-    #: always out of date, so without the planner settings each batch could scan and sort the whole backlog.
+    #: always out of date, so without the planner settings each batch could scan and sort the whole backlog. Those
+    #: settings inflate the estimated costs, which would start the JIT compiler.
     lock_postgres = (
         f"SELECT pg_try_advisory_xact_lock({_LOCK_CLASS}, CAST(CAST('streammesh_outbox' AS regclass) AS integer)), "
         "set_config('idle_in_transaction_session_timeout', :timeout_ms, true), "
-        "set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true)"
+        "set_config('enable_seqscan', 'off', true), set_config('enable_sort', 'off', true), "
+        "set_config('jit', 'off', true)"
     )
 
     def __init__(self, dialect: str) -> None:
@@ -49,9 +64,10 @@ class Statements:
         else:
             now = "CAST((julianday('now') - 2440587.5) * 86400 AS INTEGER)"
             serial, length, unlocked = "INTEGER PRIMARY KEY AUTOINCREMENT", "length", ""
-        self.create_tables = [
-            # IF NOT EXISTS alone fails when two processes create a table concurrently.
-            *([f"SELECT pg_advisory_xact_lock({_LOCK_CLASS}, 0)"] if self.postgres else []),
+        self.sent = SentStatements(self.postgres, now, CLEANUP_ROWS)
+        # IF NOT EXISTS alone fails when two processes create a table concurrently.
+        self._lock_schema = [f"SELECT pg_advisory_xact_lock({_LOCK_CLASS}, 0)"] if self.postgres else []
+        self._required_tables = [
             (
                 "CREATE TABLE IF NOT EXISTS streammesh_outbox "
                 f"(seq {serial}, message TEXT NOT NULL, error TEXT, created_at BIGINT NOT NULL)"
@@ -59,11 +75,22 @@ class Statements:
             "CREATE TABLE IF NOT EXISTS streammesh_done (id TEXT PRIMARY KEY, result TEXT, created_at BIGINT NOT NULL)",
             "CREATE INDEX IF NOT EXISTS streammesh_done_age ON streammesh_done (created_at)",
         ]
-        #: CREATE INDEX IF NOT EXISTS waits for all writers and blocks new ones, even if the index exists.
+        #: CREATE INDEX IF NOT EXISTS waits for all writers and blocks new ones, even if the index exists. The second
+        #: column is for `streammesh_sent`, which is optional, so a role that may not create it goes without.
         self.tables_exist = (
-            "SELECT to_regclass('streammesh_outbox') IS NOT NULL AND to_regclass('streammesh_done_age') IS NOT NULL"
+            "SELECT to_regclass('streammesh_outbox') IS NOT NULL AND to_regclass('streammesh_done_age') IS NOT NULL, "
+            "to_regclass('streammesh_sent') IS NOT NULL OR current_setting('transaction_read_only') = 'on' "
+            "OR NOT has_schema_privilege(current_schema(), 'CREATE')"
             if self.postgres
-            else "SELECT 0"
+            else "SELECT 0, 0"
+        )
+        self.read_time = f"SELECT {now}"
+        #: A wait for a missing run ends after some time, which counts from here.
+        self.begin_wait = f"UPDATE streammesh_outbox SET error = :error, created_at = {now} WHERE seq = :seq"
+        self.end_wait = "UPDATE streammesh_outbox SET error = NULL WHERE error IN ({})"
+        self.give_up_wait = (
+            "UPDATE streammesh_outbox SET error = :final || substr(error, length(:missing) + 1) WHERE seq <= :last "
+            f"AND substr(error, 1, length(:missing)) = :missing AND created_at < {now} - :wait"
         )
         self.insert_message = f"INSERT INTO streammesh_outbox (message, created_at) VALUES (:message, {now})"
         self.read_batch = (
@@ -73,14 +100,19 @@ class Statements:
             f") AS head) AS sized WHERE earlier < {BATCH_BYTES} ORDER BY seq"
         )
         self.count_rows = (
-            f"SELECT count(*) - count(error), {now} - min(CASE WHEN error IS NULL THEN created_at END), count(error) "
-            "FROM streammesh_outbox"
+            f"SELECT count(*) - count(error), {now} - min(CASE WHEN error IS NULL THEN created_at END), "
+            f"count(error), count(CASE WHEN {self._undeliverable} THEN 1 END) FROM streammesh_outbox"
         )
         self.insert_marker = f"INSERT INTO streammesh_done (id, created_at) VALUES (:id, {now}) ON CONFLICT DO NOTHING"
         self.delete_old_markers = (
             "DELETE FROM streammesh_done WHERE id IN (SELECT id FROM streammesh_done "
             f"WHERE created_at < {now} - :retention ORDER BY created_at LIMIT {CLEANUP_ROWS}{unlocked})"
         )
+
+    def create_tables(self, has_required: bool, skips_sent: bool) -> list[str]:
+        """Return the statements that create what is missing, given the row of `tables_exist`."""
+        missing = [*([] if has_required else self._required_tables), *([] if skips_sent else SENT_TABLE)]
+        return missing and [*self._lock_schema, *missing]
 
     @staticmethod
     def delete_messages(seqs: Iterable[int]) -> str:

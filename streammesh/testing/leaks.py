@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _PERSISTENT_KINDS = """
 meta clock caps cap offers agents members events refused control broadcast sweep inboxes tasks due dead letters runs
 workflows auctions votes topic topics gated limits limit weights arrivals ended started tally halted-runs failed-runs
-totals bulks
+totals bulks outbox
 """
 PERSISTENT_KINDS = frozenset(_PERSISTENT_KINDS.split())
 

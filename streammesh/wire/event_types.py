@@ -31,6 +31,8 @@ EVENTS = {
     "limit.skipped": "an operator skipped a dead task that was blocking an ordered queue",
     "limit.closed": "a handler raised `Throttled`, which pauses the limit for `ms` milliseconds",
     "message.not_understood": "an agent received a message for which it has no handler",
+    "outbox.resent": "Redis lost rows of an SQL outbox, and a relay sends them again",
+    "outbox.lost": "Redis lost rows of an SQL outbox, and an operator must resend or dismiss them",
     "run.succeeded": "a workflow returned",
     "run.failed": "a workflow raised an exception",
     "run.cancelled": "a run was cancelled or terminated",

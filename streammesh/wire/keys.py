@@ -59,6 +59,10 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~outboxes       HASH    the counts and errors that the relays of each SQL outbox last reported
+    {mesh}:outbox:position:<id>    STRING  the last row that the relays of one SQL database have sent to this shard
+    {mesh}:outbox:resent:<run>     STRING  exists while a run's at-most-once steps are in doubt after lost writes; TTL
+    {mesh}:outbox:requests:<name>  HASH    what `erase` and `outbox recover` ask of the relays of an SQL outbox
+    {mesh}:outbox:answer:<request> STRING  a relay's answer; TTL a minute
     {mesh}:started:~releases       LIST    tasks and children that ended runs have yet to cancel or update
     {mesh}:started:~erase:<filter> HASH    the runs and tasks that an unfinished `erase` has deleted
     {mesh}:started:~limit:workflows HASH   workflow -> the names of its limits, in the order in which a run joins them
@@ -399,6 +403,18 @@ class Keys:
     @property
     def outboxes(self) -> str:
         return self.started("~outboxes", 0)
+
+    def outbox_position(self, id: str, shard: int) -> str:
+        return f"{self.prefix(shard)}outbox:position:{id}"
+
+    def outbox_resent(self, run: str) -> str:
+        return f"{self.prefix(self.shard_of(run))}outbox:resent:{run}"
+
+    def outbox_requests(self, name: str) -> str:
+        return f"{self.prefix()}outbox:requests:{name}"
+
+    def outbox_answer(self, request: str) -> str:
+        return f"{self.prefix()}outbox:answer:{request}"
 
     def index(self, kind: str, part: str, shard: int = 0) -> str:
         return self.started(f"~{kind}:{part}", shard)

@@ -7,8 +7,10 @@ task, and `runs/engine/step_identity.py` that of a local step. Other systems sto
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from contextvars import ContextVar
 from hashlib import sha256
+from typing import Protocol
 
 from streammesh.errors import ConfigError
 
@@ -38,6 +40,13 @@ _OUTSIDE = (
 )
 
 
+class WorkClaim(Protocol):
+    """The claim of a run or a task."""
+
+    @property
+    def run_headers(self) -> Mapping[str, str]: ...
+
+
 class WorkAttempt:
     """One attempt of a task or local step. Its threads and asyncio tasks share this object.
 
@@ -50,6 +59,8 @@ class WorkAttempt:
     function: object
     #: Why the key must not be used, or ''.
     problem = ""
+    #: The rows that the work adds to an SQL outbox inherit this claim's ``run_headers``.
+    claim: WorkClaim | None = None
 
     @property
     def transactions(self) -> set[str]:

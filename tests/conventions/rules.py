@@ -23,7 +23,7 @@ GROUPS = {
     "Tasks": ("tasks scheduling limits",),
     "Collaboration": ("gossip messaging", "voting", "auctions routing"),
     "Workflows": ("runs",),
-    "Client": ("inspection erasure", "client", "sync sql"),
+    "Client": ("inspection", "erasure", "client", "sync sql"),
     "Worker": ("handlers", "isolation", "rq", "agent"),
     # Only these packages may import from the top-level `streammesh`, which is `__init__`.
     "Entry points": ("__init__", "web integrations", "gateway", "testing cli", "__main__"),

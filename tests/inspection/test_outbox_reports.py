@@ -33,7 +33,7 @@ async def gauges(mesh):
         metric.name.removeprefix("streammesh_outbox_"): value
         for metric in metrics
         for _, labels, value in metric.samples
-        if labels == {"database": "shop"} and "report_age" not in metric.name
+        if labels == {"database": "shop"} and not metric.name.endswith(("report_age_seconds", "resent_total"))
     }
 
 

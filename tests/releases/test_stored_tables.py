@@ -28,11 +28,14 @@ def database(request, url, tmp_path):
     return database
 
 
-async def test_stored_rows_are_sent_once_and_stored_markers_prevent_a_second_commit(database, url, request):
+@pytest.mark.parametrize("upgrades", [False, True], ids=["old tables", "added table"])
+async def test_stored_rows_are_sent_once_and_stored_markers_prevent_a_second_commit(database, url, request, upgrades):
     engine = engine_for(database)
     request.addfinalizer(engine.dispose)
     agent, db = make_agent(engine, "new")
     agent.lifespan(db.relay)
+    if upgrades:
+        db.create_tables()
     with engine.begin() as connection:
         assert db.outbox(connection).pending("delayed") is not None
         db.outbox(connection).enqueue("book", entry="after the upgrade")

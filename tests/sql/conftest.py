@@ -2,7 +2,7 @@
 
 import pytest
 
-from streammesh.sql import relay
+from streammesh.sql import relay, relay_checks
 from tests.sql.libraries import TABLES, Library
 from tests.support.postgres import Postgres, find_program
 
@@ -20,6 +20,7 @@ def _fast_relay(monkeypatch):
     monkeypatch.setattr(relay, "POLL_S", 0.02)
     monkeypatch.setattr(relay, "RETRY_S", 0.05)
     monkeypatch.setattr(relay, "IDLE_CHECK_S", 30)
+    monkeypatch.setattr(relay_checks, "CHECK_S", 0.05)
 
 
 @pytest.fixture

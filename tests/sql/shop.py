@@ -72,14 +72,14 @@ async def fulfill(run: Run) -> int:
     return await run.step(book_then_crash, "step", await run.signal("paid"))
 
 
-async def _crash_before_deleting(relay, query, outcomes, record=OutboxRelay._record):
+def _crash_before_deleting(relay, chain, outcomes, recording=OutboxRelay._recording):
     for row in outcomes:
-        if (message := json.loads(row.text))["name"] == "credit":
+        if row.text and (message := json.loads(row.text))["name"] == "credit":
             crash_once("relay", message["payload"]["order"])
-    await record(relay, query, outcomes)
+    return recording(relay, chain, outcomes)
 
 
-OutboxRelay._record = _crash_before_deleting
+OutboxRelay._recording = _crash_before_deleting
 
 
 async def place_order(tx):

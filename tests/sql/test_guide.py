@@ -24,7 +24,7 @@ def example(tmp_path):
 
 def drop_tables(sql):
     schema = sql.query(SCHEMA)
-    sql.query("DROP TABLE streammesh_outbox, streammesh_done, orders, ledger")
+    sql.query("DROP TABLE streammesh_outbox, streammesh_sent, streammesh_done, orders, ledger")
     return schema
 
 

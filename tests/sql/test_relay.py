@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from contextlib import AsyncExitStack, asynccontextmanager
-from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -13,21 +12,10 @@ from streammesh.sql import Database, relay
 from streammesh.sql.statements import Statements
 from streammesh.testing import run_until_idle
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
+from tests.sql.relays import relaying, task, task_ids
 from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
 from tests.support.servers import Server
-
-
-def relaying(db, mesh):
-    return asynccontextmanager(db.relay)(mesh)
-
-
-def task(id, **payload):
-    return lambda outbox: outbox.enqueue("work", payload, id=id)
-
-
-async def task_ids(mesh):
-    return sorted(record.id for record in await mesh.tasks())
 
 
 @pytest.fixture
@@ -159,11 +147,20 @@ async def test_a_missing_table_is_reported_with_the_fix_and_not_as_empty(sql, me
         await eventually(lambda: sql.waiting() == 0 and not reports[-1].relay_error)
 
 
+def holding(line):
+    """Return a `deliver` whose replies from Redis are held back."""
+    deliver = relay.deliver
+
+    def held(*args):
+        line.hold()
+        return deliver(*args)
+
+    return held
+
+
 @pytest.fixture
 def blocked_relay(sql, mesh, server, monkeypatch):
     """A context manager for a relay that has taken the lock and the row "one", and gets no reply from Redis."""
-    # A report on the held line would block the relay before it reads the row.
-    monkeypatch.setattr(relay, "publish_report", AsyncMock())
     monkeypatch.setattr(relay, "STARTUP_S", 30)
 
     @asynccontextmanager
@@ -178,7 +175,7 @@ def blocked_relay(sql, mesh, server, monkeypatch):
                 patch.setattr(relay, "SEND_S", send_s)
                 patch.setattr(relay, "FROZEN_S", frozen_s)
                 await stack.enter_async_context(relaying(sql.db, cut_off))
-                line.hold()
+                patch.setattr(relay, "deliver", holding(line))
                 await sql.send(task("one"))
                 await eventually(lambda: "one" in cut_off.replies.under_way)
             yield line
@@ -207,9 +204,10 @@ async def test_a_second_relay_sends_nothing_while_the_first_holds_the_lock(sql, 
 async def test_a_redis_outage_does_not_lock_sqlite(sql, server, namespace, monkeypatch):
     monkeypatch.setattr(relay, "SEND_S", 600)
     async with Line(server.port) as line, Mesh.connect(line.url, namespace=namespace) as mesh, relaying(sql.db, mesh):
-        line.hold()
-        await sql.send(task("one"))
-        await eventually(lambda: "one" in mesh.replies.under_way)
+        with monkeypatch.context() as patch:
+            patch.setattr(relay, "deliver", holding(line))
+            await sql.send(task("one"))
+            await eventually(lambda: "one" in mesh.replies.under_way)
         await sql.send(task("two"))
         line.release()
         await eventually(lambda: sql.waiting() == 0)

@@ -319,6 +319,18 @@ class LocalSteps:
         else:
             self._outbox.starts[:0] = wanted
 
+    def doubt_at_most_once(self, starts: list[StepStart]) -> list[StepStart]:
+        """Record that the at-most-once steps are in doubt after Redis has lost writes, and return the other steps."""
+        for start in starts:
+            if start.once and start.path not in self._outbox.given_up:
+                reason = (
+                    f"step {start.name!r} at path {start.path!r} may have run before Redis lost its recent writes, and "
+                    "may run at most once; its outcome is unknown"
+                )
+                self._outbox.step_done(start, None, {"error": reason, "doubt": True}, self._now())
+                self._on_outcome()
+        return [start for start in starts if not start.once]
+
     async def _start_steps(self, starts: list[StepStart]) -> None:
         since = 0.0
         for start in starts:
@@ -443,7 +455,7 @@ class LocalSteps:
         run, step = self._cursor.start, identity_of(start.name, start.fields)
         attempt = WorkAttempt()
         attempt.identity = self._namespace, "step", self._id, run.life, run.generation, *step
-        attempt.function = start.function
+        attempt.function, attempt.claim = start.function, self._claim
         if "keyless" in start.fields:
             attempt.problem = keyless_reason(self._id, start.fields)
         return attempt

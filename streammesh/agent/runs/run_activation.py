@@ -27,7 +27,7 @@ from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadErr
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, Record, named
-from streammesh.runs.engine.outbox import Effect
+from streammesh.runs.engine.outbox import Effect, StepStart
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.run_store import Commit
@@ -272,12 +272,18 @@ class RunActivation:
                     return
                 peek = False
                 if deferred:
-                    await self._steps.start_deferred(deferred, committed=fully_committed)
+                    await self._start_deferred(deferred, committed=fully_committed)
                 if delivered:
                     continue
             if (action := await self._wait_or_park()) == "stop":
                 return
             peek = action == "peek"
+
+    async def _start_deferred(self, starts: list[StepStart], *, committed: bool) -> None:
+        """Start the steps that waited for a commit, except at-most-once steps that may have run before a loss."""
+        if committed and any(start.once for start in starts) and await self._mesh.journal.was_resent(self._id):
+            starts = self._steps.doubt_at_most_once(starts)
+        await self._steps.start_deferred(starts, committed=committed)
 
     async def _wait_or_park(self) -> Literal["continue", "peek", "stop"]:
         """Wait for the next event, or park the run if none comes. Return 'peek' if the journal has to be read."""

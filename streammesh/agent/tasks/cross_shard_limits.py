@@ -142,7 +142,7 @@ class ForwardedTasks:
         state, *fields = await self._mesh.store.command("HMGET", self._keys.task(origin), *names)
         if state is None or state in _ENDED:
             return Cancel(f"the original task {origin} has ended", keep)
-        claim.identity = task_identity(origin, *fields)
+        claim.identity, claim.proxies_step = task_identity(origin, *fields), fields[-1] is not None
         # Settling a proxy creates a due item. See lua/lib/replies.lua.
         claim.on_settled = lambda: self._wakeup.within(0.0)
         return None

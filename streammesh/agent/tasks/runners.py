@@ -192,6 +192,8 @@ class _SubprocessRunner(Runner):
         scope: dict[str, Any] = {"trace": export_trace()} if self.tracing else {}
         if isinstance(attempt := current_work.get(), WorkAttempt):
             scope["identity"] = attempt.identity
+            if headers := call.claim.run_headers:
+                scope["run_headers"] = headers
         if self.hooks and not handler.asynchronous:
             handler = replace(handler, thread_hooks=self.hooks)
             scope["work"] = astuple(call.describe())

@@ -85,4 +85,6 @@ async def erase_command(
 def _counts(erased: Erased) -> str:
     counts = {"run": erased.runs, "task": erased.tasks, "archived run": erased.archived}
     counts["dead letter"] = erased.dead_letters
+    if erased.outbox_rows:
+        counts["outbox row"] = erased.outbox_rows
     return ", ".join(f"{count} {noun}{'' if count == 1 else 's'}" for noun, count in counts.items())

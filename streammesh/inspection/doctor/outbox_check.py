@@ -9,19 +9,22 @@ from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+from streammesh.wire.sent_rows import SENT_TABLE
 from streammesh.wire.times import duration
 
 #: The same threshold as in the alert `StreammeshOutboxLate`.
 LATE_S = 60.0
+#: How long a loss that has healed is shown.
+RESENT_S = 86400.0
 _READ_LOGS = "read the logs of the agents that run the relay"
 
 
 async def examine_outboxes(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
-    """Report each outbox that has no working relay, is late, or has undeliverable rows."""
+    """Report each outbox that has no working relay, is late, has undeliverable or lost rows, or keeps none."""
     found: list[Finding] = []
     for outbox in await read_outboxes(store, keys, now_ms):
         text = f"{outbox.report.name}: a relay is running; {outbox.report.backlog} waiting"
-        found += [*_problems(outbox)] or [Finding("outbox", "ok", text)]
+        found += [*_problems(outbox), *_losses(outbox)] or [Finding("outbox", "ok", text)]
     return found
 
 
@@ -47,3 +50,22 @@ def _problems(outbox: OutboxStatus) -> Iterator[Finding]:
         text = f"{name}: {report.undeliverable} undeliverable; the newest: {report.last_error}"
         fix = "retry a row with UPDATE streammesh_outbox SET error = NULL WHERE seq = N, or DELETE it"
         yield Finding("outbox", "fault", text, fix)
+    if report.held:
+        text = f"{name}: {report.held} signals wait for a failed run, or behind lost rows"
+        yield Finding("outbox", "note", text, "retry those runs; the column streammesh_outbox.error names each one")
+
+
+def _losses(outbox: OutboxStatus) -> Iterator[Finding]:
+    report, name = outbox.report, outbox.report.name
+    if report.lost:
+        text = f"{name}: Redis was restored or emptied, and {report.lost} sent rows are lost until you decide"
+        yield Finding("outbox", "fault", text, f"streammesh outbox recover {shlex.quote(name)} --dry-run")
+    if outbox.resent_age_s is not None and outbox.resent_age_s < RESENT_S:
+        text = f"{name}: Redis lost writes {duration(outbox.resent_age_s)} ago, and the relay sent its rows again"
+        yield Finding("outbox", "note", text, "work that bypassed the outbox may be lost: see docs/guarantees.md")
+    unprotected = f"{name}: sent rows are not kept, so their work is lost if Redis loses its recent writes"
+    if report.sent_table == "missing":
+        yield Finding("outbox", "note", unprotected, f"call db.create_tables(), or run: {'; '.join(SENT_TABLE)};")
+    elif report.sent_table == "forbidden":
+        grant = "GRANT SELECT, INSERT, UPDATE, DELETE ON streammesh_sent TO <the agents' role>;"
+        yield Finding("outbox", "note", unprotected, f"run: {grant}")

@@ -142,7 +142,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       elseif name == 'key' then
         limit_key = value
       end
-      if name ~= 'cause' then head[#head + 1], head[#head + 2] = name, value end
+      if name ~= 'cause' and name ~= 'link' then head[#head + 1], head[#head + 2] = name, value end
     end
   end
   if digest and digest ~= '' then head[#head + 1], head[#head + 2] = 'input', digest end

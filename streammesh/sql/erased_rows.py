@@ -1,0 +1,53 @@
+"""Deletes the waiting and the kept rows that an erasure selects."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from streammesh.errors import MeshError
+from streammesh.sql.chain import Chain
+from streammesh.sql.messages import OutboxMessage
+from streammesh.sql.relay_connection import Transaction
+from streammesh.sql.sent_statements import SIGNAL_VALUES
+from streammesh.sql.statements import Statements
+
+
+async def erase_rows(
+    tx: Transaction, sql: Statements, chain: Chain | None, request: Mapping[str, Any], age_s: float
+) -> int:
+    """Delete what ``request`` selects, and return the number of rows. See `erasure.outbox_rows` for its fields.
+
+    Rows that were written after the request stay, because a relay may get it days later.
+    """
+    until = (await tx.query(sql.read_time)).rows[0][0] - int(age_s)
+    deleted = await _erase_waiting(tx, sql, request, until)
+    if chain is not None:
+        sent, selected = sql.sent, "created_at <= :until"
+        matches = f"(({sent.with_headers(request['headers'])}) OR {sent.with_target(request['targets'])})"
+        # The run of a kept start may have expired, so the erasure does not know its ID.
+        starts = f"SELECT target FROM streammesh_sent WHERE {matches} AND NOT {sent.is_signal}"
+        signals = f"{sent.is_signal} AND ({sent.with_target(request['runs'])} OR target IN ({starts}))"
+        statement = f"DELETE FROM streammesh_sent WHERE {selected} AND ({matches} OR ({signals}))"
+        deleted += (await tx.query(statement, until=until, **SIGNAL_VALUES)).changed
+    return deleted
+
+
+async def _erase_waiting(tx: Transaction, sql: Statements, request: Mapping[str, Any], until: int) -> int:
+    headers, targets, runs = set(request["headers"]), set(request["targets"]), set(request["runs"])
+    deleted = after = 0
+    while rows := (await tx.query(sql.read_page, after=after, until=until)).rows:
+        after, chosen = rows[-1][0], []
+        for seq, text in rows:
+            with suppress(MeshError):
+                message = OutboxMessage.decode(text)
+                matches = bool(headers and headers <= {*message.header_digests}) or message.target in targets
+                if matches or (message.verb == "signal" and message.target in runs):
+                    chosen.append(seq)
+                if message.verb == "start":
+                    # The signals that follow a start share its fate.
+                    (runs.add if matches else runs.discard)(message.target)
+        if chosen:
+            deleted += (await tx.query(sql.delete_messages(chosen))).changed
+    return deleted

@@ -1,0 +1,105 @@
+"""`erase` finds what a run sent through the outbox, and removes waiting and kept rows for good."""
+
+import json
+
+import pytest
+
+from streammesh import Run
+from streammesh.erasure import outbox_rows
+from streammesh.testing import run_until_idle, working
+from tests.sql.libraries import resolved
+from tests.sql.relays import drained, relaying, signal, signals_of, start, task, task_ids
+from tests.sql.time_travel import snapshot
+
+ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
+
+
+def stored(sql):
+    found = sql.query("SELECT message FROM streammesh_outbox UNION ALL SELECT message FROM streammesh_sent")
+    messages = [json.loads(text) for (text,) in found if text]
+    return sorted(f"{one['verb']} {one['options'].get('run', one['id'])}" for one in messages)
+
+
+@pytest.mark.leaves_work
+@pytest.mark.parametrize("mesh", [4], indirect=True)
+async def test_the_work_of_a_run_passes_its_headers_on(sql, mesh):
+    agent = sql.agent()
+    agent.limit("few", concurrency=2)
+
+    @sql.transaction
+    async def send(tx, id: str, own: bool = False) -> None:
+        await resolved(sql.db.outbox(tx).enqueue("work", {}, id=id, headers={"customer": "own"} if own else None))
+
+    agent.capability("send")(send)
+    agent.capability("limited", limits=["few"])(lambda id: send(id))
+
+    @agent.workflow("flow")
+    async def flow(run: Run) -> None:
+        await run.step(send, "step")
+        await run.step(send, "overridden", True)
+        await run.call("send", id="task")
+        await run.call("limited", id="proxy")
+
+    await mesh.start("flow", {}, id=mesh.keys.new_id(1), headers=ADA | {"plan": "big"})
+    await mesh.enqueue("send", {"id": "plain"}, headers=ADA)
+    await run_until_idle(mesh, agent)
+    found = {id: (await mesh.task(id).record()).headers for id in ("step", "task", "proxy", "overridden", "plain")}
+    assert found == {
+        **{id: ADA | {"plan": "big"} for id in ("step", "task", "proxy")},
+        "overridden": {"customer": "own", "plan": "big"},
+        "plain": {},
+    }
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy-async", "django-sqlite"])
+async def test_erased_rows_are_never_sent_again(sql, mesh):
+    async with working(mesh, sql.agent()):
+        restore = await snapshot(mesh)
+        await mesh.start("flow", {}, id="direct", headers=ADA)
+        await sql.send(
+            *(start(id, headers=ADA) for id in ("ada", "expired")),
+            start("bob", headers=BOB),
+            *(signal(id, "address") for id in ("ada", "expired", "direct", "bob")),
+            lambda outbox: outbox.enqueue("work", {}, id="receipt", headers=ADA | {"plan": "big"}),
+            lambda outbox: outbox.start("other", {}, id="bob", headers=ADA),
+            task("by-id"),
+        )
+        await drained(mesh)
+        await mesh.store.command("DEL", mesh.keys.run("expired"), mesh.keys.journal("expired"))
+        assert "not counted" in (await mesh.erase(header=ADA, dry_run=True)).warnings[0]
+        erased = await mesh.erase(header=ADA)
+        assert (erased.outbox_rows, erased.warnings) == (7, ())
+        assert (await mesh.erase(tasks=["by-id"])).outbox_rows == 1
+        assert stored(sql) == ["signal bob", "start bob"]
+        await restore()
+        await drained(mesh)
+    assert ([run.id for run in await mesh.runs()], await task_ids(mesh)) == (["bob"], [])
+
+
+async def test_without_a_relay_erase_warns_and_the_next_relay_sends_nothing_that_was_erased(sql, mesh, monkeypatch):
+    monkeypatch.setattr(outbox_rows, "NO_AGENT_S", 0)
+    await run_until_idle(mesh, sql.agent())
+    await sql.send(start("ada", headers=ADA), signal("ada", 0), start("bob", headers=BOB), signal("bob", 0))
+    (warning,) = (await mesh.erase(header=ADA)).warnings
+    assert "no relay has answered" in warning
+    (key,) = await mesh.store.command("KEYS", mesh.keys.outbox_requests("*"))
+    assert "customer" not in str(await mesh.store.command("HGETALL", key))
+    await sql.send(start("returned", headers=ADA))
+    sql.query("UPDATE streammesh_outbox SET created_at = created_at + 600 WHERE seq = 5")
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+    assert (sorted(run.id for run in await mesh.runs()), await signals_of(mesh, "bob")) == (["bob", "returned"], [0])
+    assert stored(sql) == ["signal bob", "start bob", "start returned"]
+
+
+async def test_an_erasure_that_the_database_refuses_is_reported_and_blocks_no_row(sql, mesh):
+    sql.query("CREATE TABLE pins (shard TEXT, sent_at BIGINT, FOREIGN KEY (shard, sent_at) REFERENCES streammesh_sent)")
+    async with working(mesh, sql.agent()):
+        await sql.send(start("ada", headers=ADA))
+        await drained(mesh)
+        sql.query("INSERT INTO pins SELECT shard, sent_at FROM streammesh_sent")
+        (warning,) = (await mesh.erase(header=ADA)).warnings
+        assert ("rows may remain" in warning, "pins" in warning) == (True, True)
+        await sql.send(task("later"))
+        await drained(mesh)
+    assert await task_ids(mesh) == ["later"]
