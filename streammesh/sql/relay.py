@@ -19,7 +19,7 @@ from streammesh.inspection.outbox_reports import OutboxReport, SentTable, publis
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.sql.chain import Chain
 from streammesh.sql.database_errors import describe
-from streammesh.sql.delivery import RowBatch, OutboxRow, Outcomes, deliver, parse
+from streammesh.sql.delivery import OutboxRow, Outcomes, RowBatch, deliver, parse
 from streammesh.sql.drivers.driver import Driver
 from streammesh.sql.relay_checks import RelayChecks
 from streammesh.sql.relay_connection import RelayConnection, Statement, Transaction
