@@ -20,12 +20,12 @@ from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.journal_records import (
     AWAITED,
     COMMANDS,
-    FENCES,
     OLD_WAY,
     OutcomeRecord,
     Record,
     inherited_count,
     is_told,
+    is_user_patch,
     of_kind,
     read_record,
     sent_again,
@@ -75,6 +75,14 @@ class Step:
     #: For the step of a framework adapter: its record, and what its models have used.
     record: Record | None = None
     usage: TokenUsage = NO_USAGE
+    #: Whether a saga's compensation issued the step, and whether a fork has copied it from the original run.
+    compensation: bool = False
+    inherited: bool = False
+
+    @property
+    def attempts(self) -> int:
+        """How often a task was started. The `attempt` of a child run counts its activations instead."""
+        return 0 if self.what == "child" else self.attempt
 
     @property
     def output(self) -> Any:
@@ -212,7 +220,20 @@ class _JournalSteps:
 
     def all(self) -> list[Step]:
         steps = (self._step(index, record) for index, record in enumerate(self._records))
-        return [step for step in steps if step is not None]
+        found = (step for step in steps if step is not None)
+        marked = (
+            replace(step, compensation=True) if "compensation" in self._records[step.index] else step for step in found
+        )
+        return [*map(self._in_fork, marked)] if self._inherited else [*marked]
+
+    def _in_fork(self, step: Step) -> Step:
+        """Mark an inherited step. Any other step began no earlier than the fork that ran it."""
+        inherited = step.index < self._inherited and step.path not in self._reissued
+        forks = [at for _, text in self._records[0]["clock"] if (at := _ms(text))]
+        if inherited:
+            # An earlier fork may have run it.
+            forks = [at for at in forks if at <= (step.ended or 0)]
+        return replace(step, inherited=inherited, began=step.began and max([step.began, *forks]))
 
     def _step(self, index: int, record: Record) -> Step | None:
         at, step = _ms(record.get("at")), partial(Step, index=index)
@@ -229,7 +250,9 @@ class _JournalSteps:
             case "retry":
                 errors = [end.get("error", "") for end in self._records[:index] if end.get("was") == "end"]
                 return step("retry", f"by {record['by']}", "", "received", error=["", *errors][-1], began=at)
-            case "patched" if record["path"] not in FENCES:
+            case "patched" if record["path"].endswith("/unfit") and "payload" in record:
+                return step("invalid", "value", "", "rejected", error=record["payload"], began=issued)
+            case "patched" if is_user_patch(record):
                 state = "old way" if record["path"].startswith(OLD_WAY) else "marked"
                 return step("patched", record["name"], "", state, began=issued)
             case kind if kind in AWAITED:

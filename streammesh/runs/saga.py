@@ -24,7 +24,7 @@ from streammesh.runs.engine.code_location import is_ours
 from streammesh.runs.engine.commands import Commands
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, take_cancellation
 from streammesh.runs.engine.input_digest import sketched
-from streammesh.runs.engine.lifecycle import asked_again
+from streammesh.runs.engine.lifecycle import asked_again, compensating
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.saga_blocks import Block, Place
 from streammesh.runs.step_arguments.named_objects import attributes_of
@@ -248,6 +248,7 @@ class Saga:
             self._commands.lifecycle.compensated = True
             while self._cancelled_calls:
                 await asyncio.wait({self._cancelled_calls.pop()})
+            token = compensating.set(True)
             try:
                 await self._run_next()
             except GeneratorExit:
@@ -260,6 +261,10 @@ class Saga:
                     failures.append(error)
                     if not self._commands.cursor.start.typed:
                         break  # A run that began under layout 1 stops at the first failure, and raises it.
+            finally:
+                # The coroutines of a parked run may be closed in another context.
+                with suppress(ValueError):
+                    compensating.reset(token)
         return failures
 
     async def _run_next(self) -> None:

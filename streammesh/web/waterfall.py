@@ -211,7 +211,7 @@ def _progress_rank(count: tuple[str, int]) -> tuple[int, str]:
 
 
 def _groups(steps: Sequence[Step]) -> list[list[int]]:
-    """Group the positions of steps that have the same kind, name and nesting level.
+    """Group the positions of steps that have the same kind, name, nesting level and marks.
 
     A different step in the workflow's main code ends all groups, so that separate phases stay separate. So does a
     model request, so that a conversation stays in order.
@@ -219,9 +219,9 @@ def _groups(steps: Sequence[Step]) -> list[list[int]]:
     Each group is sorted by asyncio task, which for `run.map` and `gather` is the order of the items.
     """
     groups: list[list[int]] = []
-    current: dict[tuple[str, str, int], list[int]] = {}
+    current: dict[tuple[str, str, int, bool, bool], list[int]] = {}
     for n, step in enumerate(steps):
-        key = step.what, step.name, step.depth
+        key = step.what, step.name, step.depth, step.compensation, step.inherited
         if not step.path:
             groups.append([n])
             continue

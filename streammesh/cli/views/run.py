@@ -178,13 +178,14 @@ def _step_row(out: Output, step: Step, now: int, wait_reasons: Mapping[str, str]
     if step.what == "child":
         detail = " ".join(filter(None, [f"run {step.id}", detail]))
     what = step.what if step.what in (step.name, "cancel") else f"{step.what} {step.name}"
+    what += " (compensation)" if step.compensation else ""
     return (
         place + (step.path or "·"),
         what if step.what != "cancel" else f"cancel {step.name}",
         step.state,
         took,
         step.agent or "-",
-        str(step.attempt or "-"),
+        str(step.attempts or "-"),
         detail,
     )
 
@@ -199,6 +200,7 @@ def step_json(step: Step) -> dict[str, Any]:
         "id": step.id,
         "agent": step.agent,
         "attempt": step.attempt,
+        "compensation": step.compensation,
         "to": step.to,
         "by": step.by,
         "via": step.via,

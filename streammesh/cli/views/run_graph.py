@@ -50,8 +50,8 @@ class Node:
         details = [step.state]
         if step.seconds is not None:
             details.append(duration(step.seconds))
-        if step.attempt > 1:
-            details.append(f"{step.attempt} attempts")
+        if step.attempts > 1:
+            details.append(f"{step.attempts} attempts")
         if step.agent:
             details.append(step.agent)
         if step.what == "child":

@@ -17,7 +17,7 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, Kind, Record, named, only
-from streammesh.runs.engine.lifecycle import Lifecycle
+from streammesh.runs.engine.lifecycle import Lifecycle, compensating
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
@@ -124,6 +124,8 @@ class Commands:
             raise found.error
         if handling:
             fields["handling"] = handling
+        if self.lifecycle.compensated and compensating.get():
+            fields["compensation"] = True
         if cursor.retry and cursor.compares:
             self._check_not_moved(what, name, path, cursor.retry.displaced_from((what, name), fields))
             try:

@@ -8,6 +8,7 @@ A record is a plain JSON object, and omits the fields that do not apply to it.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal, NamedTuple, TypedDict, cast, final
 
@@ -92,6 +93,8 @@ class CommandRecord(Header, Fingerprint, DigestFields, total=False):
     after: int
     #: The path of the failure whose error handler issued the command, or "-" for the workflow's own exception.
     handling: str
+    #: Set if a saga's compensation issued the command. Only views read it. Releases before 0.5 did not record it.
+    compensation: bool
     #: In a retried run: the index of the superseded command that this one repeats.
     repeats: int
     #: The same for a retry by release 0.3. It is not stored, but derived by `earlier_releases`.
@@ -320,6 +323,11 @@ OLD_WAY = "unpatched/"
 #: The paths of the marks that make agents report a mismatch if they are too old for the journal. The first stops
 #: releases before 0.4 in a retried run. The second stops 0.4, which ignores the field ``more``.
 RETRY_MARK, PIECES_MARK = FENCES = "retry/2", "resend/"
+#: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
+_ENGINE_MARK = re.compile(
+    r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"
+    r"|cancel-passed-on|cancelled-first|keeps-signals|large-values|streammesh-llm(\..*)?|.* .*"
+)
 
 INVALID_UTF8 = "the recorded result is not valid UTF-8, so the journal record is damaged"
 
@@ -327,6 +335,11 @@ INVALID_UTF8 = "the recorded result is not valid UTF-8, so the journal record is
 def is_told(record: Header) -> bool:
     """Return whether a record is a notification."""
     return record["what"] not in _UNTOLD
+
+
+def is_user_patch(mark: Record) -> bool:
+    """Return whether a ``patched`` record is the answer to the workflow's own `Run.patched`."""
+    return mark["path"].startswith(("patched/", OLD_WAY)) and not _ENGINE_MARK.fullmatch(mark["name"])
 
 
 def kind_of(record: Header) -> Kind:

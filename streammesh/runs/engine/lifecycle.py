@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Protocol, cast
 
@@ -25,6 +26,9 @@ _CAUGHT_CONTINUE_AS_NEW = (
     "ended without continuing as new, because its code caught run.continue_as_new(…); call it in the workflow itself, "
     "outside a bare `except:` and gather(return_exceptions=True)"
 )
+
+#: Whether the running code belongs to a compensation. Its tasks inherit the value.
+compensating: ContextVar[bool] = ContextVar("streammesh_compensating", default=False)
 
 
 class ContinueAsNew(BaseException):
