@@ -1,24 +1,34 @@
-"""Groups failed runs by workflow and cause, ignoring the numbers and IDs in their errors."""
+"""Groups failed runs by root cause, ignoring the numbers and IDs in their errors."""
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha1
 
-from streammesh.inspection.letter_groups import generalized
+from streammesh.inspection.letter_groups import generalized, pattern_of
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.record import RunRecord
+
+#: What an error gains on its way up through steps, children and task groups.
+_WRAPPERS = r"(?:StepFailed: |ExceptionGroup: unhandled errors in a TaskGroup \(\d+ sub-exceptions?\): )*"
+_NEXT_MEMBER = re.compile(r"; (?:[A-Z]\w*: |and \d+ more)")
 
 
 @dataclass(frozen=True, slots=True)
 class FailedRunGroup:
-    """Failed runs of one workflow with the same cause, the latest failure first."""
+    """Failed runs with the same root cause, the latest failure first."""
 
     id: str
-    workflow: str
     cause: str
     runs: tuple[RunRecord, ...]
+
+    @property
+    def workflows(self) -> list[tuple[str, int]]:
+        """The number of runs of each workflow, the largest first."""
+        return Counter(run.workflow for run in self.runs).most_common()
 
     @property
     def children(self) -> int:
@@ -26,13 +36,24 @@ class FailedRunGroup:
         return sum(map(belongs_to_parent, self.runs))
 
 
+def root_error(error: str) -> str:
+    """Return the error that a run's error wraps. For a task group, that is its first error."""
+    root = re.sub(f"^{_WRAPPERS}", "", error)
+    return _NEXT_MEMBER.split(root)[0] if "ExceptionGroup" in error.removesuffix(root) else root
+
+
 def cause_of_run(run: RunRecord) -> str:
-    return generalized(run.fields.get("error", ""))
+    return generalized(root_error(run.fields.get("error", "")))
+
+
+def pattern_of_cause(cause: str) -> str:
+    """Build a regular expression for `run retry --error` that matches the errors with this root cause."""
+    return f"^{_WRAPPERS}{pattern_of(cause).removeprefix('^')}"
 
 
 def group_id_of(run: RunRecord) -> str:
-    """Return an ID that depends only on the workflow and the cause."""
-    return sha1(f"{run.workflow} {cause_of_run(run)}".encode(errors="replace")).hexdigest()[:12]
+    """Return an ID that depends only on the cause."""
+    return sha1(cause_of_run(run).encode(errors="replace")).hexdigest()[:12]
 
 
 def grouped_runs(runs: Iterable[RunRecord]) -> list[FailedRunGroup]:
@@ -40,5 +61,5 @@ def grouped_runs(runs: Iterable[RunRecord]) -> list[FailedRunGroup]:
     groups: dict[str, list[RunRecord]] = {}
     for run in sorted(runs, key=lambda run: run.fields.get("finished_at", ""), reverse=True):
         groups.setdefault(group_id_of(run), []).append(run)
-    found = [FailedRunGroup(id, same[0].workflow, cause_of_run(same[0]), tuple(same)) for id, same in groups.items()]
+    found = [FailedRunGroup(id, cause_of_run(same[0]), tuple(same)) for id, same in groups.items()]
     return sorted(found, key=lambda group: -len(group.runs))

@@ -19,7 +19,7 @@ from streammesh.wire.keys import Keys
 NO_KEY = "-"
 #: How many runs per shard are read to find the keys of a limit, or the halted runs that block a line.
 LOOKED_AT = 1000
-MAX_LINES, MAX_HOLDERS, MAX_FINDINGS = 20, 100, 10
+MAX_LINES, MAX_HOLDERS, MAX_FINDINGS, MAX_NAMED = 20, 100, 10, 5
 _AWAITED_CHILD = re.compile(r"child (\S+) \S*")
 
 
@@ -31,6 +31,19 @@ class Line:
     in_use: int
     waiting: int
     holders: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A run's place in one line of the limit ``limit``.
+
+    If it ``holds`` a slot, ``others`` are the first waiting runs. Otherwise they are the first holders.
+    """
+
+    limit: str
+    line: Line
+    holds: bool
+    others: tuple[str, ...]
 
 
 def bucket_in_words(bucket: str) -> str:
@@ -62,6 +75,27 @@ async def lines_of(store: Store, keys: Keys, limit: LimitState) -> list[Line]:
     runs.sort(key=lambda run: (run[1] < 0, abs(run[1])))
     buckets = list(dict.fromkeys(member.partition(" ")[2] for member, _ in runs))
     return await asyncio.gather(*(line_of(store, keys, bucket) for bucket in buckets[:MAX_LINES]))
+
+
+async def holder_states(store: Store, keys: Keys, lines: Sequence[Line]) -> dict[str, str]:
+    """Return the state of each listed holder."""
+    ids = [id for line in lines for id in line.holders]
+    states = await store.commands([("HGET", keys.run(id), "state") for id in ids])
+    return {id: state if isinstance(state, str) else "deleted" for id, state in zip(ids, states, strict=True)}
+
+
+async def places_of(store: Store, keys: Keys, head: RunRecord) -> list[Place]:
+    """Return the places of an open run in the lines that it has joined."""
+    shard = keys.shard_of(head.id)
+
+    async def place(bucket: str) -> Place:
+        first = ("ZRANGE", keys.run_line(bucket, shard), *WAITING, "BYSCORE", "LIMIT", 0, MAX_NAMED)
+        line, waiting = await asyncio.gather(line_of(store, keys, bucket, [shard]), store.look(*first))
+        holds = bucket != head.fields.get("waits_for")
+        others = tuple(list_of(waiting)) if holds else line.holders[:MAX_NAMED]
+        return Place(bucket.partition(":")[0], line, holds, others)
+
+    return [] if head.state.final else await asyncio.gather(*map(place, head.fields.get("lines", "").split()))
 
 
 async def explain_wait(store: Store, keys: Keys, head: RunRecord) -> str:

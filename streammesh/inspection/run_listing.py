@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -44,6 +45,8 @@ FIELDS = (
     "arrival",
     "turn",
 )
+#: The further fields for `waits_summary`. The search script computes the last one.
+_WAIT_FIELDS = ("begins", "waits_for", "open_steps")
 #: The maximum number of workflows that one count covers.
 MAX_WORKFLOWS = 500
 #: How many full run records are read per round trip.
@@ -66,13 +69,14 @@ class RunsListed:
 
 @dataclass(frozen=True, slots=True)
 class WorkflowCounts:
-    """The runs of one workflow version. `open` includes `stuck`. `failed` counts runs that have not expired."""
+    """The runs of one workflow version. `open` includes `stuck`. Finished runs count until they expire."""
 
     workflow: str
     version: int
     open: int
     stuck: int
     failed: int
+    states: Mapping[str, int] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,19 +150,24 @@ class RunListing:
         cursor: str | None = None,
         conditions: RunConditions = NO_CONDITIONS,
         looked_at: int = LOOKED_AT,
+        waits: bool = False,
     ) -> RunsListed:
         """Return up to `limit` runs in one of `states`, newest first. See `Mesh.runs` for the filters.
 
-        One script call examines up to `looked_at` runs. Raises `InvalidPayload`.
+        One script call examines up to `looked_at` runs. With `waits`, it also reads a bounded part of what
+        `with_waits` would add. Raises `InvalidPayload`.
         """
-        query = Query.of("run", FIELDS, states, workflow, headers, prefix, since, until, cursor).narrowed(conditions)
+        fields = (*FIELDS, *_WAIT_FIELDS) if waits else FIELDS
+        query = Query.of("run", fields, states, workflow, headers, prefix, since, until, cursor).narrowed(conditions)
         count = check_limit(limit) + 1
         found, complete = await query.search(self._store, self._keys, count, looked_at)
         if not complete:
             with suppress(Forbidden):
-                found |= await query.scan(self._store, self._keys, count)
+                found = await query.scan(self._store, self._keys, count) | found
                 complete = True
         ids, following = query.newest(found, limit)
+        for id in ids if waits else ():
+            found[id] |= json.loads(found[id].pop("open_steps", '{"unlisted": "?"}'))
         return RunsListed(tuple(RunRecord(id, found[id]) for id in ids), complete, following)
 
     async def every(
@@ -192,15 +201,17 @@ class RunListing:
                 return
 
     async def by_workflow(self) -> list[WorkflowCounts]:
-        """Count the open, stuck and failed runs of each workflow version, sorted by name and version."""
+        """Count the runs of each workflow version by state, sorted by name and version."""
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
         replies = await asyncio.gather(*(self._store.view("workflow_counts", shard) for shard in shards))
-        totals: dict[tuple[str, int], list[int]] = {}
+        totals: dict[tuple[str, int], Counter[str]] = {}
         for name, *counts in (row for rows in replies for row in rows):
             workflow, _, version = name.partition("@")
-            key = workflow, whole(version) or 1
-            totals[key] = [a + b for a, b in zip(totals.get(key, (0, 0, 0)), counts, strict=True)]
-        return [WorkflowCounts(*key, *totals[key]) for key in sorted(totals)]
+            totals.setdefault((workflow, whole(version) or 1), Counter()).update(dict(zip(STATES, counts, strict=True)))
+        return [
+            WorkflowCounts(*key, sum(runs[state] for state in STATES[:5]), runs["stuck"], runs["failed"], runs)
+            for key, runs in sorted(totals.items())
+        ]
 
     async def with_status(self, runs: Iterable[RunRecord]) -> list[RunRecord]:
         """Return the records with the status that `Run.set_status` set."""

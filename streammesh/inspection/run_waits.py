@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from streammesh.errors import MeshError
 from streammesh.inspection.run_limit_explain import bucket_in_words
 from streammesh.runs.engine.journal_records import AWAITED, KINDS
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
-from streammesh.store.lenient_replies import legible, number
+from streammesh.store.lenient_replies import legible, number, whole
 from streammesh.wire.times import duration
 
 #: Display order. The first two waits have no journal record.
@@ -125,7 +126,22 @@ def waited(wait: Wait, now: float) -> str:
             return f"{wait.name} at {wait.path}{since}"
 
 
-def in_words(parts: Sequence[str]) -> str:
-    """Join the first few descriptions and count the rest."""
-    more = len(parts) - _MAX_LISTED
-    return "; ".join(parts[:_MAX_LISTED]) + (f"; and {more} more" if more > 0 else "")
+def in_words(parts: Sequence[str], unlisted: int = 0) -> str:
+    """Join the first few descriptions, and count the rest together with the `unlisted` ones."""
+    more = len(parts[_MAX_LISTED:]) + unlisted
+    return "; ".join(parts[:_MAX_LISTED]) + (f"; and {more} more" if more else "")
+
+
+def waits_summary(head: RunRecord, now: float, lead: str = "") -> str:
+    """Summarize in one line of a list what a parked run waits for. `lead` precedes the list of waits."""
+    try:
+        waits = waits_of_head(head)
+    except MeshError:
+        # One corrupt record must not prevent listing the others.
+        return "its waits cannot be read"
+    if waits and waits[0].kind == "idle":
+        return f"nothing can wake it [{waits[0].name}]"
+    parts, unlisted = [waited(wait, now) for wait in waits], head.fields.get("unlisted")
+    if unlisted == "?":
+        return f"{lead}{in_words(parts)}; possibly more" if parts else "see the run for what it waits for"
+    return lead + in_words(parts, whole(unlisted)) if parts else ""

@@ -70,7 +70,7 @@ PAGES: tuple[tuple[str, Page, Page | None], ...] = (
     ("/inbox/{id:path}", inbox.show, inbox.answer),
     ("/tasks", tasks.listing, None),
     ("/tasks/{id:path}", tasks.show, tasks.act),
-    ("/runs", runs.listing, runs.start),
+    ("/runs", runs.listing, runs.act_on_list),
     ("/runs/{id:path}", runs.show, runs.act),
     ("/failed", failed_runs.listing, None),
     ("/failed/retry", failed_runs.preview, failed_runs.retry_all),

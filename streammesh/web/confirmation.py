@@ -23,6 +23,11 @@ _PROMPTS = {
     ("inbox", "decline"): ("Decline this question", "The run fails unless its workflow handles a declined question."),
     ("runs", "cancel"): ("Cancel this run", "The workflow is asked to stop, and its cleanup code can run."),
     ("runs", "terminate"): ("Terminate this run", "The run ends immediately, without running its cleanup code."),
+    ("run list", "cancel"): ("Cancel these runs", "The workflows are asked to stop, and their cleanup code can run."),
+    ("run list", "terminate"): (
+        "Terminate these runs",
+        "The runs end immediately, without running their cleanup code.",
+    ),
     ("tasks", "cancel"): (
         "Cancel this task",
         "A waiting task is cancelled immediately. A running task is cancelled as soon as its agent can stop it.",
@@ -36,6 +41,7 @@ async def confirmation(console: Console, request: Request) -> Response | None:
     form = form_of(request)
     fields = dict(form)
     kind, _, id = request.scope["path"].removeprefix(base_of(request)).strip("/").partition("/")
+    kind = "run list" if kind == "runs" and not id else kind
     prompt = _PROMPTS.get((kind, fields.get("act", "")))
     if prompt is None or "sure" in fields:
         return None
@@ -46,6 +52,6 @@ async def confirmation(console: Console, request: Request) -> Response | None:
         "confirmation.html",
         title=title,
         effect=effect,
-        ids=letters if kind == "dead" else [id],
+        ids=[id] if id and kind != "dead" else letters or [value for name, value in form if name == "run"],
         form=[(name, text) for name, text in form if name != "word"],
     )

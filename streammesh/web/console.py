@@ -27,9 +27,11 @@ import streammesh
 from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, MeshError
 from streammesh.inspection.agent_versions import version_of
+from streammesh.inspection.failed_run_groups import root_error
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
+from streammesh.inspection.run_listing import WorkflowCounts
 from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
@@ -70,12 +72,14 @@ DONE = {
     "open": "Nothing was changed: it has not ended.",
     "partly": "Some items could not be processed. They are still listed, or were removed in the meantime.",
     "paused": "Paused.",
+    "pending": "Cancellation requested. A stuck or paused run stays open until you resume or terminate it.",
     "removed": "Deleted.",
     "replayed": "Queued again, with the retry count reset.",
     "reopened": "Retrying. Successful steps keep their results.",
     "resumed": "Resumed.",
     "signalled": "Signal sent.",
     "skipped": "Skipped. The next task with that key can start.",
+    "some": "Only some of the runs were changed. The others had ended or were already in that state.",
     "started": "Started.",
     "stopped": "Stopped. The remaining items were not processed.",
     "terminated": "Terminated.",
@@ -128,6 +132,7 @@ class Console:
             "span": duration,
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",
             "tokens": usage_text,
+            "unwrapped": root_error,
         }
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
         environment.filters["agent_version"] = version_of
@@ -175,6 +180,10 @@ class Console:
         """Count the open questions."""
         return await self.read("questions", self.mesh.inbox.count)
 
+    async def run_counts(self) -> list[WorkflowCounts]:
+        """Count the runs of each workflow version."""
+        return await self.read("run counts", self.mesh.runlist.by_workflow)
+
     @contextmanager
     def shared_reads(self) -> Iterator[None]:
         """Batch the Redis reads in this context and share them between pages. See `store.shared_reads`."""
@@ -184,6 +193,7 @@ class Console:
         # Every page needs these. Starting them now batches them with the page's first read.
         self.looks.begin("overview", self._read_overview, 1.0)
         self.looks.begin("questions", self.mesh.inbox.count, 1.0)
+        self.looks.begin("run counts", self.mesh.runlist.by_workflow, 1.0)
         try:
             yield
         finally:
@@ -225,7 +235,7 @@ class Console:
         The footer shows equivalent commands. `command` and `acting` are the arguments of a `streammesh` query and
         action, and `redis` holds the arguments for `redis-cli`.
         """
-        overview, questions = await asyncio.gather(self.overview(), self.questions())
+        overview, questions, runs = await asyncio.gather(self.overview(), self.questions(), self.run_counts())
         cli = redis_cli(self.mesh.url)
         who = current_user(request)
         text = self.templates.get_template(template).render(
@@ -234,7 +244,11 @@ class Console:
             mesh=self.mesh.namespace,
             title=title,
             now=self.now,
-            waiting={"/inbox": questions, "/dead": sum(status.dead for status in overview.capabilities)},
+            waiting={
+                "/inbox": questions,
+                "/failed": sum(counts.failed for counts in runs),
+                "/dead": sum(status.dead for status in overview.capabilities),
+            },
             who=who,
             csrf_token=self.access.csrf_token(request, who),
             read_only=self.access.read_only or is_viewer(request),
@@ -259,11 +273,12 @@ class Console:
         if self._reads is not None:
             self._reads.forget()
 
-    def done(self, request: Request, what: str, path: str | None = None) -> Response:
+    def done(self, request: Request, what: str, path: str | None = None, query: str = "") -> Response:
         """Redirect after an action. `what` is the key of the message in `DONE`, or empty for no message."""
         self.forget()
         to = base_of(request) + path if path is not None else request.url.path
-        return RedirectResponse(quote(to, safe="/~:") + (f"?done={quote(what)}" if what else ""), 303)
+        query = "&".join(filter(None, [query, what and f"done={quote(what)}"]))
+        return RedirectResponse(quote(to, safe="/~:") + (query and f"?{query}"), 303)
 
     def by(self, request: Request) -> str:
         """Return the actor name that records, journals and events store for this request."""

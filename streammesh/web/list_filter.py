@@ -35,6 +35,10 @@ class ListFilter:
         """The search parameters that are set."""
         return {name: self.values[name] for name in (*SEARCH_PARAMETERS, *RUN_CONDITIONS) if name in self.values}
 
+    @property
+    def has_times(self) -> bool:
+        return any(name in self.values for name in _TIMES)
+
     def link(self, **changes: str | int) -> str:
         """Return the query string with `changes`. It leads to the first page unless `cursor` is among them."""
         return urlencode({name: value for name, value in {**self.values, "cursor": "", **changes}.items() if value})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from typing import Any
 
@@ -58,6 +59,12 @@ class Outage:
             async with run.saga() as saga:
                 saga.undo("charge", provider="refund")
                 await run.call("charge", provider="primary")
+
+        @agent.workflow("grouped")
+        async def grouped(run: Run) -> None:
+            async with asyncio.TaskGroup() as group:
+                for number in range(2):
+                    group.create_task(run.call("charge", provider="primary", number=number))
 
         @agent.workflow("buggy")
         async def buggy(run: Run, text: str = "no such field") -> None:

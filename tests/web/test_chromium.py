@@ -64,6 +64,13 @@ async def test_pages_update_live_and_fit_a_phone_screen(mesh: Mesh, place: str, 
     assert await page.evaluate("(one => one.scrollWidth - one.clientWidth)(document.querySelector('.scroll'))") <= 0
     await page.set_viewport_size({"width": 390, "height": 844})
 
+    # The actions of a list appear with a selection.
+    terminate = page.get_by_role("button", name="Terminate")
+    await expect(terminate).to_be_hidden()
+    await page.get_by_label("Select all").check()
+    await terminate.evaluate("button => (button.click(), button.click())")
+    await expect(page.locator("td .state")).to_have_text("cancelled")
+
     await page.goto(f"{place}/tasks")
     await page.evaluate("window.same = true")
     await mesh.enqueue("read", id="new-one")

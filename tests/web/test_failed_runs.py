@@ -55,6 +55,37 @@ async def test_failed_runs_are_grouped_by_cause_and_retrying_a_group_retries_onl
     assert retry["by"] == "ada via web"
 
 
+async def test_one_outage_is_one_group_across_workflows_and_wrappers(
+    mesh: Mesh, browser: Browser, outage: Outage
+) -> None:
+    for workflow in ("order", "payment", "grouped"):
+        await outage.start(workflow, workflow)
+    await outage.start("buggy", "quoting", text="ConnectionError: the provider is down (request 0)")
+    page = await browser.get("/failed")
+    assert "4 ConnectionError: the provider is down (request …) payment 2 grouped 1 order 1" in page.words
+    assert 'Failed runs <span class="count bad">5</span>' in page.text
+    await follow(browser, "ConnectionError")
+    preview = await follow(browser, "Retry all with this cause")
+    assert "3 runs would be retried" in preview.words
+    same = await asyncio.to_thread(Cli(mesh.url, mesh.namespace).ok, *shown_command(preview))
+    assert sorted(same.lines) == ["grouped", "order", "payment"]
+    assert "Retry the run from Failed runs (5)" in (await browser.get("/dead")).words
+
+
+async def test_selected_runs_are_retried_after_a_preview(browser: Browser, outage: Outage) -> None:
+    for workflow, id in (("payment", "chosen"), ("payment", "other"), ("compensating", "refunded")):
+        await outage.start(workflow, id)
+    await browser.get("/runs")
+    preview = await browser.submit("/runs", *(("run", id) for id in ("chosen", "refunded", "gone")), act="retry")
+    assert "1 run would be retried chosen" in preview.words
+    assert "1 would be rejected" in preview.words
+    assert shown_command(preview) == ["run", "retry", "chosen", "--dry-run"]
+    for count in ("1 run", "0 runs"):
+        assert f"{count} retried" in (await browser.submit("/failed/retry", *preview.hidden)).words
+        await outage.reaches("chosen", "failed")
+    assert await outage.retries("chosen", "other", "refunded") == [1, 0, 0]
+
+
 async def test_retry_all_skips_child_runs_and_explains_why_a_run_cannot_be_retried(
     browser: Browser, outage: Outage
 ) -> None:
@@ -62,7 +93,7 @@ async def test_retry_all_skips_child_runs_and_explains_why_a_run_cannot_be_retri
     await outage.start("order", "o-1")
     await outage.start("compensating", "refunded")
     outage.down = False
-    assert "payment 2 children" in (await browser.get("/failed")).words
+    assert "payment 2 compensating 1 order 1 2 children" in (await browser.get("/failed")).words
     preview = await follow(browser, "Retry all")
     for words in ("1 run would be retried", "2 left to their parents", "1 would be rejected", "compensations"):
         assert words in preview.words

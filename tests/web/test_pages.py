@@ -231,7 +231,7 @@ async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: 
     assert '"folder": "docs"' in started.words
     broken = await browser.submit("/runs", act="start", start="digest", input="{", id="d-2")
     assert (broken.status, '<nav aria-label="Pages"' in broken.text) == (400, True)
-    assert "d-1 queued digest" in (await browser.get("/runs?state=open")).words
+    assert "queued digest" in (await browser.get("/runs?state=open")).words.partition("d-1 ")[2]
     await browser.get("/runs/d-1")
     assert "paused by ada via web" in (await browser.submit("/runs/d-1", act="pause")).words
     await browser.submit("/runs/d-1", act="resume")
@@ -241,7 +241,7 @@ async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: 
     acts = (await browser.get("/events?kind=acts")).words
     for verb in ("pause", "resume", "cancel", "terminate"):
         assert f"run.{verb} run d-1 by ada via web" in acts
-    assert "d-1 cancelled digest" in (await browser.get("/find?id=digest")).words
+    assert "cancelled digest" in (await browser.get("/find?id=digest")).words.partition("d-1 ")[2]
 
 
 async def test_stored_data_is_escaped_on_every_page(mesh: Mesh, redis: Redis, browser: Browser) -> None:

@@ -205,12 +205,14 @@ async def ls(
 
 def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
     from streammesh.inspection.run_listing import stream_of
+    from streammesh.inspection.run_waits import waits_summary
 
     detail = head.fields.get("error", "")
     if head.state == "paused":
         detail = f"by {head.fields.get('paused', '?')}"
     elif head.state == "parked":
-        detail = f"starts {out.moment(head.fields['begins'], now)}" if "begins" in head.fields else _waits(head, now)
+        begins = head.fields.get("begins")
+        detail = f"starts {out.moment(begins, now)}" if begins else waits_summary(head, now)
     agent = head.fields.get("agent", "") if head.state != "parked" else ""
     return (
         head.id,
@@ -221,21 +223,6 @@ def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
         out.moment(head.fields.get("started_at"), now),
         detail,
     )
-
-
-def _waits(head: RunRecord, now: int) -> str:
-    """Summarize in one line what a parked run is waiting for."""
-    from streammesh.errors import MeshError
-    from streammesh.inspection.run_waits import in_words, waited, waits_of_head
-
-    try:
-        waits = waits_of_head(head)
-    except MeshError:
-        # One corrupt record must not prevent listing the others.
-        return "its waits cannot be read"
-    if waits and waits[0].kind == "idle":
-        return f"nothing can wake it [{waits[0].name}]"
-    return in_words([waited(wait, now) for wait in waits])
 
 
 @command(

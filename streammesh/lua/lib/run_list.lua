@@ -28,8 +28,25 @@ local function consider_wakeups(workflow, all, consider)
   end
 end
 
+-- Returns a run's `open <path>` fields as a JSON object, with at most 20 of them. Its member `unlisted` counts the
+-- others, and is '?' if the record is too large to search.
+local function open_steps(id)
+  local key, names, count = TAG .. 'run:' .. id, {}, 0
+  if (see('HLEN', key) or 0) > 300 then return '{"unlisted":"?"}' end
+  for _, name in ipairs(see('HKEYS', key) or {}) do
+    if string.sub(name, 1, 5) == 'open ' then
+      count = count + 1
+      if count <= 20 then names[count] = name end
+    end
+  end
+  local found = {unlisted = text(count - #names)}
+  for n, target in ipairs(names[1] and see('HMGET', key, unpack(names)) or {}) do found[names[n]] = target end
+  return cjson.encode(found)
+end
+
 -- Searches the runs. index_search describes `query`. Returns {1 unless unindexed runs may be missing, rows, next bound,
--- the newest matches from outside the indexes}. Each row has the ID and `query.fields`.
+-- the newest matches from outside the indexes}. Each row has the ID and `query.fields`. If the last field is
+-- `open_steps`, parked runs get the result of that function there.
 local function search_runs(query)
   local positions, stand_ins, seen = {}, {}, {}
   local function consider(id, stand_in)
@@ -82,6 +99,11 @@ local function search_runs(query)
     others[#others + 1] = read_row(TAG .. 'run:', {id, stand_ins[id] or {}}, query.fields)
     position = below(position)
   end
+  for _, list in ipairs(query.fields[#query.fields] == 'open_steps' and {rows, others} or {}) do
+    for _, row in ipairs(list) do
+      if row[2] == 'parked' then row[#query.fields + 1] = open_steps(row[1]) end
+    end
+  end
   return {complete and 1 or 0, rows, bound, others}
 end
 
@@ -109,14 +131,18 @@ local function count_runs(limit)
   return {size <= limit and 1 or 0, offered, rows}
 end
 
--- Returns a row for each workflow version, with its name and its open, stuck and retained failed runs.
+-- Returns a row for each workflow version, with its name and its retained runs in each state, as in `count_runs`.
 local function count_by_workflow()
   local rows = {}
   for n, name in ipairs(see('SMEMBERS', TAG .. 'workflows') or {}) do
+    local active = see('XLEN', TAG .. 'runs:' .. name) or 0
+    local running = active > 0 and math.min(active, (see('XPENDING', TAG .. 'runs:' .. name, 'agents') or {0})[1]) or 0
     local waiting = see('HMGET', TAG .. 'tally:' .. name, 'parked', 'paused', 'stuck') or {}
-    for k = 1, 3 do waiting[k] = math.max(0, finite(waiting[k]) or 0) end
-    rows[n] = {name, (see('XLEN', TAG .. 'runs:' .. name) or 0) + waiting[1] + waiting[2] + waiting[3], waiting[3],
-      see('ZCARD', index_key('failed', name)) or 0}
+    rows[n] = {name, active - running, running}
+    for k, state in ipairs({'succeeded', 'failed', 'cancelled'}) do
+      rows[n][3 + k] = math.max(0, finite(waiting[k]) or 0)
+      rows[n][6 + k] = see('ZCARD', index_key(state, name)) or 0
+    end
   end
   return rows
 end

@@ -1,18 +1,17 @@
-"""Failed runs grouped by workflow and cause, with a preview and a report for retrying them."""
+"""Failed runs grouped by root cause, with a preview and a report for retrying them."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import InvalidPayload
-from streammesh.inspection.failed_run_groups import cause_of_run, group_id_of, grouped_runs
-from streammesh.inspection.letter_groups import pattern_of
+from streammesh.errors import InvalidPayload, RunNotFound
+from streammesh.inspection.failed_run_groups import cause_of_run, group_id_of, grouped_runs, pattern_of_cause
 from streammesh.inspection.run_listing import RunsListed
 from streammesh.runs.bulk_actions import belongs_to_parent, oldest_first, retry_each
 from streammesh.runs.record import RunRecord, RunState
@@ -53,7 +52,7 @@ def _filters(parameters: Mapping[str, str], *names: str) -> ListFilter:
 def _options(filters: ListFilter, cause: str = "") -> list[str]:
     """Return the command-line options that select the same runs."""
     workflow = ["-w", filters.values["workflow"]] if "workflow" in filters.values else []
-    return [*workflow, *filters.options(), *(["--error", pattern_of(cause)] if cause else [])]
+    return [*workflow, *filters.options(), *(["--error", pattern_of_cause(cause)] if cause else [])]
 
 
 async def _newest(console: Console, filters: ListFilter) -> RunsListed:
@@ -76,7 +75,7 @@ async def listing(console: Console, request: Request) -> Response:
         groups=groups,
         listed=listed,
         filters=filters,
-        known=sorted({group.workflow for group in groups}),
+        known=sorted({run.workflow for run in listed.runs}),
         command=["run", "ls", "--state", "failed", *_options(filters)],
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
@@ -99,15 +98,27 @@ async def show(console: Console, request: Request) -> Response:
     )
 
 
+def _matches(mesh: Mesh, filters: ListFilter) -> AsyncGenerator[list[RunRecord]]:
+    """Yield the failed runs that the filters select, in batches. `ids` are the selected rows of a list."""
+    search, conditions = filters.arguments(), filters.conditions()
+    del search["cursor"]
+
+    async def selected() -> AsyncGenerator[list[RunRecord]]:
+        for id in dict.fromkeys(filters.values["ids"].split()):
+            with suppress(RunNotFound):
+                run = await mesh.journal.head(id, archive=False)
+                yield [run] if run.state == "failed" and conditions.met_by(run.fields) else []
+
+    if "ids" in filters.values:
+        return selected()
+    return mesh.runlist.every({RunState.FAILED}, filters.values.get("workflow"), conditions=conditions, **search)
+
+
 async def _retry_matches(mesh: Mesh, filters: ListFilter, retry: Callable[[RunRecord], Awaitable[str]]) -> RetryReport:
     """Call `retry` for the oldest failed runs that match the filters, except those that belong to a parent."""
-    report, group, search = RetryReport(), filters.values.get("group"), filters.arguments()
-    del search["cursor"]
+    report, group = RetryReport(), filters.values.get("group")
     found: list[RunRecord] = []
-    pages = mesh.runlist.every(
-        {RunState.FAILED}, filters.values.get("workflow"), conditions=filters.conditions(), **search
-    )
-    async with aclosing(pages):
+    async with aclosing(_matches(mesh, filters)) as pages:
         async for page in pages:
             for run in page:
                 if group is None or group_id_of(run) == group:
@@ -133,6 +144,9 @@ async def _report_page(
     """Render a report. A preview has `pinned`, the filters that its form sends."""
     # Without its cause, a group's command would select other groups too.
     known = report.cause or "group" not in filters.values
+    selection = (_options(filters, report.cause) or ["--all"]) if known else []
+    if "ids" in filters.values:
+        selection = [run.id for run in report.retried]
     return await console.page(
         request,
         "retry_report.html",
@@ -142,16 +156,14 @@ async def _report_page(
         pinned=pinned,
         typed=must_type(len(report.retried)),
         limit=MAX_RETRIED,
-        command=["run", "retry", *(_options(filters, report.cause) or ["--all"]), *["--dry-run"] * bool(pinned)]
-        if known
-        else (),
+        command=["run", "retry", *selection, *["--dry-run"] * bool(pinned)] if selection else (),
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 
 
 async def preview(console: Console, request: Request) -> Response:
     """Show which runs a retry would reopen, reject or leave to their parents."""
-    mesh, filters = console.mesh, _filters(request.query_params, "group")
+    mesh, filters = console.mesh, _filters(request.query_params, "group", "ids")
 
     async def check() -> tuple[RetryReport, ListFilter]:
         # The cache would keep refreshing every journal that the check reads.
@@ -167,7 +179,7 @@ async def preview(console: Console, request: Request) -> Response:
 async def retry_all(console: Console, request: Request) -> Response:
     form, mesh, by = dict(form_of(request)), console.mesh, console.by(request)
     check_typed_count(form)
-    filters = _filters(form, "group")
+    filters = _filters(form, "group", "ids")
     if "ended_until" not in filters.values:
         raise InvalidPayload(
             "nothing was done, because the retry was not confirmed from its preview page; open the preview, and "

@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.limit_explain import Holder, backlog_of, holders_of
-from streammesh.inspection.run_limit_explain import lines_of
+from streammesh.inspection.run_limit_explain import holder_states, lines_of
 from streammesh.limits.limit_store import LimitState
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
@@ -24,13 +24,17 @@ async def listing(console: Console, request: Request) -> Response:
     limits = await console.read("limits", mesh.limits.all)
     held = {limit.name: await _held(console, limit) if limit.stops else [] for limit in limits}
     backlogs = await asyncio.gather(*(backlog_of(mesh.store, mesh.keys, limit) for limit in limits))
+    lines = {limit.name: await lines_of(mesh.store, mesh.keys, limit) for limit in limits}
+    states = await holder_states(mesh.store, mesh.keys, [line for some in lines.values() for line in some])
     return await console.page(
         request,
         "limits.html",
         title="Limits",
         limits=limits,
         backlogs={limit.name: backlog for limit, backlog in zip(limits, backlogs, strict=True)},
-        lines={limit.name: await lines_of(mesh.store, mesh.keys, limit) for limit in limits},
+        lines=lines,
+        states=states,
+        halted={id for id, state in states.items() if state in ("stuck", "paused")},
         dead={name: [holder for holder in holders if holder.state == "dead"] for name, holders in held.items()},
         command=["limits", "ls"],
         acting=["limits", "set", limits[0].name, "--concurrency", "N"] if limits else (),

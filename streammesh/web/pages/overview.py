@@ -42,10 +42,9 @@ async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
 
 async def overview(console: Console, request: Request) -> Response:
     store, keys = console.mesh.store, console.mesh.keys
-    current, runs, counts, memory, history = await asyncio.gather(
+    current, counts, memory, history = await asyncio.gather(
         console.with_rates(),
-        console.looks.soon("run numbers", console.mesh.runlist.numbers, 2.0),
-        console.looks.soon("workflow counts", console.mesh.runlist.by_workflow, 2.0),
+        console.run_counts(),
         console.looks.soon("memory", lambda: read_server_memory(store, keys), CHECK_INTERVAL_S),
         task_chart(console, request),
     )
@@ -58,11 +57,11 @@ async def overview(console: Console, request: Request) -> Response:
         overview=current,
         rates=rates(console.past),
         chart=_chart(console.past),
-        runs=runs,
+        runs=counts,
         memory=fullest(memory or []),
         memory_text=memory_text,
         history=history,
-        workflows=_workflows(current, counts or ()),
+        workflows=_workflows(current, counts),
         most_workflows=MAX_WORKFLOWS,
         checked=checked is not None,
         server=next((finding.text for finding in server if finding.subject == "server"), console.mesh.store.where),

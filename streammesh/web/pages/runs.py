@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from collections.abc import Sequence
 
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.run_explain import RunCause, RunExplainer
 from streammesh.inspection.run_history import RunHistory, RunSteps
-from streammesh.inspection.run_listing import offered_by
-from streammesh.inspection.run_waits import Wait
+from streammesh.inspection.run_limit_explain import places_of
+from streammesh.inspection.run_listing import WorkflowCounts, offered_by
+from streammesh.inspection.run_waits import Wait, waits_summary
 from streammesh.inspection.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.model_steps import is_model_step
@@ -29,6 +33,8 @@ from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
 LIMIT = 50
+#: The key of the message for each action on an open run.
+_DONE = {"cancel": "asked", "terminate": "terminated", "pause": "paused", "resume": "resumed"}
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -37,18 +43,24 @@ async def listing(console: Console, request: Request) -> Response:
     states = states_of(None if state == "all" else state, RunState)
     filters = ListFilter.of(request.query_params, "state", "workflow", *RUN_CONDITIONS)
     search = filters.arguments() | {"conditions": filters.conditions()}
-    listed, known = await asyncio.gather(
+    listed, known, counts = await asyncio.gather(
         console.read(
             ("runs", *filters.values.items()),
-            lambda: console.mesh.runlist.runs(states, workflow or None, LIMIT, looked_at=LOOKED_AT, **search),
+            lambda: console.mesh.runlist.runs(
+                states, workflow or None, LIMIT, looked_at=LOOKED_AT, waits=True, **search
+            ),
         ),
         known_workflows(console),
+        console.run_counts(),
     )
     return await console.page(
         request,
         "runs.html",
         title="Runs",
         listed=listed,
+        # The mesh counts runs only by workflow and state.
+        counts={} if filters.search.keys() - {"cursor"} else _state_counts(counts, workflow),
+        waits={run.id: waits_summary(run, console.now, "waits for ") for run in listed.runs if run.state == "parked"},
         limit=LIMIT,
         filters=filters,
         state=state,
@@ -66,6 +78,15 @@ async def listing(console: Console, request: Request) -> Response:
     )
 
 
+def _state_counts(rows: Sequence[WorkflowCounts], workflow: str) -> dict[str, int]:
+    """Return the count for each tab. `workflow` is empty, a name or `name@version`."""
+    counts = Counter(dict.fromkeys(["all", "open", *RunState], 0))
+    for row in rows:
+        if workflow in ("", row.workflow, f"{row.workflow}@{row.version}"):
+            counts.update({**row.states, "open": row.open, "all": sum(row.states.values())})
+    return counts
+
+
 async def known_workflows(console: Console) -> set[str]:
     """Return the workflows that have had runs or that a live agent has."""
     known, overview = await asyncio.gather(
@@ -74,10 +95,31 @@ async def known_workflows(console: Console) -> set[str]:
     return {*known, *(name for agent in overview.agents for name in offered_by(agent))}
 
 
-async def start(console: Console, request: Request) -> Response:
+async def act_on_list(console: Console, request: Request) -> Response:
+    """Start a run, or act on the selected runs."""
+    action = dict(form_of(request)).get("act", "")
+    if action == "start":
+        return await _start(console, request)
+    if action != "retry" and action not in _DONE:
+        raise unknown_action(action)
+    ids = list(dict.fromkeys(value for name, value in form_of(request) if name == "run"))
+    if not 0 < len(ids) <= LIMIT:
+        raise InvalidPayload(f"nothing was done: select 1 to {LIMIT} runs")
+    if action == "retry":
+        return console.done(request, "", "/failed/retry", ListFilter({"ids": " ".join(ids)}).link())
+    outcomes = set()
+    for id in ids:
+        try:
+            outcomes.add(await _control(console, request, id, action))
+        except RunNotFound:
+            outcomes.add("missing")
+    changed = outcomes & {_DONE[action], "pending"}
+    outcome = "pending" if "pending" in changed else "some" if changed and outcomes - changed else max(outcomes)
+    return console.done(request, outcome, query=ListFilter({**request.query_params, "done": ""}).link())
+
+
+async def _start(console: Console, request: Request) -> Response:
     form = dict(form_of(request))
-    if form.get("act") != "start":
-        raise unknown_action(form.get("act"))
     workflow, _, version = form.get("start", "").strip().partition("@")
     run = await console.mesh.start(
         workflow,
@@ -127,6 +169,7 @@ async def show(console: Console, request: Request) -> Response:
         headers=redacted(headers),
         waits=_grouped_waits(run),
         advice=advice,
+        places=await places_of(mesh.store, mesh.keys, run.head),
         child=belongs_to_parent(run.head),
         command=["run", "show", id],
         redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
@@ -153,17 +196,20 @@ async def act(console: Console, request: Request) -> Response:
             )
             if reply == "ok":
                 await console.mesh.registry.record_act("signal", run=run.id, name=form.get("name", ""), by=by)
-            done = "signalled"
-        case "cancel":
-            reply, done = await run.cancel(by=by), "asked"
-        case "terminate":
-            reply, done = await run.terminate(by=by), "terminated"
-        case "pause":
-            reply, done = await run.pause(by=by), "paused"
-        case "resume":
-            reply, done = await run.resume(by=by), "resumed"
+            return console.done(request, "signalled" if reply == "ok" else reply.partition(" ")[0])
         case "retry":
             return await retry_one(console, request, run.id)
+        case str(action) if action in _DONE:
+            return console.done(request, await _control(console, request, run.id, action))
         case other:
             raise unknown_action(other)
-    return console.done(request, {"ok": done}.get(reply.partition(" ")[0], reply.partition(" ")[0]))
+
+
+async def _control(console: Console, request: Request, id: str, action: str) -> str:
+    """Apply an action of `_DONE`, and return the key of its message."""
+    run = console.mesh.run(id)
+    perform = {"cancel": run.cancel, "terminate": run.terminate, "pause": run.pause, "resume": run.resume}[action]
+    verdict = (await perform(by=console.by(request))).partition(" ")[0]
+    if verdict != "ok":
+        return verdict
+    return "pending" if action == "cancel" and (await run.head()).state in ("stuck", "paused") else _DONE[action]

@@ -23,6 +23,7 @@ function morph(old, next) {
 // Do not change the page while the user is about to click or has selected text.
 const userIsBusy = () =>
   editing ||
+  main.querySelector(".selectable :checked") ||
   !getSelection().isCollapsed ||
   document.querySelector("[data-armed]") ||
   (performance.now() - pointerMovedAt < 4000 && main.querySelector("a:hover, button:hover, summary:hover"));
@@ -49,10 +50,9 @@ async function refresh() {
 
 document.addEventListener("pointermove", () => (pointerMovedAt = performance.now()), { passive: true });
 document.addEventListener("input", (event) => {
-  editing ||= Boolean(event.target.closest("main form"));
+  editing ||= Boolean(event.target.closest("main form:not(.selectable)"));
   if (event.target.matches("[data-all]"))
-    for (const box of event.target.form.elements.letter.length ? event.target.form.elements.letter : [event.target.form.elements.letter])
-      box.checked = event.target.checked;
+    for (const box of event.target.form.querySelectorAll("td [type=checkbox]")) box.checked = event.target.checked;
 });
 document.addEventListener("click", (event) => {
   const button = event.target.closest("button.danger");
