@@ -559,7 +559,7 @@ class Mesh(Services):
         A run is erased with its tasks and child runs, except those that have another value for one of the headers. Open
         runs end without compensations, running handlers are cancelled, and waiters get an error.
 
-        The call reads every record in Redis. With ``header``, it also reads the first line of every archived run. If
+        The call scans the mesh's key names. With ``header``, it also reads the first line of every archived run. If
         the call fails or is interrupted, repeat it with the same filter.
 
         Raises `ConfigError` if the filter is empty, or if the mesh uses external storage and this client has none.

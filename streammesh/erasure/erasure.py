@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import TypeVar
 
 from streammesh.erasure.archive_search import ArchiveSearch
 from streammesh.erasure.outbox_rows import OutboxRows
 from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.selection import ErasedWork, Item, Selection
+from streammesh.erasure.shard_reads import batches
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
 from streammesh.errors import ConfigError, MeshError
@@ -30,8 +30,6 @@ BATCH = 50
 MAX_ROUNDS = 10
 #: How long waiters get to read their error before it is deleted. A slower waiter finds out when it polls the record.
 NOTICE_S = 0.5
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +105,7 @@ class Erasure:
         warnings = await self._delete_remains()
         for shard, names in self._notes.items():
             key = self._keys.erasure(self._selection.digest, shard)
-            for batch in _batches(list(names), 1000):
+            for batch in batches(names):
                 await self._store.command("HDEL", key, *batch)
         if damage := self._damage():
             raise MeshError(f"the erasure is incomplete: {damage}. All other matching data was erased")
@@ -164,8 +162,12 @@ class Erasure:
         """Search until a pass finds no new root, because only the relatives of known roots are examined."""
         items: list[Item] = []
         for _ in range(MAX_ROUNDS):
+            searches = [RedisSearch(self._store, self._keys, shard, self._erased) for shard in self._shards]
+            # This saves the second pass.
+            for search in searches:
+                self._erased.examine(await search.indexed_ids())
             roots, failed_at = len(self._erased.roots), self._store.failed_at
-            items = await self._search_once()
+            items = await self._search_once(searches)
             # A scan that continued on another server may have skipped keys.
             if len(self._erased.roots) == roots and self._store.failed_at == failed_at:
                 break
@@ -177,9 +179,8 @@ class Erasure:
                 )
         return items
 
-    async def _search_once(self) -> list[Item]:
+    async def _search_once(self, searches: list[RedisSearch]) -> list[Item]:
         self.on_progress("searching", 0)
-        searches = [RedisSearch(self._store, self._keys, shard, self._erased) for shard in self._shards]
         for search in searches:
             await search.run()
         found = {item for search in searches for item in search.items}
@@ -194,7 +195,7 @@ class Erasure:
         """Delete the items in their order. Return those that had not changed since the search."""
         deleted, header = [], self._selection.header
         for shard, group in groupby(items, key=lambda item: item.shard):
-            for batch in _batches(list(group), BATCH):
+            for batch in batches(group, BATCH):
                 args = [self._selection.digest, len(header), *header, *header.values()]
                 for item in batch:
                     args += [item.kind, item.id, item.life, item.where, "?" if item.stamp is None else item.stamp]
@@ -252,7 +253,3 @@ class Erasure:
             "after an hour unless a record holds them": uploads,
         }
         return [f"{count} {text}" for text, count in warnings.items() if count]
-
-
-def _batches(items: list[_T], size: int) -> list[list[_T]]:
-    return [items[start : start + size] for start in range(0, len(items), size)]

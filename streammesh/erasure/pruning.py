@@ -128,7 +128,7 @@ class Pruning:
 
     async def _matches(self, reads: ShardReads, kind: Kind) -> AsyncIterator[list[_Match]]:
         """Scan the records, because only those with headers or of recent releases are indexed."""
-        async for names in reads.names("hash", f"{kind}:"):
+        async for names in reads.names(f"{kind}:"):
             matches = []
             replies = await reads.replies(("HMGET", reads.prefix + name, *_FIELDS) for name in names)
             for name, reply in zip(names, replies, strict=True):

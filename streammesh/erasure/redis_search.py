@@ -1,7 +1,8 @@
 """Finds the candidates of an erasure in one shard.
 
-The search scans every record. The header index cannot replace that: it lacks what earlier releases wrote until an agent
-has swept it. The index only adds the IDs of records that have already expired.
+The header index names the matching records. Unless it is known to be complete, the search also reads the headers of
+every record. Votes, auctions and some tasks have no headers, so one scan of the key names finds the relatives of the
+matches. Dead letters and raw stream entries have no index.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from hashlib import sha1
 from typing import Literal
 
 from streammesh.erasure.selection import ErasedWork, Item
-from streammesh.erasure.shard_reads import ShardReads
+from streammesh.erasure.shard_reads import ShardReads, batches
 from streammesh.runs.archive.file_format import life_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -26,6 +27,9 @@ _RECORD_KINDS: dict[str, Literal["run", "task", "vote", "auction"]] = {
     "vote": "vote",
     "auction": "auction",
 }
+_RECORD_PREFIXES = tuple(f"{word}:" for word in _RECORD_KINDS)
+_STREAM_PREFIXES = ("dead:", "tasks:", "inbox:", "runs:")
+_INDEXED_KINDS: tuple[Literal["run", "task"], ...] = ("run", "task")
 _DETAILS = ("started_at", "enqueued_at", "parent", "life", "run", "waiters")
 _FORWARDED = re.compile(r"(?:^| )forwarded=(\S+)")
 
@@ -35,30 +39,70 @@ class RedisSearch:
 
     def __init__(self, store: Store, keys: Keys, shard: int, erased: ErasedWork) -> None:
         self._reads = ShardReads(store, keys, shard)
+        self._store = store
         self._keys = keys
         self._shard = shard
         self._erased = erased
         self._selection = erased.selection
         self.items: set[Item] = set()
+        #: The names of the records to examine, such as ``task:<id>``.
+        self._candidates: set[str] = set()
         #: Task ID -> its dead letters that have no headers, because an earlier release wrote them.
         self._old_letters: dict[str, list[str]] = {}
         #: The old dead letters whose task record has expired.
         self.unidentified: list[Item] = []
 
+    async def indexed_ids(self) -> set[str]:
+        """Return the IDs of the runs and tasks that the header index has as matches."""
+        return {id for kind in _INDEXED_KINDS for id, _ in await self._indexed(kind)}
+
     async def run(self) -> None:
-        # A claim or a replay turns an entry into a record, so the streams must be read first.
-        async for names in self._reads.names("stream"):
-            for name in names:
-                if name.startswith("dead:"):
-                    await self._letters(name)
-                elif name.startswith(("tasks:", "inbox:", "runs:")):
-                    await self._raw_entries(name)
-        async for names in self._reads.names("hash"):
-            await self._records(names)
-            await self._replaced([name[6:] for name in names if name.startswith("large:") and "~~" in name])
+        reads_headers = bool(self._selection.header) and not await self._is_index_complete()
+        streams, copies, related = set[str](), set[str](), self._erased.is_related
+        async for names in self._reads.names("large:", *_STREAM_PREFIXES, *_RECORD_PREFIXES):
+            streams.update(name for name in names if name.startswith(_STREAM_PREFIXES))
+            copies.update(name[6:] for name in names if name.startswith("large:") and "~~" in name)
+            records = [name for name in names if name.startswith(_RECORD_PREFIXES)]
+            self._candidates.update(name for name in records if related(name.partition(":")[2]))
+            if reads_headers:
+                self._candidates.update(await self._with_headers(records))
+        # A claim or a replay turns an entry into an indexed record, so the streams must be read before the index.
+        for name in streams:
+            await (self._letters(name) if name.startswith("dead:") else self._raw_entries(name))
         await self._identify_old_letters()
-        await self._expired("run")
-        await self._expired("task")
+        indexed = {kind: await self._indexed(kind) for kind in _INDEXED_KINDS}
+        for kind, ids in (("run", self._selection.runs), ("task", self._selection.tasks)):
+            self._candidates.update(f"{kind}:{id}" for id in ids)
+        self._candidates.update(f"{kind}:{id}" for kind, entries in indexed.items() for id, _ in entries)
+        for page in batches(self._candidates):
+            await self._records(page)
+        for page in batches(copies):
+            await self._replaced(page)
+        for kind in _INDEXED_KINDS:
+            await self._expired(kind, indexed[kind])
+
+    async def _is_index_complete(self) -> bool:
+        # An in-memory mesh computes other digests.
+        return self._store.is_real_server and bool(await self._store.run("erase_index_check", [self._reads.prefix], []))
+
+    async def _indexed(self, kind: str) -> set[tuple[str, str]]:
+        """Return the ID and time of each record that the index has under all headers of the filter."""
+        matches: set[tuple[str, str]] | None = None
+        for name, value in self._selection.header.items():
+            digest = sha1(f"{name}={value}".encode()).hexdigest()[:16]
+            members = await self._reads.members(self._keys.index(kind, "headers", self._shard), digest, f"{digest}!")
+            found = {(member[42:], member[17:41]) for member in members}
+            matches = found if matches is None else matches & found
+        return matches or set()
+
+    async def _with_headers(self, records: list[str]) -> list[str]:
+        header = self._selection.header
+        replies = await self._reads.replies(("HMGET", self._reads.prefix + name, *header) for name in records)
+        return [
+            name
+            for name, reply in zip(records, replies, strict=True)
+            if reply and self._selection.verdict(dict(zip(header, reply, strict=True)))
+        ]
 
     async def _letters(self, name: str) -> None:
         async for page in self._reads.entries(name):
@@ -74,9 +118,8 @@ class RedisSearch:
 
     async def _identify_old_letters(self) -> None:
         """Take the headers of old dead letters from the task record that names them, if it still exists."""
-        ids, names = list(self._old_letters), (*self._selection.header, "letter")
-        for start in range(0, len(ids), 1000):
-            page = ids[start : start + 1000]
+        names = (*self._selection.header, "letter")
+        for page in batches(self._old_letters):
             replies = await self._reads.replies(("HMGET", f"{self._reads.prefix}task:{id}", *names) for id in page)
             for id, reply in zip(page, replies, strict=True):
                 record = dict(zip(names, reply or (), strict=False))
@@ -100,22 +143,16 @@ class RedisSearch:
             }
             records = (("HGET", f"{self._reads.prefix}{kind}:{id}", "entry") for id in matches.values())
             for (entry, id), current in zip(matches.items(), await self._reads.replies(records), strict=True):
-                if current != entry:
+                if current == entry:
+                    self._candidates.add(f"{kind}:{id}")
+                else:
                     self.items.add(Item("entry", id or entry, self._shard, where=f"{name} {entry}", verdict=True))
 
     def _has_headers(self, entry: Mapping[str, str]) -> bool:
         return bool(self._selection.verdict({name: entry.get(name[7:]) for name in self._selection.header}))
 
-    async def _records(self, names: list[str]) -> None:
-        prefix, header, related = self._reads.prefix, self._selection.header, self._erased.is_related
-        records = [name for name in names if name.partition(":")[0] in _RECORD_KINDS]
-        replies = await self._reads.replies(("HMGET", prefix + name, *header) for name in records if header)
-        matches = {
-            name
-            for name, reply in zip(records, replies, strict=False)
-            if reply and self._selection.verdict(dict(zip(header, reply, strict=True)))
-        }
-        records = [name for name in records if name in matches or related(name.partition(":")[2])]
+    async def _records(self, records: list[str]) -> None:
+        prefix, header = self._reads.prefix, self._selection.header
         runs, read = [name[4:] for name in records if name.startswith("run:")], (*header, *_DETAILS, "state")
         replies = await self._reads.replies(("HMGET", prefix + name, *read) for name in records)
         lives = dict(zip(runs, await self._lives(runs), strict=True))
@@ -157,15 +194,9 @@ class RedisSearch:
         firsts = await self._reads.replies(("LINDEX", f"{self._reads.prefix}journal:{id}", 0) for id in ids)
         return [life_of(first or "") for first in firsts]
 
-    async def _expired(self, kind: Literal["run", "task"]) -> None:
+    async def _expired(self, kind: Literal["run", "task"], matches: set[tuple[str, str]]) -> None:
         """Find the index entries of expired records. Their chunks, pushed results and events may still exist."""
-        matches: set[tuple[str, str]] | None = None
-        for name, value in self._selection.header.items():
-            digest = sha1(f"{name}={value}".encode()).hexdigest()[:16]
-            members = await self._reads.members(self._keys.index(kind, "headers", self._shard), digest, f"{digest}!")
-            found = {(member[42:], member[17:41]) for member in members}
-            matches = found if matches is None else matches & found
-        entries = list(matches or ())
+        entries = list(matches)
         for id in self._selection.runs | self._selection.tasks:
             if self._keys.shard_of(id) == self._shard:
                 index = self._keys.index(kind, "ids", self._shard)
@@ -173,8 +204,7 @@ class RedisSearch:
                 for first, last in (" !", "/0", ":;", "~\x7f"):
                     members = await self._reads.members(index, id + first, id + last)
                     entries += [(words[0], words[1]) for member in members if len(words := member.split()) > 1]
-        for start in range(0, len(entries), 1000):
-            page = entries[start : start + 1000]
+        for page in batches(entries):
             replies = await self._reads.replies(("EXISTS", f"{self._reads.prefix}{kind}:{id}") for id, _ in page)
             for (id, time), exists in zip(page, replies, strict=True):
                 if not exists:

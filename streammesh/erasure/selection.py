@@ -23,6 +23,8 @@ RUN_KINDS = ("run", "replaced", "archived")
 _SEPARATOR = re.compile(r"[:~/]")
 #: `runs.child_ids.child_id` puts this after the `~`: a life, or a digest if the ID would be too long.
 _GENERATED = re.compile(r"([0-9a-z]{1,9})(?:-r\d+)?(?:\.\d+)?/|[0-9a-f]{32}(?![^:~/])")
+#: `Keys.work_of` replaces a long ID with its digest.
+_SHORTENED = re.compile(r"[0-9a-f]{40}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,7 +136,7 @@ class ErasedWork:
 
     def add_task(self, id: str) -> None:
         self._tasks.add(id)
-        self.roots.add(root_of(id))
+        self.roots.add(root_of(self._origin_of(id)))
         if self._proxy_prefix:
             self._tasks.add(self._keys.work_of(id))
 
@@ -144,7 +146,18 @@ class ErasedWork:
 
     def is_related(self, id: str) -> bool:
         """Return whether ``id`` has to be examined even if it has no matching header."""
-        return root_of(id) in self.roots or bool(self._proxy_prefix and id.startswith(self._proxy_prefix))
+        if root_of(id) in self.roots:
+            return True
+        origin = self._origin_of(id)
+        return origin != id and (root_of(origin) in self.roots or bool(_SHORTENED.match(origin)))
+
+    def _origin_of(self, id: str) -> str:
+        """Return the part of a proxy task's ID that names its original. Any other ID is unchanged."""
+        return id.removeprefix(self._proxy_prefix or "")
+
+    def examine(self, ids: Iterable[str]) -> None:
+        """Make the next search examine the relatives of ``ids``, which are likely to be erased."""
+        self.roots.update(root_of(self._origin_of(id)) for id in ids)
 
     def choose(self, items: Iterable[Item]) -> list[Item]:
         """Return the items to erase. Runs come first, and each parent precedes its children."""

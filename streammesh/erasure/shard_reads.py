@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from streammesh.store.lenient_replies import entries_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
 PAGE = 200
+
+_T = TypeVar("_T")
+
+
+def batches(items: Iterable[_T], size: int = 1000) -> list[list[_T]]:
+    listed = list(items)
+    return [listed[start : start + size] for start in range(0, len(listed), size)]
 
 
 class ShardReads:
@@ -20,13 +27,14 @@ class ShardReads:
         self.shard = shard
         self.prefix = keys.prefix(shard)
 
-    async def names(self, type: str, start: str = "") -> AsyncIterator[list[str]]:
-        """Yield the names of all keys of a Redis type that begin with ``start``, in pages. A name can occur twice."""
+    async def names(self, *starts: str) -> AsyncIterator[list[str]]:
+        """Yield the names of all keys that begin with one of ``starts``, in pages. A name can occur twice."""
+        # A pattern has no alternatives, but the letters that can be at each position exclude most other keys.
+        classes = "".join(f"[{''.join(set(letters))}]" for letters in zip(*(text[:3] for text in starts), strict=False))
         cursor = "0"
         while True:
-            page = ("MATCH", f"{self.prefix}{start}*", "COUNT", 1000, "TYPE", type)
-            cursor, keys = await self._store.command("SCAN", cursor, *page)
-            yield [key.removeprefix(self.prefix) for key in keys]
+            cursor, keys = await self._store.command("SCAN", cursor, "MATCH", f"{self.prefix}{classes}*", "COUNT", 1000)
+            yield [name for key in keys if (name := key.removeprefix(self.prefix)).startswith(starts)]
             if str(cursor) == "0":
                 return
 

@@ -24,6 +24,8 @@ GRACE_MS = 600_000
 _UPDATE_OPEN_MS, _UPDATE_NAMED_MS, _UPDATE_MS = 604_800_000, 259_200_000, 3_600_000
 #: The states in which a task or run pushes its result or error. The replies to messages have other states.
 _OUTCOMES = ("succeeded", "failed", "dead", "cancelled", "expired")
+#: The starts of the names of the streams and lists that can hold traces.
+_STREAMS, _LISTS = ("events", "control", "replies:", "mail:"), ("failed-runs", "ended:", "started:")
 
 
 class _Record(NamedTuple):
@@ -56,18 +58,15 @@ class TraceCleanup:
     async def delete(self) -> None:
         seconds, _ = await self._store.command("TIME", server=self._store.servers.owner(self._reads.prefix))
         self._now_ms = 1000 * number(seconds)
-        async for names in self._reads.names("stream"):
+        async for page in self._reads.names("chunks:", "update:", "flow:", "corr:", *_STREAMS, *_LISTS):
+            names = [name for name in page if not name.startswith("started:~")]
             await self._chunks([name for name in names if name.startswith("chunks:")])
-            for name in names:
-                if name in ("events", "control") or name.startswith(("replies:", "mail:")):
-                    await self._entries(name)
-        async for names in self._reads.names("hash"):
             await self._updates([name for name in names if name.startswith("update:")])
             await self._flows(names)
-        async for names in self._reads.names("list"):
-            await self._flows(names)
             for name in names:
-                if name == "failed-runs" or name.startswith(("ended:", "started:")):
+                if name.startswith(_STREAMS):
+                    await self._entries(name)
+                elif name.startswith(_LISTS):
                     await self._listed_ids(name)
 
     async def _chunks(self, names: list[str]) -> None:

@@ -127,7 +127,8 @@ local function erase_task(id)
     if (task.letter or '') ~= '' then soft('XDEL', TAG .. 'dead:' .. task.capability, task.letter) end
     redis.call('DEL', TAG .. 'attached:' .. id)
   end
-  soft('ZREM', TAG .. 'due', 'forwarded ' .. id)
+  -- The end of a proxy would wake its original, which is erased first.
+  soft('ZREM', TAG .. 'due', 'forwarded ' .. (string.match(task.waiters or '', 'forwarded=(%S+)') or id))
   redis.call('DEL', key, TAG .. 'chunks:' .. id)
   forget_record('task', id)
 end

@@ -22,7 +22,7 @@ _KINDS = {"replaced": "run", "entry": "task", "letter": "dead-letter"}
 
 @command(
     name="erase",
-    epilog="The command reads every record in Redis and, with --header, the first line of every archived run. If it is "
+    epilog="The command scans the key names and, with --header, reads the first line of every archived run. If it is "
     "interrupted, repeat it with the same filter. It does not rewrite the AOF, backups or logs: see "
     "docs/operations/erasing-data.md.",
 )

@@ -3,23 +3,55 @@
 -- Uses record_index, index_gaps, newest_entries, archive_queue
 --
 -- `pass` is the state of one call of `backfill_indexes`.
+--
+-- An erasure relies on the header indexes while the progress has the field `verified`. A complete scan sets it, and any
+-- sign of an unindexed record removes it. `scanned` proves less, because 0.2 could keep writing after that scan.
 
--- Indexes a run unless it is in the right group already.
+local function distrust_indexes(pass)
+  if pass.progress.verified then redis.call('HDEL', pass.progress_key, 'verified') end
+  pass.progress.verified = nil
+end
+
+-- Returns the header digests of a record or nil, and whether the index lacks any of them. The record's other fields can
+-- be large.
+local function check_headers(pass, kind, id, time_field)
+  local key, flat, cursor = TAG .. kind .. ':' .. id, {}, '0'
+  repeat
+    local page = see('HSCAN', key, cursor, 'MATCH', 'header.*', 'COUNT', 1000) or {'0', {}}
+    for _, value in ipairs(page[2]) do flat[#flat + 1] = value end
+    cursor = page[1]
+  until tonumber(cursor) == 0
+  local digests = header_digests(flat, 1, #flat)
+  local position = digests and ' ' .. index_time(redis.call('HGET', key, time_field)) .. ' ' .. id
+  for _, digest in ipairs(digests or {}) do
+    if see('ZSCORE', index_key(kind, 'headers'), digest .. position) == false then
+      distrust_indexes(pass)
+      return digests, true
+    end
+  end
+  return digests, false
+end
+
+-- Indexes a run unless it has all its entries, in the right group.
 local function backfill_run(pass, id)
   if pass.archiving then queue_if_missed(id, pass.now) end
   local run = see('HMGET', TAG .. 'run:' .. id, 'state', 'started_at', 'capability', 'version') or {}
   local group_key = index_key(index_group(run[1]), versioned_name(run[3], run[4]))
-  if not run[1] or not see('ZSCORE', group_key, index_time(run[2]) .. ' ' .. id) then index_run(id, pass.now) end
+  local _, missing = check_headers(pass, 'run', id, 'started_at')
+  if missing or not run[1] or not see('ZSCORE', group_key, index_time(run[2]) .. ' ' .. id) then
+    index_run(id, pass.now)
+  end
 end
 
 local function backfill_task(pass, id)
-  local key = TAG .. 'task:' .. id
-  local flat = (see('HSCAN', key, '0', 'MATCH', 'header.*', 'COUNT', 1000) or {})[2] or {}
-  if flat[1] then index_task(id, redis.call('HGET', key, 'enqueued_at'), header_digests(flat, 1, #flat), pass.now) end
+  local digests = check_headers(pass, 'task', id, 'enqueued_at')
+  if digests then index_task(id, redis.call('HGET', TAG .. 'task:' .. id, 'enqueued_at'), digests, pass.now) end
 end
 
 local function index_missed_starts(pass, workflow, gap)
   if gap.from == gap.length and not gap.moved then return end
+  -- The release that started these runs may have enqueued tasks too.
+  if gap.from < gap.length then distrust_indexes(pass) end
   if gap.trimmed then
     -- Only a full scan finds the runs that are no longer in the list.
     pass.progress.cursor, pass.progress.rescan = '0', '1'
@@ -58,7 +90,14 @@ end
 
 -- The first scan indexes existing records. Later scans are slow, and find what an older client has written since.
 local function scan_records(pass, batch)
-  local hurry = pass.progress.rescan or not pass.progress.scanned
+  local verifying = not pass.progress.verified
+  -- A cursor from before a restart or failover skips keys.
+  local server = verifying and (string.match(tostring(try('INFO', 'server')), 'run_id:(%x+)') or 'unknown')
+  if verifying and pass.progress.verifying ~= server then
+    pass.progress.cursor = '0'
+    redis.call('HSET', pass.progress_key, 'verifying', server)
+  end
+  local hurry = verifying or pass.progress.rescan or not pass.progress.scanned
   local page = redis.call('SCAN', pass.progress.cursor or '0', 'MATCH', TAG .. '*', 'COUNT', hurry and batch or
     math.ceil(batch / 4))
   for _, key in ipairs(page[2]) do
@@ -70,7 +109,8 @@ local function scan_records(pass, batch)
     pass.urgent = pass.urgent or hurry
   elseif hurry then
     redis.call('HSET', pass.progress_key, 'scanned', '1')
-    redis.call('HDEL', pass.progress_key, 'rescan')
+    redis.call('HDEL', pass.progress_key, 'rescan', 'verifying')
+    if verifying then redis.call('HSET', pass.progress_key, 'verified', '1') end
   end
 end
 
