@@ -111,6 +111,10 @@ def _predicted(action: RunAction, run: RunRecord) -> str:
     return "ok"
 
 
+def _retry_command(ids: Sequence[str]) -> str:
+    return shlex.join(["streammesh", "run", "retry", *dict.fromkeys(ids)])
+
+
 @dataclass(frozen=True)
 class _Selection:
     """One command's action. A dry run takes the same path as the real command, with predicted verdicts."""
@@ -202,16 +206,13 @@ class _Selection:
         roots = [await failed_root(self.mesh.journal, child) for child in shown]
         parents = [root.id for root, child in zip(roots, shown, strict=True) if root is not child]
         alone = [child.id for root, child in zip(roots, shown, strict=True) if root is child]
-        for ids, text in (
-            (parents, "their parents have failed too, so retry those"),
-            (
-                alone,
-                "their parents have not failed, and will not get a new result; if the work is still needed, "
-                "retry the children by ID",
-            ),
-        ):
-            if ids:
-                self.out.note(f"{text}: {shlex.join(['streammesh', 'run', 'retry', *dict.fromkeys(ids)])}")
+        if parents:
+            self.out.note(f"their parents have failed too, so retry those: {_retry_command(parents)}")
+        if alone:
+            self.out.note(
+                "their parents have not failed, and will not get a new result; if the work is still needed, retry the "
+                f"children by ID: {_retry_command(alone)}"
+            )
         if len(children) > len(shown):
             self.out.note(f"that covers the oldest {len(shown)}; repeat your command to get the next ones")
 

@@ -200,7 +200,8 @@ def _with_record(step: Step, fields: Mapping[str, str], head: RunRecord) -> Step
         attempt=whole(fields.get("attempt")),
         began=_ms(fields.get("enqueued_at")) or _ms(fields.get("started_at")) or step.began,
         ended=step.ended or (None if is_open else _ms(fields.get("finished_at"))),
-        error=step.error or fields.get("error", ""),
+        # An operator may have supplied the result of work that failed.
+        error=step.error or ("" if step.state == "succeeded" else fields.get("error", "")),
     )
 
 

@@ -64,6 +64,10 @@ async def _preview(mesh: Mesh, out: Output, id: str, path: str | None) -> None:
     from streammesh.runs.retry.reopen import recovery_advice
 
     if path is None:
+        if (state := (await mesh.journal.head(id)).state) != "failed":
+            raise WrongState(
+                f"run {id} has not failed ({state}), so choose a step of `streammesh run show` with --from"
+            )
         advice = await recovery_advice(mesh.journal, id)
     else:
         advice = Advice(id, fork=preview_fork(*await read_outline(mesh.journal, id), path))

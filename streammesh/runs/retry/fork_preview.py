@@ -48,8 +48,9 @@ class ForkPreview:
     compensations_unknown: bool = False
     #: The names of the signals that the fork does not get.
     signals: list[str] = field(default_factory=list)
-    #: The run's latest fork.
+    #: The run's latest fork, and whether the run itself can still continue.
     forked_to: str = ""
+    is_open: bool = False
 
     @property
     def command(self) -> str:
@@ -78,7 +79,9 @@ class ForkPreview:
         }
         said = [f"{text}: {_listed(paths, limit)}." for text, paths in lists.items() if paths]
         if self.compensations_unknown:
-            said.insert(0, "The run did not record which of its steps a compensation may have undone.")
+            said.insert(0, "The run has not recorded which steps, if any, a saga has undone.")
+        if self.is_open:
+            said.insert(0, "The run is still open, and continues alongside the fork unless you terminate it.")
         return said
 
 
@@ -124,14 +127,14 @@ def fork_start(head: RunRecord, records: Sequence[Record], latest: str = "") -> 
 def _has_unrecorded_blocks(head: RunRecord, journal: JournalIndex) -> bool:
     if (ending := ending_of(head)) is not None:
         return ending["compensated"] and "blocks" not in ending
-    return head.state == "failed" and may_have_compensated(journal, None)
+    return may_have_compensated(journal, None)
 
 
 def preview_fork(head: RunRecord, records: Sequence[Record], path: str) -> ForkPreview:
     """Return what a fork from ``path`` would do. Raises StepNotFound."""
     inherited, ending = set(taken_over(records, path)[0]), ending_of(head) or {}
     fork, journal = ForkPreview(head.id, path, forked_to=head.fields.get("forked_to", "")), JournalIndex(records)
-    fork.compensations_unknown = _has_unrecorded_blocks(head, journal)
+    fork.is_open, fork.compensations_unknown = not head.state.final, _has_unrecorded_blocks(head, journal)
     blocks = ending.get("blocks", ())
     fork.compensation_failed = any(block["failed"] for block in blocks)
     compensations = {path for block in blocks for path in block["compensations"]}
