@@ -37,7 +37,7 @@ class Erased:
     """The numbers of objects that `Mesh.erase` has deleted, or would delete in a dry run.
 
     - ``runs``, ``tasks``: The records in Redis, including child runs and the tasks of runs.
-    - ``archived``: The objects in the archive. A run can count both here and in ``runs``.
+    - ``archived``: The objects in the archive. Each generation counts, and a run can also count in ``runs``.
     - ``dead_letters``: The dead letters.
     - ``warnings``: One message for each kind of data that remains because its owner is unknown, or for each SQL outbox
       whose rows may remain.
@@ -113,14 +113,17 @@ class Erasure:
 
     def summary(self, items: Iterable[Item], warnings: Sequence[str] = ()) -> Erased:
         """Count ``items``, and add the warnings of the search."""
-        counts = Counter(item.kind for item in items if item.stamp is not None)
+        records = [item for item in items if item.stamp is not None]
+        counts = Counter(item.kind for item in records)
         found = [*warnings, *self._outboxes.warnings.values(), *filter(None, [self._damage()])]
         if self._unidentified_letters:
             found.append(
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
                 "records have expired; review them with `streammesh dead ls`"
             )
-        runs, tasks = counts["run"] + counts["replaced"], counts["task"] + counts["entry"]
+        # The generations that wait for the archive are part of their run.
+        runs = len({(item.id, item.life) for item in records if item.kind in ("run", "replaced")})
+        tasks = counts["task"] + counts["entry"]
         return Erased(runs, tasks, counts["archived"], counts["letter"], tuple(found), self._outboxes.deleted)
 
     def _damage(self) -> str:

@@ -152,7 +152,8 @@ async def test_erase_deletes_archived_and_waiting_generations(
     await mesh.run("ada").signal("note", "Lovelace")
     await run_until_idle(mesh, agent)
     assert (len(await places_with("Lovelace", reader)), await waiting(mesh)) == (3, 2)
-    await reader.erase(**selection)
+    erased = await reader.erase(**selection)
+    assert (erased.runs, erased.archived) == (3, 3), "the run and two receipts; two generations and a receipt"
     assert (await places_with("Lovelace", reader), await waiting(mesh)) == ({}, 0)
     assert len(await places_with("Babbage", reader)) == 1
 

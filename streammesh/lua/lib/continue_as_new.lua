@@ -42,7 +42,7 @@ local function archive_generation(id, head, next_name, now)
     if not string.find(name, ' ', 1, true) then record[name] = value end
   end
   record.state, record.archive, record.continued_as = 'continued', '-1', next_name
-  record.generation, record.finished_at, record.waits = text(generation), iso(now), nil
+  record.generation, record.finished_at, record.waits, record.lines = text(generation), iso(now), nil, nil
   -- Release 0.4 builds the object's name from `retries`. This value makes it choose the name of the generation.
   record.retries, record.real_retries = string.format('-%010d-generation', generation), head.retries
   append_journal(id, '{"what":"end","state":"continued","at":"' .. iso(now) .. '"}')
