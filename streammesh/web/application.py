@@ -72,6 +72,7 @@ PAGES: tuple[tuple[str, Page, Page | None], ...] = (
     ("/tasks/{id:path}", tasks.show, tasks.act),
     ("/runs", runs.listing, runs.act_on_list),
     ("/runs/{id:path}", runs.show, runs.act),
+    ("/generations/{generation:int}/{id:path}", runs.show, None),
     ("/failed", failed_runs.listing, None),
     ("/failed/retry", failed_runs.preview, failed_runs.retry_all),
     ("/failed/{id}", failed_runs.show, None),

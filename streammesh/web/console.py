@@ -32,6 +32,7 @@ from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
 from streammesh.inspection.run_listing import WorkflowCounts
+from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
@@ -136,6 +137,7 @@ class Console:
         }
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
         environment.filters["agent_version"] = version_of
+        environment.filters["run_path"] = run_path
         environment.globals["version"] = streammesh.__version__
         environment.globals["ui"] = environment.get_template("parts.html").module
         return environment
@@ -288,6 +290,12 @@ class Console:
 def unknown_action(action: str | None) -> MeshError:
     """Build the error for a form with an action that its page does not support."""
     return InvalidPayload(f"{action!r:.40} is not an action of this page")
+
+
+def run_path(head: RunRecord) -> str:
+    """Return the path of the page that shows a run or one of its earlier generations."""
+    section = f"generations/{head.fields.get('generation')}" if is_generation(head.fields) else "runs"
+    return f"/{section}/{quote(head.id, safe='~:')}"
 
 
 def ms_of(value: Any) -> float | None:

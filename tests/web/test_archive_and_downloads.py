@@ -12,7 +12,9 @@ import pytest
 from streammesh import Mesh
 from streammesh.errors import RunFailed, TaskError
 from streammesh.store.storage.url import open_storage
+from tests.runs import test_archived_generations as billing
 from tests.support.archived_runs import LARGE, make_agent, move_to_archive
+from tests.support.driven_archive import Archive
 from tests.support.serving import Serve
 from tests.web.browser import Browser
 
@@ -63,3 +65,19 @@ async def test_large_values_of_runs_are_downloadable_before_and_after_archiving(
     outage = await browser.get("/runs/another")
     assert (outage.status, "The storage is unavailable" in outage.words) == (503, True)
     assert (await browser.get("/find?id=li")).status == 200
+
+
+async def test_earlier_generations_are_linked_and_their_steps_open(
+    mesh: Mesh, browser: Browser, directory_url: str
+) -> None:
+    mesh.store.external = open_storage(directory_url, mesh.namespace)
+    await (archive := Archive(mesh, mesh.store.external)).archiver.turn_on()
+    await billing.live(mesh, "ada", "first", "second")
+    await archive.write()
+    assert 'href="/generations/1/ada">Previous' in (await browser.get("/runs/ada")).text
+    page = await browser.get("/generations/1/ada")
+    assert all(words in page.words for words in ("continued as plan@2", "Moved from plan", "ada --generation 1"))
+    assert "Result" not in page.words
+    assert "second" in (await browser.get(re.findall(r'href="([^"]+\?step=\d+)"', page.text)[0])).words
+    assert 'value="cancel"' in (await browser.get("/generations/2/ada")).text
+    assert (await browser.get("/generations/3/ada")).status == 404

@@ -13,6 +13,7 @@ from streammesh.inspection.large_value_sizes import fetched
 from streammesh.inspection.run_history import RunSteps, Step
 from streammesh.inspection.step_inputs import full_input, step_inputs
 from streammesh.runs.model_steps import is_model_step, output_of
+from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_of
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
@@ -23,6 +24,11 @@ from streammesh.web.downloads import json_file
 TURNS_PER_PAGE = 50
 #: How many of a model's requests are listed for a tool step whose arguments are unknown.
 MAX_REQUESTED_CALLS = 10
+
+
+def generation_options(head: RunRecord) -> list[str]:
+    """Return the command line options that select the same generation as the page."""
+    return ["--generation", head.fields.get("generation", "0")] if is_generation(head.fields) else []
 
 
 async def show_conversation(console: Console, request: Request, run: RunSteps) -> Response:
@@ -39,7 +45,7 @@ async def show_conversation(console: Console, request: Request, run: RunSteps) -
         inputs=await step_inputs(console.mesh.store, console.mesh.keys, run, steps),
         page=page,
         pages=pages,
-        command=["run", "history", run.head.id, "--json"],
+        command=["run", "history", run.head.id, *generation_options(run.head), "--json"],
     )
 
 
@@ -79,7 +85,7 @@ async def show_step(console: Console, request: Request, run: RunSteps) -> Respon
         earlier=next((other for other in reversed(run.steps) if other.index < step.index), None),
         later=next((other for other in run.steps if other.index > step.index), None),
         has_conversation=any(map(is_model_step, run.records)),
-        command=["run", "history", run.head.id, "--json"],
+        command=["run", "history", run.head.id, *generation_options(run.head), "--json"],
     )
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from starlette.requests import Request
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.inspection.list_filters import states_of
@@ -19,16 +19,16 @@ from streammesh.inspection.run_waits import Wait, waits_summary
 from streammesh.inspection.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.model_steps import is_model_step
-from streammesh.runs.record import RunState
+from streammesh.runs.record import RunState, is_generation
 from streammesh.runs.retry.reopen import recovery_advice
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
-from streammesh.web.console import LOOKED_AT, Console, ms_of, unknown_action
+from streammesh.web.console import LOOKED_AT, Console, ms_of, run_path, unknown_action
 from streammesh.web.downloads import download
-from streammesh.web.guard import form_of
+from streammesh.web.guard import base_of, form_of
 from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
 from streammesh.web.pages.failed_runs import retry_one
-from streammesh.web.pages.run_steps import show_conversation, show_step
+from streammesh.web.pages.run_steps import generation_options, show_conversation, show_step
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
 
@@ -133,14 +133,16 @@ async def _start(console: Console, request: Request) -> Response:
 
 
 async def show(console: Console, request: Request) -> Response:
-    id = request.path_params["id"]
+    id, generation = request.path_params["id"], request.path_params.get("generation")
     mesh = console.mesh
 
     async def read_run() -> tuple[RunSteps, RunCause]:
-        history = await RunHistory(mesh.store, mesh.keys).read(id)
+        history = await RunHistory(mesh.store, mesh.keys).read(id, generation=generation)
         return history, await RunExplainer(mesh.store, mesh.keys).judge(history)
 
-    run, cause = await console.read(("run", id), read_run)
+    run, cause = await console.read(("run", id, generation), read_run)
+    if generation is not None and not is_generation(run.head.fields):
+        return RedirectResponse(base_of(request) + run_path(run.head), 303)
     if "step" in request.query_params:
         return await show_step(console, request, run)
     if request.query_params.get("view") == "conversation":
@@ -152,6 +154,8 @@ async def show(console: Console, request: Request) -> Response:
     advice = await console.read(("advice", id), lambda: recovery_advice(mesh.journal, id)) if failed else None
     ended = run.head.state.final
     began, finished = (ms_of(run.head.fields.get(name)) for name in ("started_at", "finished_at"))
+    if "generation" in run.head.fields and run.records and "fork" not in run.records[0]:
+        began = ms_of(run.records[0].get("at")) or began
     until = (finished or run.last or console.now) if ended else console.now
     unfold, page = (whole(request.query_params.get(name)) for name in ("unfold", "page"))
     drawn = waterfall(run.steps, began, until, unfold, page)
@@ -171,7 +175,8 @@ async def show(console: Console, request: Request) -> Response:
         advice=advice,
         places=await places_of(mesh.store, mesh.keys, run.head),
         child=belongs_to_parent(run.head),
-        command=["run", "show", id],
+        has_archive=mesh.store.external is not None,
+        command=["run", "show", id, *generation_options(run.head)],
         redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
     )
 
