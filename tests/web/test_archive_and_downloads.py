@@ -77,7 +77,8 @@ async def test_earlier_generations_are_linked_and_their_steps_open(
     assert 'href="/generations/1/ada">Previous' in (await browser.get("/runs/ada")).text
     page = await browser.get("/generations/1/ada")
     assert all(words in page.words for words in ("continued as plan@2", "Moved from plan", "ada --generation 1"))
-    assert "Result" not in page.words
+    assert ("Result" in page.words, "unread" in page.words) == (False, False)
+    assert "unread" in (await browser.get("/generations/0/ada")).words
     assert "second" in (await browser.get(re.findall(r'href="([^"]+\?step=\d+)"', page.text)[0])).words
     assert 'value="cancel"' in (await browser.get("/generations/2/ada")).text
     assert (await browser.get("/generations/3/ada")).status == 404

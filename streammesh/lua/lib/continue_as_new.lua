@@ -45,7 +45,8 @@ local function archive_generation(id, head, next_name, now)
   record.generation, record.finished_at, record.waits, record.lines = text(generation), iso(now), nil, nil
   -- Release 0.4 builds the object's name from `retries`. This value makes it choose the name of the generation.
   record.retries, record.real_retries = string.format('-%010d-generation', generation), head.retries
-  append_journal(id, '{"what":"end","state":"continued","at":"' .. iso(now) .. '"}')
+  -- The workflow has seen the whole journal.
+  record.committed_at = text(append_journal(id, '{"what":"end","state":"continued","at":"' .. iso(now) .. '"}') or 0)
   set_aside_for_archive(id, (current_life(id) or '') .. ' ' .. record.generation, now, record)
 end
 
@@ -95,7 +96,7 @@ local function continue_as_new(id, first, last, target, archived, readers, now)
   if archived then archive_generation(id, head, next_name, now) end
   redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)
   for j = first, last do append_journal(id, ARGV[j]) end
-  redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested')
+  redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested', 'unread')
   redis.call('HINCRBY', key, 'generation', 1)
   -- New steps reuse the paths of earlier steps and number their chunks from 0 again.
   if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then
