@@ -836,7 +836,7 @@ class Run:
                 text = await run.call("summarize", text=text)
 
         Use it to change a workflow that has open runs. The result is False for runs that passed this point before the
-        change. A run always gets the same answer for an ``id``.
+        change. A run always gets the same answer for an ``id``. Remove the guard when no such run is open.
         """
         commands = self._commands
         return commands.mark(check_id(id, "patch id"), passed=commands.cursor.passed)

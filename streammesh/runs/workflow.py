@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from itertools import chain
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, cast
 from zlib import crc32
 
@@ -194,9 +194,9 @@ async def _begin(run: Run, function: Callable[..., Any], given: Callable[[], dic
 
 
 def shapes(workflows: Iterable[Workflow]) -> str:
-    """Return a CRC32 of the workflows' signatures and types.
+    """Return a CRC32 of the workflows' signatures, types and `run.patched` guards.
 
-    An agent hands an invalid value over to agents with another checksum, whose code may accept it.
+    An agent hands an invalid value or an unknown patch over to agents with another checksum, whose code may accept it.
     """
     found: dict[str, str] = {}
     for workflow in workflows:
@@ -210,4 +210,16 @@ def shapes(workflows: Iterable[Workflow]) -> str:
             with suppress(Exception):
                 if fields := inspect.get_annotations(kind):
                     found[f"{kind.__module__}.{kind.__qualname__}"] = repr(fields)
+        members = (value for scope in (*scopes, *map(vars, kinds.values())) for value in list(scope.values()))
+        for function in (inspect.unwrap(workflow.function), *members):
+            if type(function) is FunctionType and (guards := _guard_strings(function.__code__)):
+                found[f"{function.__module__}.{function.__qualname__}"] = repr(guards)
     return f"{crc32(repr(sorted(found.items())).encode()):08x}" if found else ""
+
+
+def _guard_strings(code: CodeType) -> list[str]:
+    """Return the names and strings of the functions in ``code`` that call `run.patched`. They include the patch IDs."""
+    own = (
+        [*code.co_names, *(item for item in code.co_consts if type(item) is str)] if "patched" in code.co_names else []
+    )
+    return own + [text for item in code.co_consts if type(item) is CodeType for text in _guard_strings(item)]

@@ -201,6 +201,8 @@ class RunActivation:
         if self._claim.deaths:
             self._steps.suspect_unfinished()
         await self._check_updates()
+        if self._execution.cursor.unguarded and not self._claim.final:
+            await self._prefer_guard()
         # Record the doubt last, because the crashed agent may have received further notifications.
         for path, doubted in self._execution.commands.doubts.items():
             reason = (
@@ -208,6 +210,12 @@ class RunActivation:
                 "its outcome is unknown"
             )
             self._execution.outbox.records.append({**doubted, "what": "step", "error": reason, "doubt": True})
+
+    async def _prefer_guard(self) -> None:
+        """Leave the run to agents with other code, if any. This code may be from before the patch, not after it."""
+        if await self._mesh.journal.untried(self._id, self._workflow.stream, self._services.me, other_shapes=True):
+            patch = self._execution.cursor.unguarded
+            raise UnreadInvalidValue(f"the run took the new branch of run.patched({patch!r}), which this code lacks")
 
     async def _check_updates(self) -> None:
         """Raise NonDeterminism if the code no longer reads an update that an earlier execution answered."""

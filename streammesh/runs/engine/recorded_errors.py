@@ -13,7 +13,10 @@ from streammesh.wire.rewording import error_message
 
 
 class UnreadInvalidValue(NonDeterminism):
-    """A value failed validation, and no execution has read it before."""
+    """A value failed validation, and no execution has read it before.
+
+    The agent continues if no agent has other code. It raises this for a missing `run.patched` guard too.
+    """
 
 
 def error_of(record: OutcomeRecord) -> BaseException:

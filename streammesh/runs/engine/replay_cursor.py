@@ -19,6 +19,7 @@ from streammesh.runs.engine.journal_records import (
     Kind,
     Record,
     is_told,
+    is_user_patch,
     named,
 )
 from streammesh.runs.engine.retry_history import RetryHistory
@@ -87,6 +88,8 @@ class ReplayCursor:
         self._expected: deque[Record] = deque()
         #: This execution's answers to `run.patched` and to the engine's own version marks.
         self.marks: dict[str, bool] = {}
+        #: The ID of a patch whose new branch the run took, and for which the code has no guard.
+        self.unguarded = ""
         #: The paths of reworded questions, by the digest of their recorded text.
         self.reworded: dict[str, str] = {}
 
@@ -166,7 +169,9 @@ class ReplayCursor:
         while self._expected and self._expected[0]["after"] <= self.consumed:
             record = self._expected.popleft()
             if record["path"] not in self.issued:
-                return record
+                if not (record["path"].startswith("patched/") and is_user_patch(record)):
+                    return record
+                self.unguarded = record["name"]
         return None
 
     def compare(self, known: Record, what: Kind, name: str, fields: Record) -> str:
