@@ -16,6 +16,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.declarations.declared import remote_capability, remote_workflow
     from streammesh.declarations.signature import injected
+    from streammesh.declarations.step_name import step_name
     from streammesh.errors import MeshError
     from streammesh.handlers.around import Work
     from streammesh.handlers.context import TaskContext
@@ -105,6 +106,7 @@ __all__ = [
     "remote_capability",
     "remote_workflow",
     "solve",
+    "step_name",
 ]
 
 #: Loaded on first use, so that the readiness probe imports no other module.
@@ -167,6 +169,7 @@ _HOMES = {
     "remote_capability": "declarations.declared",
     "remote_workflow": "declarations.declared",
     "solve": "runs.brainstorming",
+    "step_name": "declarations.step_name",
 }
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import returned_by_call, written
+from streammesh.declarations.step_name import recorded_qualname
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.runtime.host_exit import hosts_an_agent
 from streammesh.serialization import codec
@@ -48,13 +49,18 @@ _running: ContextVar[_Declared | None] = ContextVar("streammesh_transaction", de
 
 @dataclass(frozen=True, slots=True)
 class _Declared:
-    name: str
+    given_name: str | None
     function: Callable[..., Any]
     #: The parameters that callers pass, and those that may differ between attempts.
     signature: inspect.Signature
     ignored: frozenset[str]
     driver: Driver
     sql: Statements
+
+    @property
+    def name(self) -> str:
+        """Read for each call, because a `step_name` above the transaction's decorator applies later."""
+        return self.given_name or recorded_qualname(self.function)
 
 
 def exactly_once(
@@ -71,7 +77,7 @@ def exactly_once(
             f"@db.transaction on {function.__name__}: ignore= has the unknown parameter {min(unknown)!r}; choose "
             f"from {[*signature.parameters]}"
         )
-    declared = _Declared(name or function.__qualname__, function, signature, ignored, driver, statements)
+    declared = _Declared(name, function, signature, ignored, driver, statements)
 
     def blocking(*args: Any, **kwargs: Any) -> Any:
         call = _TransactionCall(declared, args, kwargs)

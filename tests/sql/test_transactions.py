@@ -15,7 +15,7 @@ from psycopg_pool import ConnectionPool
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
-from streammesh import Agent, Retry, Run, TaskContext, injected
+from streammesh import Agent, Retry, Run, TaskContext, injected, step_name
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
@@ -258,6 +258,39 @@ async def test_a_renamed_function_finds_its_marker_by_name(sql, mesh):
         return result
 
     assert await in_a_task(sql, mesh, handler) == "old"
+
+
+@pytest.mark.parametrize("name", [None, "credit"])
+@pytest.mark.parametrize("above", [False, True])
+async def test_a_renamed_step_finds_the_marker_of_its_interrupted_attempt(sql, mesh, name, above):
+    def award(tx, points: int) -> str:
+        return "old"
+
+    def grant(tx, points: int) -> str:
+        return "new"
+
+    def release(step, fails):
+        agent = sql.agent(relay=False)
+
+        @agent.around
+        async def lose_the_result(work):
+            yield
+            if fails and work.kind == "step":
+                raise OSError
+
+        @agent.workflow("flow")
+        async def flow(run: Run) -> str:
+            return await run.step(step, 5)
+
+        return agent
+
+    transaction, keep = sql.db.transaction(name=name), step_name("award")
+    run = await mesh.start("flow")
+    await run_until_idle(mesh, release(transaction(award), fails=True))
+    assert [record["path"] for record in await run.history() if record["what"] == "step"] == ["award.0"]
+    await run.retry()
+    await run_until_idle(mesh, release(keep(transaction(grant)) if above else transaction(keep(grant)), fails=False))
+    assert await run.result(timeout=30) == "old"
 
 
 async def test_a_sessionmaker_supplies_the_session_class(sql):

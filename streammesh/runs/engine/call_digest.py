@@ -27,6 +27,7 @@ from typing import Any, cast
 from uuid import UUID
 from zlib import crc32
 
+from streammesh.declarations.step_name import recorded_qualname
 from streammesh.errors import PayloadError
 from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.engine.journal_records import Record
@@ -347,7 +348,7 @@ class _CallReader:
         if issubclass(kind, ModuleType):
             return f"module {value.__name__}", ""
         if issubclass(kind, type):
-            return _by_name(value)
+            return value.__name__, f"{value.__module__} {value.__qualname__}"
         if issubclass(kind, MethodType | BuiltinMethodType):
             return _joined(value.__name__, [self.read(value.__self__)])
         if issubclass(kind, partial):
@@ -372,7 +373,7 @@ class _CallReader:
         if code.co_name == "<lambda>":
             # The body of a lambda holds its arguments. Another Python version compiles it to other instructions.
             parts.append(self._code(code))
-        return _joined(function.__name__, [*parts, ("", f"{function.__module__} {function.__qualname__}")])
+        return _joined(function.__name__, [*parts, ("", f"{function.__module__} {recorded_qualname(function)}")])
 
     def _code(self, code: CodeType) -> _Description:
         constants = (self._code(item) if type(item) is CodeType else self.read(item) for item in code.co_consts)
@@ -428,8 +429,8 @@ def _joined_details(parts: list[_Description]) -> str:
     return "".join([f"{place}({part[1]})" for place, part in enumerate(parts) if part[1]])
 
 
-def _by_name(value: Any) -> _Description:
-    return value.__name__, f"{value.__module__} {value.__qualname__}"
+def _by_name(function: Any) -> _Description:
+    return function.__name__, f"{function.__module__} {recorded_qualname(function)}"
 
 
 def _as_json(value: list[Any] | dict[Any, Any]) -> bytes:
