@@ -277,6 +277,8 @@ class StepFailed(RunError):
 
     #: The text of the `Reject` that caused the failure. Unlike other error texts, a gateway shows it to its caller.
     _rejection: str | None = None
+    #: The class name of the `Reject` subclass that a task's handler raised.
+    _subclass = ""
 
     def __init__(
         self,

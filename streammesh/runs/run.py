@@ -199,7 +199,16 @@ class Run:
                 "task", path, (stream, capability, task, body, "", *options, "correlation", self.id, *headers)
             )
         commands.issue("call", capability, record, effect, path)
-        return await commands.outcome(path, (f"task {task}",))
+        try:
+            return await commands.outcome(path, (f"task {task}",))
+        except StepFailed as error:
+            self._name_subclass(error)
+            raise
+
+    def _name_subclass(self, error: StepFailed) -> None:
+        """Give a rejected task's error its type, unless an agent of 0.4 has already raised it without one."""
+        if error._subclass and self._commands.mark(f"subclass {error.path}", passed=self._commands.cursor.passed):
+            error.error_type = error._subclass
 
     @overload
     async def map(
@@ -312,7 +321,11 @@ class Run:
             terms["identity"] = f"{self._child_id(first_path, LONGEST_ID, retries)}/work"
         flat = [item for pair in terms.items() for item in pair]
         commands.issue("auction", capability, record, Effect("auction", path, (id, len(terms), *flat, *eligible)), path)
-        return await with_type(commands.outcome(path, (f"auction {id}",)))
+        try:
+            return await with_type(commands.outcome(path, (f"auction {id}",)))
+        except StepFailed as error:
+            self._name_subclass(error)
+            raise
 
     async def agents(self, capability: str | Callee[..., Any]) -> list[str]:
         """Return the sorted IDs of the live agents that offer a capability. A replay returns the same IDs."""

@@ -14,12 +14,14 @@ local function with_detail(record, extra_fields, detail)
   return before .. extra_fields .. ',"detail":' .. cjson.encode(detail) .. at
 end
 
--- Builds the journal record for a finished task. A failure includes the attempt count and the end of the traceback.
+-- Builds the journal record for a finished task. A failure includes the attempt count, the end of the traceback, and
+-- the class name of a `Reject` subclass.
 local function outcome_of_task(id, path, state, value, now)
   local record = outcome(path, state, value, iso(now))
   if state ~= 'dead' and state ~= 'failed' then return record end
-  local task = soft('HMGET', TAG .. 'task:' .. id, 'attempt', 'error_detail') or {}
-  return with_detail(record, ',"attempts":' .. text(finite(task[1]) or 0), task[2] or '')
+  local task = soft('HMGET', TAG .. 'task:' .. id, 'attempt', 'error_detail', 'state', 'reason') or {}
+  local subclass = task[3] == 'failed' and task[4] and ',"subclass":' .. cjson.encode(task[4]) or ''
+  return with_detail(record, ',"attempts":' .. text(finite(task[1]) or 0) .. subclass, task[2] or '')
 end
 
 -- Handlers for waiters that are not clients: `unique=<key>`, `run=<id>=<path>`, `forwarded=<task>` and 'auction'.

@@ -156,6 +156,8 @@ class FailureDetails(TypedDict, total=False):
     detail: str
     #: The reason of a `Reject`.
     rejected: str
+    #: The class name of the `Reject` subclass that a task's handler raised.
+    subclass: str
     #: The ``error_data`` of a library step.
     data: Any
 

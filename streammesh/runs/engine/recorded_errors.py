@@ -34,6 +34,7 @@ def error_of(record: OutcomeRecord) -> BaseException:
         case "failed":
             # A task's handler rejected it with its own reason. For other commands, see `with_type`.
             error = StepFailed(message, path=record["of"], **_about(record))
+            error._subclass = record.get("subclass", "")
             # Only the record of a task has an attempt count.
             return _rejected(error, message if "attempts" in record else record.get("rejected"))
         case _:
