@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -22,6 +23,8 @@ from streammesh.runs.record import RunRecord
 from streammesh.store.lenient_replies import entries_of, number
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+from streammesh.wire.rewording import current_wording
+from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration
 
 #: How many recent events are searched for the time at which a run was paused.
@@ -32,6 +35,7 @@ _MAX_CHILDREN = 4
 _NEEDS_OPERATOR = frozenset(("nobody", "stuck", "paused", "idle"))
 #: How many unread signals one explanation names.
 _MAX_SIGNAL_NAMES = 4
+_SKIPPED_SIGNAL = re.compile(r"signal/(.+)\.\d+/unfit\Z")
 #: How long a cancelled run may compensate before its explanation mentions the cancellation.
 COMPENSATION_GRACE_MS = 5_000
 
@@ -93,6 +97,7 @@ class RunExplainer:
                 word, text = await self._parked(run, now)
         if not head.state.final:
             text += _cancellation_note(run, word, now)
+        text += _skipped_note(run)
         if unstarted := head.fields.get("unstarted"):
             text += f"; a detached child run could not be started: {unstarted}"
         return RunCause(head.id, head.fields["state"], word, text)
@@ -208,6 +213,20 @@ def _unread(run: RunSteps) -> str:
         return ""
     shown = ", ".join(list(names)[:_MAX_SIGNAL_NAMES]) + (", …" if len(names) > _MAX_SIGNAL_NAMES else "")
     return f"; unread: signal {shown} (expected: {', '.join(signals_of(run.head)) or 'none'})"
+
+
+def _skipped_note(run: RunSteps) -> str:
+    """Describe the signals that the run has skipped, because they failed validation."""
+    skipped = [
+        (found[1], mark["payload"])
+        for mark in of_kind("patched", run.records)
+        if (found := _SKIPPED_SIGNAL.search(mark["path"]))
+    ]
+    if not skipped:
+        return ""
+    name, problem = skipped[-1]
+    more = f" and {len(skipped) - 1} before it" if len(skipped) > 1 else ""
+    return f"; skipped the invalid signal {name}{more}: {truncated(current_wording(problem), 200)}"
 
 
 def _workflow_version(head: RunRecord) -> str:

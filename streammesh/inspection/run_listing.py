@@ -101,6 +101,8 @@ class RunNumbers:
     failed: Mapping[str, int] = field(default_factory=dict)
     #: Whether `failed` may be too low, because runs that an earlier release ended await indexing.
     unindexed: bool = False
+    #: Parked runs that no live agent could continue, by `workflow[@version]`.
+    unserved_parked: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def any(self) -> bool:
@@ -240,7 +242,7 @@ class RunListing:
         replies = await asyncio.gather(*(self._store.view("runs", shard, MAX_WORKFLOWS) for shard in shards))
         offered = {name for _, names, _ in replies for name in names}
         states, unserved, active = Counter[str](), Counter[str](), Counter[str]()
-        failed, unindexed = Counter[str](), False
+        failed, unserved_parked, unindexed = Counter[str](), Counter[str](), False
         for name, *counts, retained, gap in (row for _, _, rows in replies for row in rows):
             failed[name.partition("@")[0]] += retained
             unindexed = unindexed or bool(gap)
@@ -249,6 +251,8 @@ class RunListing:
             active[name.partition("@")[0]] += counts[0] + counts[1]
             if counts[0] and name not in offered:
                 unserved[name] += counts[0]
+            if name not in offered:
+                unserved_parked[name] += whole(counts[2])
         return RunNumbers(
             {state: states[state] for state in STATES[:5]},
             unserved,
@@ -258,6 +262,7 @@ class RunListing:
             active,
             +failed,
             unindexed,
+            +unserved_parked,
         )
 
     async def waiting(self, names: Sequence[str]) -> tuple[Counter[str], Counter[str]]:

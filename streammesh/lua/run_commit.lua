@@ -36,6 +36,7 @@
 --        reread   a record count. Validation marks for later records are not committed, so the next executor treats
 --          those records as new.
 --        failures the number of local steps that failed, for metrics
+--        skipped  the name of a signal that failed validation, for `doctor`
 --        cached   a token for the execution that the agent keeps in memory, and the token that it replaces or ''
 --        wake_up  'hits' or 'misses': whether the activation continued a cached execution, for metrics
 --        detail   file and line of the run's failure, traceback
@@ -313,6 +314,9 @@ local function apply_effect(id, key, effect_at, flow)
     redis.call('HSET', key, 'error_at', location, 'error_detail', traceback)
   elseif effect_type == 'failures' then
     count_for_workflow(id, 'failed_steps', ARGV[arg])
+  elseif effect_type == 'skipped' then
+    soft('HSET', count_for_workflow(id, 'skipped_signals', '1'), 'skipped_signal_at', text(now))
+    event('run.signal_skipped', 'run', id, 'msg', 'signal ' .. ARGV[arg], 'at', at)
   elseif effect_type == 'cached' then
     replace_token(key, ARGV[arg], ARGV[arg + 1])
   elseif effect_type == 'wake_up' then

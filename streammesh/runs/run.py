@@ -563,7 +563,7 @@ class Run:
                     raise
                 if commands.cursor.retry:
                     commands.cursor.retry.read_signal(name, commands.cursor.consumed)
-                commands.loop.next_path(name[:64], "signal/")
+                place = commands.loop.next_path(name[:64], "signal/")
                 try:
                     return payload if shape is None else fitted(commands, shape.build, payload, InvalidPayload)
                 except InvalidPayload as error:
@@ -572,6 +572,8 @@ class Run:
                         raise
                     message = f"skipped a signal {name!r} with an invalid payload: {current_wording(str(error))}"
                     commands.loop.call_exception_handler({"message": message})
+                    if (path := f"{place}/unfit") not in commands.cursor.known:
+                        commands.effect("skipped", path, (name[:64],))
 
     async def ask(
         self,

@@ -49,6 +49,7 @@ EVENTS = {
     "run.mended": "lost state of a run was repaired",
     "run.reclaimed": "a run's agent died, and another agent resumed the run",
     "run.rolled_back": "Redis lost the end of a journal, and the run resumed from the last remaining record",
+    "run.signal_skipped": "a workflow skipped a signal whose payload failed validation",
     "run.signals_full": "a run has too many unread signals and rejects new ones",
     "schedule.created": "a schedule was created",
     "schedule.changed": "a schedule's definition changed",

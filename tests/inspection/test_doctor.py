@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 import streammesh
-from streammesh import Agent, Mesh
+from streammesh import Agent, Mesh, Run
+from streammesh.inspection.doctor import mesh_checks
 from streammesh.inspection.doctor.mesh_checks import _INCIDENTS, INCIDENT_WINDOW_MS, examine_mesh
-from streammesh.testing.until_idle import run_until_idle
+from streammesh.inspection.run_explain import RunExplainer
+from streammesh.testing.until_idle import run_until_idle, working
 
 LUA = "".join(path.read_text() for path in (Path(streammesh.__file__).parent / "lua").rglob("*.lua"))
 TOLD = set(re.findall(r"event\('([a-z_.]+)'", LUA))
@@ -76,3 +78,46 @@ async def test_doctor_does_not_report_a_timer_with_an_infinite_due_time_as_late(
     for score, late in (("inf", 0), ("-inf", 0), ("1", 1)):
         await mesh.store.command("ZADD", mesh.keys.due(), score, "strange")
         assert len(await told(mesh, "delayed work")) == late
+
+
+def billing(workflow: str, version: int = 1) -> Agent:
+    agent = Agent("billing")
+
+    @agent.workflow(workflow, version=version)
+    async def subscription(run: Run) -> None:
+        if await run.signal("seats", as_type=int):
+            run.continue_as_new()
+
+    return agent
+
+
+@pytest.mark.parametrize(("workflow", "version"), [("membership", 1), ("subscription", 2)])
+async def test_doctor_reports_parked_runs_that_no_agent_can_continue(mesh: Mesh, workflow: str, version: int) -> None:
+    async def findings() -> list[tuple[str, str]]:
+        found = await examine_mesh(mesh.store, mesh.keys)
+        return [(one.verdict, one.text.partition(",")[0]) for one in found if one.subject == "nobody"]
+
+    for _ in range(3):
+        await mesh.start("subscription")
+    await run_until_idle(mesh, billing("subscription"))
+    assert await findings() == [("note", "3 parked runs cannot continue without subscription")]
+    async with working(mesh, billing(workflow, version)):
+        assert await findings() == [("fault", "3 parked runs cannot continue without subscription")]
+        async with working(mesh, billing("subscription")):
+            assert await findings() == []
+
+
+async def test_each_skipped_signal_is_reported_once_for_a_week(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = await mesh.start("subscription")
+    for payloads in (["three"], [], ["four", 4], ["five"]):
+        for payload in payloads:
+            await run.signal("seats", payload)
+        await run.signal("wake")
+        await run_until_idle(mesh, billing("subscription"), replay_every_step=True)
+    (text,) = await told(mesh, "skipped signals")
+    assert text.startswith("runs of subscription have skipped 3 with an invalid payload")
+    events = await mesh.store.command("XRANGE", mesh.keys.events(mesh.keys.shard_of(run.id)), "-", "+")
+    assert sum("run.signal_skipped" in fields and run.id in fields for _, fields in events) == 3
+    assert "skipped the invalid signal seats: " in (await RunExplainer(mesh.store, mesh.keys).explain(run.id)).text
+    monkeypatch.setattr(mesh_checks, "SKIPPED_SIGNALS_WINDOW_MS", 0)
+    assert await told(mesh, "skipped signals") == []

@@ -17,7 +17,7 @@ from streammesh.inspection.doctor.storage_check import examine_storage
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.run_limit_explain import examine_run_limits
-from streammesh.inspection.run_listing import RunListing, RunNumbers
+from streammesh.inspection.run_listing import MAX_WORKFLOWS, RunListing, RunNumbers
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules
@@ -31,6 +31,8 @@ MAX_SCANNED_KEYS = 50_000
 #: How many recent events per shard are searched for incidents, and how far back.
 MAX_EVENTS = 10_000
 INCIDENT_WINDOW_MS = 3_600_000
+#: How long a workflow is reported after it has skipped a signal.
+SKIPPED_SIGNALS_WINDOW_MS = 7 * 86_400_000
 #: A key with more waiting tasks than this is reported if other keys wait behind it.
 STARVATION_BACKLOG = 100
 #: A task that is the only holder of a full limit for this long is reported.
@@ -84,7 +86,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     sweep, incidents, runs, storage, archive, outboxes, schedules, limits, topics, streams = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
-        _runs(store, keys),
+        _runs(store, keys, overview),
         examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
         examine_outboxes(store, keys, overview.now_ms),
@@ -261,7 +263,7 @@ def _other_versions(name: str, offered: Collection[str]) -> str:
     return f" in version {version or 1} (available: version {', '.join(others)})" if others else ""
 
 
-async def _runs(store: Store, keys: Keys) -> list[Finding]:
+async def _runs(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
     """Find runs that cannot make progress without help."""
     counts = await RunListing(store, keys).numbers()
     found = [
@@ -273,6 +275,18 @@ async def _runs(store: Store, keys: Keys) -> list[Finding]:
             f"start an agent with {name.replace('@', ' version ')}, or check the name for a typo",
         )
         for name, count in counts.nobody.items()
+    ]
+    found += [
+        Finding(
+            "nobody",
+            # A mesh without agents may have been scaled to zero.
+            "fault" if overview.agents else "note",
+            f"{count} parked {'run' if count == 1 else 'runs'} cannot continue without {name}, which no live agent has"
+            f"{_other_versions(name, counts.offered)}",
+            f"start an agent with {name.replace('@', ' version ')}; keep a renamed or replaced workflow until its runs "
+            "have ended",
+        )
+        for name, count in counts.unserved_parked.items()
     ]
     if counts.states["stuck"]:
         found.append(
@@ -311,7 +325,31 @@ async def _runs(store: Store, keys: Keys) -> list[Finding]:
         found.append(
             Finding("runs", "ok", ", ".join(f"{count} {state}" for state, count in counts.states.items() if count))
         )
-    return [*found, *_failed_runs(counts)]
+    return [*found, *_failed_runs(counts), *await _skipped_signals(store, keys, overview.now_ms)]
+
+
+async def _skipped_signals(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
+    """Find the workflows that have recently skipped a signal. A busy mesh soon trims the events about them."""
+    names = (await RunListing(store, keys).workflows(agents=()))[:MAX_WORKFLOWS]
+    targets = [(name, f"{keys.prefix(shard)}tally:{name}") for name in names for shard in range(keys.shards)]
+    replies = await store.commands([("HMGET", key, "skipped_signals", "skipped_signal_at") for _, key in targets])
+    counts, latest = Counter[str](), Counter[str]()
+    for (name, _), reply in zip(targets, replies, strict=True):
+        count, at = map(whole, list_of(reply) or (0, 0))
+        counts[name] += count
+        latest[name] = max(latest[name], at)
+    return [
+        Finding(
+            "skipped signals",
+            "note",
+            f"runs of {name} have skipped {counts[name]} with an invalid payload, most recently "
+            f"{duration(max(0, now_ms - at) / 1000)} ago",
+            "find the runs with streammesh events --type run.signal_skipped; fix the sender or the type, and send the "
+            "signals again",
+        )
+        for name, at in latest.items()
+        if now_ms - at < SKIPPED_SIGNALS_WINDOW_MS
+    ]
 
 
 def _failed_runs(counts: RunNumbers) -> list[Finding]:

@@ -30,7 +30,10 @@ local function count_duration(head, now)
   soft('HINCRBY', tally, 'duration_ms', text(took))
 end
 
+-- Adds to a counter of the run's workflow, and returns the counter's key.
 local function count_for_workflow(id, field, count)
   local run = redis.call('HMGET', TAG .. 'run:' .. id, 'capability', 'version')
-  soft('HINCRBY', TAG .. 'tally:' .. versioned_name(run[1], run[2]), field, count)
+  local tally = TAG .. 'tally:' .. versioned_name(run[1], run[2])
+  soft('HINCRBY', tally, field, count)
+  return tally
 end
