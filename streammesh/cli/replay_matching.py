@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
-from collections.abc import Mapping
 from typing import Any
 
 import click
@@ -17,9 +16,8 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.record import RunState
-from streammesh.runs.release_check import StoredRun, mismatch, read_run, stored_run
+from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run
 from streammesh.runs.replay import journals_of
-from streammesh.runs.workflow import Workflow
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
 BATCH_SIZE, SHOWN_IDS = 20, 5
@@ -28,8 +26,7 @@ BATCH_SIZE, SHOWN_IDS = 20, 5
 async def replay_matching(
     mesh: Mesh,
     out: Output,
-    workflows: Mapping[str, Workflow],
-    prefixes: bool,
+    check: ReleaseCheck,
     *,
     states: tuple[str, ...],
     **filters: Any,
@@ -39,7 +36,7 @@ async def replay_matching(
     pages = mesh.runlist.every(states_of(states or "open", RunState), **await search_of(mesh, filters))
     listed = [(head.id, head.workflow) async for page in pages for head in page]
     # Other apps serve the workflows that this one does not know, unless the filter names one.
-    names = {known.name for known in workflows.values()}
+    names = {known.name for known in check.workflows.values()}
     ids = [id for id, name in listed if workflow or name in names]
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
@@ -49,11 +46,11 @@ async def replay_matching(
     with click.progressbar(length=len(ids), label="replaying", show_pos=True, file=sys.stderr, hidden=hidden) as bar:
         for start in range(0, len(ids), BATCH_SIZE):
             for run in await asyncio.gather(*(_read(mesh, id, unreadable) for id in ids[start : start + BATCH_SIZE])):
-                checked += run is not None
-                if run is not None and (found := mismatch(run, workflows, prefixes=prefixes)):
-                    groups.setdefault(found[0], (found[1], []))[1].append(run.id)
+                if run is not None:
+                    checked += 1
+                    _add_mismatches(groups, check, run)
                 bar.update(1)
-    _report(out, checked, skipped, groups, unreadable)
+    _report(out, check, checked, skipped, groups, unreadable)
 
 
 def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
@@ -69,15 +66,20 @@ def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
     return runs
 
 
-def replay_exported(out: Output, runs: list[StoredRun], workflows: Mapping[str, Workflow], prefixes: bool) -> None:
+def replay_exported(out: Output, runs: list[StoredRun], check: ReleaseCheck) -> None:
     """Replay the runs of an export. Raises Ended if one does not match the code."""
-    names = {known.name for known in workflows.values()}
+    names = {known.name for known in check.workflows.values()}
     skipped = Counter(run.records[0]["workflow"] for run in runs if run.records[0]["workflow"] not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
     for run in runs:
-        if run.records[0]["workflow"] in names and (found := mismatch(run, workflows, prefixes=prefixes)):
-            groups.setdefault(found[0], (found[1], []))[1].append(run.id)
-    _report(out, len(runs) - skipped.total(), skipped, groups, {})
+        if run.records[0]["workflow"] in names:
+            _add_mismatches(groups, check, run)
+    _report(out, check, len(runs) - skipped.total(), skipped, groups, {})
+
+
+def _add_mismatches(groups: dict[str, tuple[str, list[str]]], check: ReleaseCheck, run: StoredRun) -> None:
+    for where, error in check.mismatches(run).items():
+        groups.setdefault(where, (error, []))[1].append(run.id)
 
 
 async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | None:
@@ -94,16 +96,18 @@ async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | 
 
 def _report(
     out: Output,
+    check: ReleaseCheck,
     checked: int,
     skipped: Counter[str],
     groups: dict[str, tuple[str, list[str]]],
     unreadable: dict[str, str],
 ) -> None:
     ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
-    failed = sum(len(ids) for _, ids in groups.values())
+    failed = len({id for _, ids in groups.values() for id in ids})
+    unserved = skipped.total() if check.fails_on_skipped else 0
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
-        counts = {"ok": not (failed or unreadable), "checked": checked, "skipped": dict(skipped)}
+        counts = {"ok": not (failed or unreadable or unserved), "checked": checked, "skipped": dict(skipped)}
         out.object({**counts, "mismatches": mismatches, **({"unreadable": unreadable} if unreadable else {})})
     else:
         for where, (error, ids) in ordered:
@@ -122,3 +126,5 @@ def _report(
         raise Ended(
             f"{len(unreadable)} of {checked + len(unreadable)} runs could not be read; see the warnings above", 1
         )
+    if unserved:
+        raise Ended(f"the app cannot continue {unserved} runs; keep their workflows until those runs have ended", 1)

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+import shlex
+from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
 from streammesh.errors import MeshError, RunNotFound
+from streammesh.runs.data_loss import DroppedValue
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.record import RunRecord
-from streammesh.runs.replay import replay, replay_every_prefix
+from streammesh.runs.replay import Replay, replay, replay_every_prefix
 from streammesh.runs.run_store import Journal
 from streammesh.runs.workflow import Workflow
 
@@ -47,15 +50,32 @@ def stored_run(head: RunRecord, records: list[Record]) -> StoredRun:
     return StoredRun(head.id, records, head.fields.get("rested", "") if records[-1]["what"] != "end" else "")
 
 
-def mismatch(run: StoredRun, workflows: Mapping[str, Workflow], *, prefixes: bool) -> tuple[str, str] | None:
-    """Return the location and description of a run's mismatch with ``workflows``, or None if the run replays."""
-    if run.workflow not in workflows:
-        return run.workflow, "the code no longer has this version of the workflow"
-    try:
-        (replay_every_prefix if prefixes else replay)(
-            workflows[run.workflow], run.records, id=run.id, rested=run.rested
+class ReleaseCheck(NamedTuple):
+    """The workflows of a release, and the options of `run replay`."""
+
+    workflows: Mapping[str, Workflow]
+    prefixes: bool = False
+    allowed_drops: Collection[str] = ()
+    fails_on_skipped: bool = False
+
+    def replay(self, run: StoredRun) -> Replay:
+        """Replay a run whose workflow the release has, and keep the losses that are not allowed. Raises MeshError."""
+        report = (replay_every_prefix if self.prefixes else replay)(
+            self.workflows[run.workflow], run.records, id=run.id or None, rested=run.rested, find_losses=True
         )
-    except MeshError as error:
-        found = _LOCATION.search(str(error))
-        return (found[1], str(error)[: found.start()].rstrip()) if found else (run.workflow, str(error))
-    return None
+        return replace(report, losses=tuple(loss for loss in report.losses if not loss.is_allowed(self.allowed_drops)))
+
+    def mismatches(self, run: StoredRun) -> dict[str, str]:
+        """Describe, by location, why the release cannot continue a run or would lose its data."""
+        if run.workflow not in self.workflows:
+            return {run.workflow: "the code no longer has this version of the workflow"}
+        try:
+            return {f"{run.workflow} {loss.field}": advice_on(loss) for loss in self.replay(run).losses}
+        except MeshError as error:
+            found = _LOCATION.search(str(error))
+            return {found[1]: str(error)[: found.start()].rstrip()} if found else {run.workflow: str(error)}
+
+
+def advice_on(loss: DroppedValue) -> str:
+    """Describe a loss, and the option that accepts it."""
+    return f"{loss.problem}, or accept the loss with --allow-drop {shlex.quote(loss.field)}"

@@ -16,6 +16,7 @@ from typing import Any
 
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
+from streammesh.runs.data_loss import DroppedValue, LossCheck
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import Record, inherited_count, of_kind
 from streammesh.runs.engine.replay_cursor import IdlePoint
@@ -51,12 +52,14 @@ class Replay:
     - ``ended``: the state in which the code finished, or '' if it is still waiting.
     - ``asks``: the paths of the commands that the code issues beyond the end of the journal.
     - ``remark``: how the code's outcome differs from the recorded one, or ''. A finished run is not affected by this.
+    - ``losses``: with ``find_losses``, the stored values that the code's types would drop.
     """
 
     records: int
     ended: str
     asks: tuple[str, ...]
     remark: str
+    losses: tuple[DroppedValue, ...] = ()
 
 
 def journal_of(text: str) -> list[Record]:
@@ -98,6 +101,7 @@ def replay(
     keys: Keys | None = None,
     read: bool = True,
     rested: str = "",
+    find_losses: bool = False,
 ) -> Replay:
     """Replay a journal with ``workflow``. Raises NonDeterminism with the path, file and line of a mismatch.
 
@@ -119,6 +123,7 @@ def replay(
     # The last record of a finished run may have ended it when it was first read.
     execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
     execution.cursor.idle_point = IdlePoint.read(rested)
+    check = LossCheck(workflow, journal, execution) if find_losses else None
     try:
         # Keep the workflow's context variables from leaking to the caller.
         context = copy_context()
@@ -132,13 +137,13 @@ def replay(
         asks += [start.path for start in execution.outbox.starts if start.path not in asks]
         if given_up is not None:
             given_up |= execution.outbox.given_up
-        return Replay(len(journal), ended, tuple(asks), remark)
+        return Replay(len(journal), ended, tuple(asks), remark, check.losses(ended) if check else ())
     finally:
         execution.close()
 
 
 def replay_every_prefix(
-    workflow: Workflow, records: Sequence[Record], *, id: str | None = None, rested: str = ""
+    workflow: Workflow, records: Sequence[Record], *, id: str | None = None, rested: str = "", find_losses: bool = False
 ) -> Replay:
     """Replay every prefix of a journal, and check that the code then issues the commands that were recorded next.
 
@@ -147,7 +152,7 @@ def replay_every_prefix(
     journal = list(records)
     abandoned: set[str] = set()
     keys = _infer_keys(journal)
-    result = replay(workflow, journal, id=id, given_up=abandoned, keys=keys, rested=rested)
+    result = replay(workflow, journal, id=id, given_up=abandoned, keys=keys, rested=rested, find_losses=find_losses)
     id = id or _infer_id(journal)
     # A local step that timed out has no record.
     recorded = {record["path"] for record in journal if "path" in record} | abandoned

@@ -172,8 +172,8 @@ async def export(
 
 @command(
     run_command,
-    epilog="Exits with 1 if the code does not match a journal. Before a release: streammesh run replay --app "
-    "workers.digest:agent --state open",
+    epilog="Exits with 1 if the code does not match a journal, or would drop stored data. Before a release: "
+    "streammesh run replay --app workers.digest:agent --state open",
 )
 @click.argument("id", required=False)
 @click.option(
@@ -190,9 +190,25 @@ async def export(
     help="Read the output of `run history --json` or `run export`, or an archived run. ID is optional.",
 )
 @click.option("--prefixes", is_flag=True, help="Also replay every intermediate state of the run.")
+@click.option(
+    "--allow-drop",
+    multiple=True,
+    metavar="FIELD",
+    help="Accept the loss of this stored field, such as input.plan.seats, seats or 'webhook.*'. Repeatable.",
+)
+@click.option("--fail-on-skipped", is_flag=True, help="Fail if a run belongs to a workflow that the app lacks.")
 @run_filters(STATES)
-def replay(session: Session, id: str | None, app: str, journal: str | None, prefixes: bool, **filters: Any) -> int:
-    """Check that the current workflow code can replay recorded journals.
+def replay(
+    session: Session,
+    id: str | None,
+    app: str,
+    journal: str | None,
+    prefixes: bool,
+    allow_drop: tuple[str, ...],
+    fail_on_skipped: bool,
+    **filters: Any,
+) -> int:
+    """Check that the current workflow code can replay recorded journals without losing data.
 
     A filter checks all matching runs, by default the open ones, and groups mismatches by file and line.
     No steps are executed, and nothing in the mesh is changed.
@@ -200,33 +216,31 @@ def replay(session: Session, id: str | None, app: str, journal: str | None, pref
     from streammesh.cli.app_loader import find_agent
     from streammesh.cli.replay_matching import replay_exported, replay_matching, runs_in_file
     from streammesh.errors import NonDeterminism
-    from streammesh.runs.release_check import read_run
-    from streammesh.runs.replay import replay, replay_every_prefix
+    from streammesh.runs.release_check import ReleaseCheck, advice_on, read_run
 
     if (journal is None and id is None) != any(filters.values()):
         raise click.UsageError("give either one run (its ID or --journal), or a filter such as --state open")
     agent = find_agent(app, verbose=bool(session.verbose))
+    check = ReleaseCheck(agent.workflows, prefixes, allow_drop, fail_on_skipped)
     if any(filters.values()):
-        session.run(
-            lambda mesh: replay_matching(mesh, session.output, agent.workflows, prefixes, **filters), looking=True
-        )
+        session.run(lambda mesh: replay_matching(mesh, session.output, check, **filters), looking=True)
         return 0
     if journal is None:
         runs = [session.run(lambda mesh: read_run(mesh.journal, str(id)), looking=True)]
     elif len(runs := runs_in_file(read_text(journal, "journal"), id)) > 1:
-        replay_exported(session.output, runs, agent.workflows, prefixes)
+        replay_exported(session.output, runs, check)
         return 0
-    id, records, rested = runs[0].id or None, runs[0].records, runs[0].rested
-    first = records[0]
-    name = first["workflow"] if first["version"] == 1 else f"{first['workflow']}@{first['version']}"
+    run, name = runs[0], runs[0].workflow
     if name not in agent.workflows:
         raise Ended(f"{app} has no workflow {name}; it declares: {', '.join(sorted(agent.workflows)) or 'none'}", 2)
-    label, out = id or journal, session.output
+    label, out = run.id or journal, session.output
     try:
-        report = (replay_every_prefix if prefixes else replay)(agent.workflows[name], records, id=id, rested=rested)
+        report = check.replay(run)
+        if report.losses:
+            raise NonDeterminism("\n".join(f"{loss.field}: {advice_on(loss)}" for loss in report.losses))
     except NonDeterminism as error:
         if out.json:
-            out.object({"run": label, "ok": False, "records": len(records), "error": str(error)})
+            out.object({"run": label, "ok": False, "records": len(run.records), "error": str(error)})
         raise Ended(f"{label} does not match the code: {error}", 1) from None
     if out.json:
         out.object(

@@ -72,6 +72,8 @@ class Commands:
         self.broken: NonDeterminism | None = None
         #: Returns whether an invalid value that no execution has read should be left to agents with other code.
         self.defers_invalid_values: Callable[[], bool] = bool
+        #: For the release check: receives the place, the deserializer and the JSON of each typed value.
+        self.on_read: Callable[[str, Callable[[Any], Any], Any], None] | None = None
         self._timer_paths: dict[int, str] = {}
         #: The path of the timer that fired last, and the number of that notification.
         self.fired = "", -1
@@ -440,7 +442,7 @@ class Commands:
     def close(self) -> None:
         """Drop the references that lead back to the execution."""
         self.timers.clear()
-        self.tracker = None
+        self.tracker = self.on_read = None
         self.defers_invalid_values = bool
 
     def _stop_for_sagas(self, path: str, task: tuple[Any, ...]) -> bool:

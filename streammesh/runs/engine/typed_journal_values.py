@@ -67,6 +67,8 @@ def with_defaults(
     The record is found by the value's ``place`` (`Scope.last` or INPUT), so a release can add or remove such fields. If
     a fork has ``replaced`` the value, it inherits only the fields that are missing and not derived from others.
     """
+    if commands.on_read:
+        commands.on_read(place, build, value)
     built, path = build(value), f"{place}/defaults"
     if makes_defaults(built):
         _reserve(commands, "defaults")
