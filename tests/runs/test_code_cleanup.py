@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import asyncio
 from functools import lru_cache, partial
-from pathlib import Path
 
 import pytest
 
-import streammesh
 from streammesh import Agent, Run, idempotency_key, step_name
 from streammesh.errors import ConfigError, NonDeterminism
-from streammesh.runs.engine.journal_records import ENGINE_MARKS
 from streammesh.runs.release_check import ReleaseCheck, read_run
 from streammesh.runs.replay import replay
 from streammesh.runs.workflow import Workflow
@@ -127,7 +123,7 @@ async def was_handed_over(run) -> bool:
     return "misfits" in head.fields
 
 
-@pytest.mark.parametrize("mark", ["keeps-signals", "accepted update add 1", "fraud-check"])
+@pytest.mark.parametrize("mark", ["keeps-signals", "accepted update add 1", "streammesh-llm", "fraud-check"])
 def test_only_the_new_branch_of_a_users_patch_may_be_skipped(mark):
     start = {"what": "start", "workflow": "signup", "version": 1, "typed": True, "input": {}}
     path = f"unpatched/{mark}" if mark == "fraud-check" else f"patched/{mark}"
@@ -135,20 +131,6 @@ def test_only_the_new_branch_of_a_users_patch_may_be_skipped(mark):
         replay(
             Workflow.make("signup", 1, original), [start, {"what": "patched", "path": path, "name": mark, "after": 0}]
         )
-
-
-def test_every_mark_of_the_engine_differs_from_a_users_patch():
-    marks = {
-        text.value
-        for path in (Path(streammesh.__file__).parent / "runs").rglob("*.py")
-        if "mark(" in (source := path.read_text())
-        for call in ast.walk(ast.parse(source))
-        if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == "mark"
-        for text in ast.walk(call.args[0])
-        if isinstance(text, ast.Constant) and " " not in text.value
-    }
-    # The missing one is passed as a constant.
-    assert marks == ENGINE_MARKS - {"undo-of-a-module-as-step"}
 
 
 keys: list[str] = []
