@@ -34,6 +34,7 @@ from ops.bench import (
     peers,
     room,
     runs,
+    sizing,
     streams,
     task_types,
     votes,
@@ -52,6 +53,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "latency": call_latency.latency,
     "steady": call_latency.steady,
     "memory": room.memory,
+    "sizing": sizing.measure,
     "idle": room.idle,
     "types": task_types.measure,
     "crash": crash.measure,
@@ -76,7 +78,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "flat": room.flat,
     "console": console.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "sizing"])
 
 
 def spin() -> float:

@@ -14,6 +14,7 @@ class Size:
     - ``slots``: the slots per agent in the throughput and memory cases.
     - ``patience``: the seconds that a case waits for an idle machine before it starts anyway.
     - ``flow``, ``primaries``: the tasks that are enqueued on a cluster, and the cluster sizes.
+    - ``sized``, ``projected``: the records per row of the sizing table, and the retention of the projected loads.
     - ``noted``: the steps of a run that is taken over. They take five seconds in total.
     - ``crowd_drain``: the backlog for many agents. It is large, so that startup and shutdown do not dominate.
     - ``waiting``, ``turns``: the agents that compete for one slot, and the tasks that use it.
@@ -36,6 +37,8 @@ class Size:
     steady: int = 2_500
     stored: int = 50_000
     retention: float = 15.0
+    sized: int = 3_000
+    projected: float = 240.0
     idle: float = 10.0
     million: int = 1_000_000
     patience: float = 15.0
@@ -89,6 +92,8 @@ TINY = Size(
     steady=20,
     stored=100,
     retention=1.0,
+    sized=20,
+    projected=2.0,
     idle=0.5,
     million=400,
     patience=0.0,

@@ -19,14 +19,15 @@ HIGH_SHARE, FULL_SHARE = 0.8, 0.95
 class ServerMemory:
     """One primary's memory in bytes, including the data of other meshes and applications.
 
-    `used` and `limit` are None if the server hides them. A `limit` of 0 means that there is none.
+    `used` and `limit` are None if the server hides them. A `limit` of 0 means that there is none. `compact` tells
+    whether its version has the smaller hash tables of Valkey 8.1 and Redis 8.2.
     """
 
     name: str
     used: int | None
     limit: int | None
     shards: tuple[int, ...] = ()
-    valkey: bool = False
+    compact: bool = False
 
     @classmethod
     def of(cls, name: str, info: Mapping[str, str], shards: tuple[int, ...] = ()) -> Self:
@@ -35,7 +36,8 @@ class ServerMemory:
         buffers = whole(info.get("mem_not_counted_for_evict"))
         used = max(0, whole(info["used_memory"]) - buffers) if "used_memory" in info else None
         limit = whole(info["maxmemory"]) if "maxmemory" in info else None
-        return cls(name, used, limit, shards, "valkey_version" in info)
+        version = [*map(whole, (info.get("valkey_version") or info.get("redis_version", "")).split("."))]
+        return cls(name, used, limit, shards, version >= ([8, 1] if "valkey_version" in info else [8, 2]))
 
     @property
     def share(self) -> float | None:

@@ -1,7 +1,7 @@
 #!lua flags=no-writes
 -- Runs read-only queries for the CLI, the console and metrics. The cost of each query is bounded, whatever the size of
 -- the mesh.
--- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts, index_search
+-- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts, index_search, memory_usage
 -- KEYS 1 prefix of the shard
 -- ARGV per query: its number of arguments, then one of:
 --        numbers   max capabilities, max delayed tasks to scan, then the capabilities (none for all)
@@ -14,6 +14,9 @@
 --          error_type, top_level, header count, headers, fields: see index_search
 --        header_count  record field, value, most: see count_with_header
 --        letters   max dead letters, '1' to include payloads: see newest_letters
+--        stored    kind, name: see count_stored
+--        samples   kind, name, max records, bytes per hash table entry: see sample_stored
+--        rate      kind, name, window ms: see rate_of_stored
 --        each      argument count of a command that lists members, that command, then the commands that read each
 --          member, separated by ';': see read_each
 --        or any read-only Redis command with its arguments
@@ -85,6 +88,9 @@ end
 local VIEWS = {
   letters = function(most, payloads) return newest_letters(tonumber(most), payloads == '1') end,
   each = read_each,
+  stored = function(kind, name) return count_stored(kind, name) end,
+  samples = function(kind, name, most, entry) return sample_stored(kind, name, tonumber(most), tonumber(entry)) end,
+  rate = function(kind, name, window) return rate_of_stored(kind, name, tonumber(window)) end,
   numbers = function(most, due, ...) return count_mesh(tonumber(most), tonumber(due), {...}) end,
   delayed = function(most, part, parts) return count_delayed(tonumber(most), tonumber(part), tonumber(parts)) end,
   runnable = function(most, ...) return count_runnable(tonumber(most), {...}) end,

@@ -76,7 +76,9 @@ def test_sizes_are_shown_in_the_units_of_maxmemory() -> None:
 
 
 @pytest.mark.parametrize(("limit", "words"), [("64mb", "% memory"), ("0", "MiB memory")])
-async def test_the_overview_has_a_memory_tile(small: Server, limit: str, words: str) -> None:
+async def test_the_overview_has_a_memory_tile_and_the_checks_name_the_users(
+    small: Server, limit: str, words: str
+) -> None:
     ask(small, "CONFIG", "SET", "maxmemory", limit)
     async with Mesh.connect(small.url) as mesh:
         console = Console(mesh, access := Access("a-token-of-the-tests"))
@@ -88,6 +90,8 @@ async def test_the_overview_has_a_memory_tile(small: Server, limit: str, words: 
         try:
             await browser.get(f"/login?code={access.code('ada')}")
             await eventually(shown)
+            await mesh.enqueue("send")
+            assert "unfinished tasks of send" in (await browser.get("/checks")).words
         finally:
             await console.close()
             ask(small, "CONFIG", "SET", "maxmemory", "64mb")

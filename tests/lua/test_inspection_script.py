@@ -39,7 +39,7 @@ def test_inspection_script_only_reads_and_never_scans_all_keys() -> None:
     assert called <= {
         *("EXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET", "LLEN", "LRANGE", "SCARD", "SISMEMBER", "SMEMBERS"),
         *("SRANDMEMBER", "SSCAN", "TIME", "XINFO", "XLEN", "XPENDING", "XRANGE", "XREVRANGE", "ZCARD", "ZRANGE"),
-        *("GET", "ZCOUNT", "ZLEXCOUNT"),
+        *("GET", "PTTL", "ZCOUNT", "ZLEXCOUNT"),
     }
 
 

@@ -32,7 +32,7 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
     for figure in figures:
         assert len(figure.values) >= 1
         # Memory figures are differences. At this size, a shrinking client buffer outweighs the tasks.
-        assert figure.value >= 0 or (group == "memory" and figure.unit.startswith("bytes"))
+        assert figure.value >= 0 or (group in ("memory", "sizing") and figure.unit.startswith("bytes"))
         if figure.name.startswith(("lost", "settled twice", "records after")):
             assert figure.met, figure
 

@@ -58,6 +58,7 @@ def _show(out: Output, findings: list[Finding]) -> None:
 async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
     from streammesh.errors import ConfigError, StoreUnavailable
     from streammesh.inspection.acl_roles import examine_roles
+    from streammesh.inspection.doctor.memory_check import examine_memory
     from streammesh.inspection.doctor.mesh_checks import examine_mesh
     from streammesh.inspection.doctor.server_checks import Finding, examine_client, examine_server
     from streammesh.inspection.doctor.storage_check import probe_storage
@@ -81,6 +82,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
             findings += await examine_roles(mesh.store, mesh.keys)
         else:
             findings += await examine_server(mesh.store)
+            findings += await examine_memory(mesh.store, mesh.keys)
             findings += await examine_mesh(mesh.store, mesh.keys)
             findings += await probe_storage(mesh.store)
     except StoreUnavailable as error:

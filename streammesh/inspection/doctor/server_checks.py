@@ -10,6 +10,7 @@ from importlib import metadata
 from typing import Literal
 
 from streammesh.errors import ConfigError, Forbidden
+from streammesh.inspection.server_memory import FULL_SHARE, ServerMemory, memory_text
 from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
@@ -93,7 +94,7 @@ def _evicts(info: dict[str, str]) -> bool:
     return info.get("maxmemory_policy", "noeviction") != "noeviction"
 
 
-def _how_to_set(config: dict[str, str], name: str, value: str) -> str:
+def how_to_set(config: dict[str, str], name: str, value: str) -> str:
     """Describe how to change a setting. `config` is empty if CONFIG is unavailable, as on most hosted servers."""
     if config:
         return f"CONFIG SET {name} {value}"
@@ -135,7 +136,7 @@ def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
 
 
 def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
-    policy, fix = info.get("maxmemory_policy"), _how_to_set(config, "maxmemory-policy", "noeviction")
+    policy, fix = info.get("maxmemory_policy"), how_to_set(config, "maxmemory-policy", "noeviction")
     if policy is None:
         found = [Finding("eviction", "note", "unknown: the server does not report its eviction policy", fix)]
     elif policy == "noeviction":
@@ -143,29 +144,7 @@ def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
     else:
         text = f"maxmemory-policy {policy} silently deletes tasks when memory runs out"
         found = [Finding("eviction", "fault", text, fix)]
-    used, limit = int(info.get("used_memory", 0)), int(info.get("maxmemory", 0))
-    shown = info.get("used_memory_human", "?")
-    if "maxmemory" not in info or "used_memory" not in info:
-        text = "unknown: the server does not report its memory use and limit"
-        found.append(Finding("memory", "note", text, "watch memory use in your provider's console"))
-    elif not limit:
-        found.append(
-            Finding(
-                "memory",
-                "note",
-                f"{shown} used, no limit: the server is killed if the machine runs out of memory",
-                "CONFIG SET maxmemory to the amount that the machine can spare"
-                if config
-                else _how_to_set(config, "maxmemory", "a limit"),
-            )
-        )
-    else:
-        share = used / limit
-        verdict: Verdict = "fault" if share > 0.95 else "note" if share > 0.8 else "ok"
-        cure = "" if verdict == "ok" else "finish or remove waiting work, shorten retention, or raise maxmemory"
-        found.append(
-            Finding("memory", verdict, f"{shown} of {info.get('maxmemory_human', '?')} used ({share:.0%})", cure)
-        )
+    found.append(_memory_use(ServerMemory.of("", info), config))
     if config.get("maxmemory-clients", "0") not in ("0", ""):
         found.append(
             Finding(
@@ -176,6 +155,25 @@ def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             )
         )
     return found
+
+
+def _memory_use(memory: ServerMemory, config: dict[str, str]) -> Finding:
+    watch = "watch memory use in your provider's console"
+    if memory.used is None:
+        return Finding("memory", "note", "unknown: the server does not report its memory use", watch)
+    used = memory_text(memory.used)
+    if memory.limit is None:
+        return Finding("memory", "note", f"{used} used of an unknown limit: the server hides maxmemory", watch)
+    if memory.share is None:
+        text = f"{used} used, no limit: the server is killed if the machine runs out of memory"
+        if config:
+            return Finding("memory", "note", text, "CONFIG SET maxmemory to the amount that the machine can spare")
+        text += ", unless a provider has a hidden limit"
+        return Finding("memory", "note", text, how_to_set(config, "maxmemory", "a limit"))
+    verdict: Verdict = "fault" if memory.share > FULL_SHARE else "note" if memory.high else "ok"
+    cure = "free finished work with streammesh prune, finish or remove waiting work, or raise maxmemory"
+    text = f"{used} of {memory_text(memory.limit)} used ({memory.share:.0%})"
+    return Finding("memory", verdict, text, cure if memory.high else "")
 
 
 def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:

@@ -13,6 +13,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
+from streammesh.inspection.doctor.memory_check import examine_memory
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.doctor.server_checks import Finding, examine_server
 from streammesh.inspection.overview import Overview, Rates
@@ -116,7 +117,9 @@ def _chart(past: Sequence[Overview]) -> dict[str, Any]:
 
 async def doctor(console: Console, request: Request) -> Response:
     server, mesh = await console.read("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
-    found = sorted([*mesh, *server], key=lambda finding: ("fault", "note", "ok").index(finding.verdict))
+    store, keys = console.mesh.store, console.mesh.keys
+    memory = await console.read("memory need", lambda: examine_memory(store, keys, brief=True), 60.0)
+    found = sorted([*mesh, *server, *memory], key=lambda finding: ("fault", "note", "ok").index(finding.verdict))
     return await console.page(
         request, "doctor.html", title="Checks", findings=found, command=["doctor"], redis=["INFO"]
     )
