@@ -95,7 +95,9 @@ async def places_of(store: Store, keys: Keys, head: RunRecord) -> list[Place]:
         others = tuple(list_of(waiting)) if holds else line.holders[:MAX_NAMED]
         return Place(bucket.partition(":")[0], line, holds, others)
 
-    return [] if head.state.final else await asyncio.gather(*map(place, head.fields.get("lines", "").split()))
+    if head.state.final or head.from_archive:
+        return []
+    return await asyncio.gather(*map(place, head.fields.get("lines", "").split()))
 
 
 async def explain_wait(store: Store, keys: Keys, head: RunRecord) -> str:

@@ -64,6 +64,20 @@ async def test_only_the_steps_of_compensations_are_marked_and_only_user_patches_
     ]
 
 
+async def test_a_skipped_signal_is_followed_by_its_reason(mesh: Mesh) -> None:
+    agent = Agent("shop")
+
+    @agent.workflow("count")
+    async def count(run: Run) -> None:
+        await run.signal("add", as_type=int)
+
+    await (await mesh.start("count", id="r")).signal("add", "seven")
+    await run_until_idle(mesh, agent)
+    signal, invalid = (await read(mesh, "r")).steps
+    assert (signal.name, invalid.what, invalid.state) == ("add", "invalid", "rejected")
+    assert "got a string" in invalid.error
+
+
 def test_no_mark_of_the_engine_is_taken_for_a_user_patch() -> None:
     source = "".join(path.read_text() for path in Path(streammesh.__path__[0], "runs").rglob("*.py"))
     names = re.findall(r'\bmark\(f?"([^"]+)"', source)

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+from contextlib import closing
 from html import unescape
 
 import pytest
 
 from streammesh import Mesh
 from streammesh.errors import RunFailed
+from streammesh.web.access import Access
+from streammesh.web.application import application_of
+from streammesh.web.console import Console
 from streammesh.web.pages import bulk_acts, failed_runs
 from tests.cli.conftest import Cli
+from tests.support.acl_users import Users
 from tests.support.payment_outage import Outage, outage
 from tests.web.browser import Answer, Browser
 
@@ -84,6 +89,28 @@ async def test_selected_runs_are_retried_after_a_preview(browser: Browser, outag
         assert f"{count} retried" in (await browser.submit("/failed/retry", *preview.hidden)).words
         await outage.reaches("chosen", "failed")
     assert await outage.retries("chosen", "other", "refunded") == [1, 0, 0]
+
+
+async def test_retry_button_is_offered_only_if_the_retry_is_accepted(browser: Browser, outage: Outage) -> None:
+    for workflow, accepted in (("order", True), ("compensating", False)):
+        await outage.start(workflow, workflow)
+        assert ('value="retry"' in (await browser.get(f"/runs/{workflow}")).text) == accepted
+        assert (await browser.submit(f"/runs/{workflow}", act="retry")).status == (200 if accepted else 409)
+    assert "charge compensation" in (await browser.get("/runs/compensating")).words
+
+
+async def test_observer_sees_recovery_advice(mesh: Mesh, access: Access, outage: Outage) -> None:
+    await outage.start("order", "o-1")
+    with closing(Users(mesh.url)) as users:
+        url = users.role("observer", mesh.namespace)
+        async with Mesh(
+            url, mesh.namespace, shards=None, patience=3, name="console", unsafe=True, looking=True
+        ) as observer:
+            console = Console(observer, access)
+            browser = Browser(application_of(console))
+            await browser.get(f"/login?code={access.code('ada')}")
+            assert "streammesh run retry o-1" in (await browser.get("/runs/o-1")).words
+            await console.close()
 
 
 async def test_retry_all_skips_child_runs_and_explains_why_a_run_cannot_be_retried(

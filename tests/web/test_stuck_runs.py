@@ -42,7 +42,7 @@ async def test_stuck_run_shows_its_key_its_waiters_and_a_pending_cancellation(me
     limits = (await browser.get("/limits")).words
     assert "customer a stuck run holds a slot" in limits
     assert "acme 1 2 holder stuck" in limits
-    assert "the limit customer (key acme ), held by holder" in (await browser.get("/runs/third")).words
+    assert "Limits customer Held by holder" in (await browser.get("/runs/third")).words
 
     page = (await browser.get("/runs/holder")).words
     for words in ("holder Resume Terminate stuck", "Key acme", "2 runs wait for it: second , third"):
