@@ -12,7 +12,7 @@ from streammesh.inspection.letter_groups import generalized, pattern_of
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.record import RunRecord
 
-#: What an error gains on its way up through steps, children and task groups.
+#: Steps, children and task groups put these prefixes before an error.
 _WRAPPERS = r"(?:StepFailed: |ExceptionGroup: unhandled errors in a TaskGroup \(\d+ sub-exceptions?\): )*"
 _NEXT_MEMBER = re.compile(r"; (?:[A-Z]\w*: |and \d+ more)")
 

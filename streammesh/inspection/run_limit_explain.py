@@ -34,7 +34,7 @@ class Line:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class PlaceInLine:
     """A run's place in one line of the limit ``limit``.
 
     If it ``holds`` a slot, ``others`` are the first waiting runs. Otherwise they are the first holders.
@@ -84,16 +84,16 @@ async def holder_states(store: Store, keys: Keys, lines: Sequence[Line]) -> dict
     return {id: state if isinstance(state, str) else "deleted" for id, state in zip(ids, states, strict=True)}
 
 
-async def places_of(store: Store, keys: Keys, head: RunRecord) -> list[Place]:
+async def places_of(store: Store, keys: Keys, head: RunRecord) -> list[PlaceInLine]:
     """Return the places of an open run in the lines that it has joined."""
     shard = keys.shard_of(head.id)
 
-    async def place(bucket: str) -> Place:
+    async def place(bucket: str) -> PlaceInLine:
         first = ("ZRANGE", keys.run_line(bucket, shard), *WAITING, "BYSCORE", "LIMIT", 0, MAX_NAMED)
         line, waiting = await asyncio.gather(line_of(store, keys, bucket, [shard]), store.look(*first))
         holds = bucket != head.fields.get("waits_for")
         others = tuple(list_of(waiting)) if holds else line.holders[:MAX_NAMED]
-        return Place(bucket.partition(":")[0], line, holds, others)
+        return PlaceInLine(bucket.partition(":")[0], line, holds, others)
 
     if head.state.final or head.from_archive:
         return []
