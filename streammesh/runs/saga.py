@@ -26,7 +26,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, 
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.lifecycle import asked_again, compensating
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.engine.saga_blocks import Block, Place
+from streammesh.runs.engine.saga_blocks import Block, TaskPosition
 from streammesh.runs.step_arguments.named_objects import attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
 from streammesh.runtime.argument_copies import snapshot
@@ -86,9 +86,9 @@ class Saga:
         self._cancelled_calls: list[asyncio.Future[Any]] = []
         self._block = Block(self._place())
 
-    def _place(self) -> Place:
+    def _place(self) -> TaskPosition:
         scope = self._commands.loop.scope
-        return Place(scope.path, scope.children, len(self._commands.cursor.issued))
+        return TaskPosition(scope.path, scope.children, len(self._commands.cursor.issued))
 
     def encloses(self, path: str) -> bool:
         """Return whether the task at ``path`` belongs to the block. The tasks of its compensations do not."""

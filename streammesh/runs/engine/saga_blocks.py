@@ -10,7 +10,7 @@ from typing import NamedTuple, TypedDict
 from streammesh.runs.engine.earlier_calls import scope_of
 
 
-class Place(NamedTuple):
+class TaskPosition(NamedTuple):
     """A point in the code of one asyncio task."""
 
     #: The task's path, and how many tasks it has created.
@@ -24,9 +24,9 @@ class Place(NamedTuple):
 class Block:
     """Where a saga's block starts and ends, and where its compensations do."""
 
-    start: Place
+    start: TaskPosition
     end: int = 0
-    compensations: list[tuple[Place, int]] = field(default_factory=list)
+    compensations: list[tuple[TaskPosition, int]] = field(default_factory=list)
     failed: bool = False
 
 
@@ -41,7 +41,7 @@ class CompensatedBlock(TypedDict):
 
 @dataclass(slots=True, eq=False)
 class _Span:
-    start: Place
+    start: TaskPosition
     paths: list[str]
     is_compensation: bool = False
 
