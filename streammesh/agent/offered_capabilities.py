@@ -85,7 +85,7 @@ class OfferedCapabilities:
         """Publish the descriptions and schemas of the capabilities and of ``workflows``."""
         interfaces = [_interface("capability", name, handler) for name, handler in self._handlers.items()]
         interfaces += (_interface("workflow", workflow.stream, workflow) for workflow in workflows)
-        # Descriptions are informational, so they must not keep an agent from starting on a full server.
+        # A hosted server may refuse every write when it is full. Descriptions must not keep an agent from starting.
         with contextlib.suppress(ServerFull):
             await self._mesh.registry.describe({name: handler.card() for name, handler in self._handlers.items()})
             await publish(self._mesh.store, self._mesh.keys, interfaces)

@@ -1,4 +1,4 @@
-#!lua
+#!lua flags=allow-oom
 -- Starts a bulk operation on the added items. From here on, the operation completes even if the caller crashes.
 -- KEYS 1 prefix of the shard
 -- ARGV 1 operation ID  2 shard number  3 replay | remove (dead letters) | cancel (tasks)  4 description of the

@@ -1,4 +1,4 @@
-#!lua
+#!lua flags=allow-oom
 -- Processes the next items of a bulk operation. Each item is processed once, even with several callers.
 -- Uses tasks, task_rerun, pruning
 -- KEYS 1 prefix of the shard

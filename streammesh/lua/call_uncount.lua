@@ -1,4 +1,4 @@
-#!lua
+#!lua flags=allow-oom
 -- Stops counting a run toward its caller's quota of open gateway calls. The run itself continues.
 -- Uses gateway_calls
 -- KEYS 1 prefix of the shard

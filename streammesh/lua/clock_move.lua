@@ -1,4 +1,4 @@
-#!lua
+#!lua flags=allow-oom
 -- Advances the clock of one shard of a mesh under test. Heartbeat and sweep times advance too, so no lease expires.
 -- KEYS 1 prefix of the shard
 -- ARGV 1 total offset from the Redis clock in ms. The offset never decreases.

@@ -1,4 +1,4 @@
-#!lua flags=allow-oom
+#!lua
 -- Delivers a signal or a cancellation request to a run, and wakes the run.
 -- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
 -- Uses journal, runs, outbox_links

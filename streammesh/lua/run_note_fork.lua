@@ -1,4 +1,4 @@
-#!lua
+#!lua flags=allow-oom
 -- Records a run's latest fork in its head. The fork may be in another shard, so `run_fork` cannot do this.
 -- KEYS 1 prefix of the shard of the source run
 -- ARGV 1 source run ID  2 ID of the fork

@@ -1,4 +1,4 @@
-#!lua flags=allow-oom
+#!lua
 -- Atomically starts the due occurrences of a schedule and sets its next occurrence.
 -- Uses streams, journal, schedule_starts
 -- KEYS 1 prefix of the shard

@@ -48,7 +48,7 @@ class Interface:
 
 
 async def publish(store: Store, keys: Keys, interfaces: Iterable[Interface]) -> None:
-    """Store the interfaces in one round trip. If Redis is out of memory, the old ones remain."""
+    """Store the interfaces in one round trip."""
     commands = []
     for interface in interfaces:
         schemas = (

@@ -215,7 +215,7 @@ class Registry:
         return {name: fields_of(flat) for name, (flat,) in zip(names, flats, strict=True)}
 
     async def describe(self, cards: Mapping[str, Mapping[str, str]]) -> None:
-        """Store capability descriptions in one round trip. If Redis is out of memory, the old descriptions remain."""
+        """Store capability descriptions in one round trip."""
         await self._store.commands(
             ("HSET", self._keys.cap(capability), *(item for pair in fields.items() for item in pair))
             for capability, fields in cards.items()

@@ -37,6 +37,7 @@ from streammesh.store.storage.checked_references import WithReference, uploading
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
+from streammesh.store.when_full import WhenFull
 from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
@@ -112,6 +113,7 @@ class Journal:
         self.values = LargeValues(store, keys)
         self._registry = Registry(store, keys)
         self._commits: dict[str, list[Batch[Commit, list[str]]]] = {}
+        self._commits_when_full: dict[tuple[str, int], Batch[Commit, list[str]]] = {}
         self._starts = [self._start_batch(shard) for shard in range(keys.shards)]
 
     # -- for clients
@@ -224,9 +226,9 @@ class Journal:
         shard = self._keys.shard_of(known_id(id, "run id"))
         # Scripts read an update's ID from its record, so an update cannot be a large value.
         body = codec.encode(payload, limit=codec.MAX_BYTES if update else codec.MAX_VALUE_BYTES)
-        body = await self.values.stored(body, shard)
+        body = await self.values.for_open_runs.stored(body, shard)
         reply: str = await uploading_again(
-            self._store.run,
+            partial(self._store.run, when_full="write" if what == "cancel" else None),
             "run_deliver",
             [self._keys.prefix(shard)],
             [
@@ -666,6 +668,13 @@ class Journal:
             batches = self._commits[agent] = [self._commit_batch(shard, agent) for shard in range(self._keys.shards)]
         return batches[self._keys.shard_of(commit.id)].put(commit)
 
+    def commit_when_full(self, agent: str, commit: Commit) -> Awaitable[list[str]]:
+        """Do the same as `commit`, even if the server is full."""
+        shard = self._keys.shard_of(commit.id)
+        if (agent, shard) not in self._commits_when_full:
+            self._commits_when_full[agent, shard] = self._commit_batch(shard, agent, "write")
+        return self._commits_when_full[agent, shard].put(commit)
+
     async def give_up(
         self, agent: str, id: str, attempt: int, reason: str, kind: str, max_attempts: int, wait: float = 0
     ) -> str:
@@ -703,7 +712,7 @@ class Journal:
             if mine is None or agent.fields.get("shapes") != mine
         ]
 
-    def _commit_batch(self, shard: int, agent: str) -> Batch[Commit, list[str]]:
+    def _commit_batch(self, shard: int, agent: str, when_full: WhenFull | None = None) -> Batch[Commit, list[str]]:
         async def send(commits: list[Commit]) -> Sequence[list[str]]:
             keys = [self._keys.prefix(shard)]
             index: dict[str, int] = {}
@@ -729,7 +738,9 @@ class Journal:
                             rest = (*rest[:-2], "foreign_key", rest[-1])
                         rest = (*rest, self.boundaries.for_task())
                     args += (effect.verb, effect.path, len(rest), *rest)
-            replies: list[list[str]] = await self._store.run("run_commit", keys, args, self._store.writes)
+            replies: list[list[str]] = await self._store.run(
+                "run_commit", keys, args, self._store.writes, None, when_full
+            )
             return replies
 
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.

@@ -197,7 +197,11 @@ class Schedules:
         }
         first = _occurrence_args(name, recurrence.first_after(now), jitter)
         args = [name, *first, recurrence.anchor, replaces, "1" if restore else "", *chain(*definition.items())]
-        return Schedule(self, name, await self._store.run("schedule_put", self._shard_keys(name), args))
+        # An agent must be able to start on a full server.
+        reply = await self._store.run(
+            "schedule_put", self._shard_keys(name), args, when_full="write" if declared else None
+        )
+        return Schedule(self, name, reply)
 
     async def read(self, name: str) -> tuple[int, ScheduleRecord]:
         """Return the server time in ms and the schedule record. Raises ScheduleNotFound."""
@@ -288,7 +292,7 @@ class Schedules:
                 record.fields.get("revision", ""),
                 *_occurrence_args(name, first, _jitter(record)),
             ]
-            reply: str = await self._store.run("schedule_act", self._shard_keys(name), args)
+            reply: str = await self._store.run("schedule_act", self._shard_keys(name), args, when_full="write")
             if reply != "stale":
                 return self._require_found(name, reply)
 
@@ -305,7 +309,7 @@ class Schedules:
     async def remove(self, name: str, by: str) -> bool:
         """Delete a schedule. Returns False if it was already deleted."""
         reply: str = await self._store.run(
-            "schedule_act", self._shard_keys(check_name(name, "schedule")), [name, "remove", by, ""]
+            "schedule_act", self._shard_keys(check_name(name, "schedule")), [name, "remove", by, ""], when_full="write"
         )
         return reply == "ok"
 

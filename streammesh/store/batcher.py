@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from typing import Generic, TypeVar
 
-from streammesh.errors import ConfigError, StoreUnavailable
+from streammesh.errors import ConfigError, ServerFull, StoreUnavailable
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.fork_and_loop_guard import ProcessGuard
+from streammesh.wire.work_key import in_handler
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 #: The smallest batch that is worth splitting into two round trips.
 SPLIT_THRESHOLD = 40
+#: Set while an item is sent outside any batch, in the context of its caller.
+sent_alone = ContextVar("streammesh_sent_alone", default=False)
 
 
 class Batch(Generic[Item, Result]):
@@ -56,22 +60,32 @@ class Batch(Generic[Item, Result]):
         # Check before changing any state. In another process or loop, the item would never be sent.
         self._guard.check()
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        if self._busy:
-            self._waiting.append((item, future))
-            return await future
-        self._busy = True
         try:
-            # Let the other ready callers join. Otherwise one always goes ahead alone, and the batches keep shrinking.
-            await asyncio.sleep(0)
-            if not self._waiting:
-                return (await self._send([item]))[0]
-            self._waiting.insert(0, (item, future))
+            if self._busy:
+                self._waiting.append((item, future))
+                return await future
+            self._busy = True
+            try:
+                # Let the other ready callers join. Otherwise one always goes ahead alone, and batches keep shrinking.
+                await asyncio.sleep(0)
+                if not self._waiting:
+                    return (await self._send([item]))[0]
+                self._waiting.insert(0, (item, future))
+            finally:
+                if self._waiting:
+                    self._drainer = background_task(self._drain())
+                else:
+                    self._busy = False
+            return await future
+        except ServerFull:
+            if not in_handler():
+                raise
+        # A full server takes the items of handlers, but not those of the clients that shared the batch.
+        token = sent_alone.set(True)
+        try:
+            return (await self._send([item]))[0]
         finally:
-            if self._waiting:
-                self._drainer = background_task(self._drain())
-            else:
-                self._busy = False
-        return await future
+            sent_alone.reset(token)
 
     def _take(self, *, first: bool) -> list[tuple[Item, asyncio.Future[Result]]]:
         count = len(self._waiting)

@@ -72,7 +72,7 @@ def translate_error(error: BaseException, where: str) -> MeshError:
     if isinstance(error, DataError):
         # redis-py rejected it before sending anything.
         return InvalidPayload(f"an argument is not a valid ID, name, string or number: {message} Nothing was sent")
-    if isinstance(error, ResponseError) and message.startswith(("OOM", "server:OOM")):
+    if out_of_memory(error):
         return ServerFull(
             f"the server at {where} is out of memory and refused the write; raise maxmemory or finish waiting work"
         )
@@ -153,6 +153,11 @@ def _out_of_descriptors(error: BaseException | None) -> bool:
             return True
         error = error.__cause__ or error.__context__
     return False
+
+
+def out_of_memory(error: BaseException) -> bool:
+    """Return True if a full server has refused the call."""
+    return isinstance(error, ResponseError) and server_message(error).startswith(("OOM", "server:OOM"))
 
 
 def forbidden(error: BaseException) -> bool:

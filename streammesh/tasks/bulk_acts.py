@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from streammesh.errors import TaskNotFound
 from streammesh.store.lenient_replies import fields_of, list_of, whole
 from streammesh.store.store import Store
+from streammesh.store.when_full import WhenFull
 from streammesh.tasks.dead_letters import DeadLetter
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
@@ -72,13 +73,14 @@ class BulkActs:
         self, action: str, items: Iterable[tuple[int, str]], choice: str, by: str, *, records: bool = False
     ) -> str:
         id, by = new_id(), check_text(by, "by")
+        when_full: WhenFull | None = None if action == "replay" else "write"
         by_shard: dict[int, list[str]] = {}
         for shard, item in items:
             by_shard.setdefault(shard, []).append(item)
         for shard, shard_items in by_shard.items():
             for start in range(0, len(shard_items), ADD_BATCH_SIZE):
                 args = [id, start, *shard_items[start : start + ADD_BATCH_SIZE]]
-                await self._store.run("bulk_add", [self._keys.prefix(shard)], args)
+                await self._store.run("bulk_add", [self._keys.prefix(shard)], args, when_full=when_full)
         for shard in by_shard:
             args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000), int(records)]
             await self._store.run("bulk_begin", [self._keys.prefix(shard)], args)

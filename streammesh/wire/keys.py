@@ -118,6 +118,8 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:agent:<id>              HASH    an agent's card; TTL = its lease
     {mesh}:vanished                ZSET    agent ID -> ms until which its work is claimable early; `evicted <id>`; TTL
     {mesh}:look                    STRING  the agent whose turn it was to list the connected clients; TTL half a second
+    {mesh}:memory:lowest           STRING  the least memory that a full server has used, in bytes; TTL a day
+    {mesh}:memory:turns            HASH    run -> its place among those that go first on a full server; TTL a day
     {mesh}:seen:<server>           SET     agents seen connected since that server started; TTL
     {mesh}:offers                  HASH    agent ID -> the capabilities that it offers
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description

@@ -80,6 +80,12 @@ current_work: ContextVar[WorkAttempt | str | None] = ContextVar("streammesh_work
 os.register_at_fork(after_in_child=lambda: current_work.set(current_work.get() and _FORKED))
 
 
+def in_handler() -> bool:
+    """Return whether the caller is the code of a task, local step, batch or message handler."""
+    work = current_work.get()
+    return work is not None and work != IN_WORKFLOW
+
+
 def current_attempt() -> WorkAttempt | None:
     """Return the running attempt, or None outside any work. Raises ConfigError in repeated code that has no key."""
     work = current_work.get()

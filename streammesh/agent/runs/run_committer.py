@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import replace
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs.commit_throttle import CommitThrottle
 from streammesh.errors import HistoryFull, ServerFull, StepFailed
 from streammesh.runs.engine.code_location import raised_at
 from streammesh.runs.engine.execution import Execution
@@ -97,8 +98,9 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
 class RunCommitter:
     """Commits to ``journal`` for the agent ``me``."""
 
-    def __init__(self, journal: Journal, me: str) -> None:
+    def __init__(self, journal: Journal, me: str, throttle: CommitThrottle) -> None:
         self._journal = journal
+        self._throttle = throttle
         self._me = me
         #: Counts the commits that were rejected because another agent holds the run.
         self.fenced = 0
@@ -110,13 +112,11 @@ class RunCommitter:
             while reply is None:
                 try:
                     reply = await uploading_again(self._journal.commit, self._me, commit)
-                    if reply[0] == "releasing":
-                        reply = None
-                        await self._journal.finish_releases(claim.shard)
-                except ServerFull as error:
-                    # Keep the finished steps, instead of executing them again on each retry.
-                    _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)
-                    await asyncio.sleep(1.0)
+                except ServerFull:
+                    reply = await self._send_when_full(claim, commit)
+                if reply is not None and reply[0] == "releasing":
+                    reply = None
+                    await self._journal.finish_releases(claim.shard)
         finally:
             claim.settling = False
         status, _, unstarted = reply[0].partition(" ")
@@ -133,6 +133,16 @@ class RunCommitter:
             sent = (commit.value, *commit.records, *(arg for effect in commit.effects for arg in effect.args))
             await self._journal.values.release(*(text for text in sent if isinstance(text, bytes)))
         return status, reply[1:]
+
+    async def _send_when_full(self, claim: RunClaim, commit: Commit) -> list[str] | None:
+        """Return the reply, or None to try again. Waiting keeps the finished steps, which a replay would repeat."""
+        if await self._throttle.admits(claim, commit):
+            try:
+                return await uploading_again(self._journal.commit_when_full, self._me, commit)
+            except ServerFull as error:
+                _log.warning("agent=%s run=%s cannot commit and will retry: %s", self._me, commit.id, error)
+                await asyncio.sleep(1.0)
+        return None
 
     async def send_last(self, claim: RunClaim, commit: Commit) -> None:
         """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread."""

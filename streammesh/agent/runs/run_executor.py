@@ -16,6 +16,7 @@ from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.runs.activation_services import ActivationServices
+from streammesh.agent.runs.commit_throttle import CommitThrottle
 from streammesh.agent.runs.execution_cache import DEFAULT_SIZE_BYTES, ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
@@ -94,7 +95,7 @@ class RunExecutor:
             asyncio.Semaphore(MAX_CONCURRENT_READS),
             JournalMemory(memory.journal_budget or JOURNAL_BUDGET_BYTES),
             Suspects(partial(mesh.journal.try_alone, me)),
-            RunCommitter(mesh.journal, me),
+            RunCommitter(mesh.journal, me, CommitThrottle(mesh, me, settler.slots)),
             ChunkWriter(mesh, me),
             settler.storage_waits,
             ExecutionCache(0 if in_test else cache_size, read_only_context=memory.read_only_context),

@@ -73,6 +73,7 @@ READ_COMMANDS = {
     "agent": ["HGETALL {key}"],
     "vanished": ["ZRANGE {key} 0 -1 WITHSCORES"],
     "look": ["GET {key}"],
+    "memory": ["TYPE {key}"],
     "seen": ["SMEMBERS {key}"],
     "offers": ["HGETALL {key}"],
     "cap": ["HGETALL {key}"],

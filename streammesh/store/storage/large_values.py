@@ -35,6 +35,7 @@ from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.storage.checked_references import Upload, WithReference
 from streammesh.store.storage.value_packing import Unpacker, packed
 from streammesh.store.store import Store
+from streammesh.store.when_full import WhenFull
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
 
@@ -74,10 +75,11 @@ class LargeValues:
     Reads raise LargeValueMissing, StorageNotConfigured, or StoreUnavailable if the value's store cannot be reached.
     """
 
-    def __init__(self, store: Store, keys: Keys, *, agent: bool = False) -> None:
+    def __init__(self, store: Store, keys: Keys, *, agent: bool = False, accepted: bool = False) -> None:
         self._store = store
         self._keys = keys
         self._agent = agent
+        self._when_full: WhenFull | None = "headroom" if agent or accepted else None
         self._warned_at = -math.inf
         #: The error of the latest read from the storage if it failed, and when the next read may try.
         self._outage, self._next_probe = "", 0.0
@@ -86,6 +88,11 @@ class LargeValues:
     def for_agent(self) -> LargeValues:
         """The same values for an agent. An embedded agent shares its store with a client, but must not give up."""
         return LargeValues(self._store, self._keys, agent=True)
+
+    @cached_property
+    def for_open_runs(self) -> LargeValues:
+        """The same values for a client's input to an open run, which may use the headroom of a full server."""
+        return LargeValues(self._store, self._keys, accepted=True)
 
     # -- write
 
@@ -109,20 +116,18 @@ class LargeValues:
         return await (self._retrying(write, None) if self._agent or self._store.patience is None else write())
 
     async def _write(self, pieces: list[bytes], size: int, digest: str, shard: int) -> LargeValue:
-        external, prefix = self._store.external, [self._keys.prefix(shard)]
+        external = self._store.external
+        put = partial(self._store.run, "value_put", [self._keys.prefix(shard)], when_full=self._when_full)
         large = LargeValue.of(self._keys.new_id(shard), size, digest, "redis" if external is None else "storage")
         try:
             if external is None:
                 for number, piece in enumerate(pieces):
-                    if (
-                        await self._store.run("value_put", prefix, [large.id, "redis", number, piece, len(pieces)])
-                        != "ok"
-                    ):
+                    if await put([large.id, "redis", number, piece, len(pieces)]) != "ok":
                         # The script that gets the reference reports the loss.
                         break
             else:
                 # Register the value first, so that the sweep finds the object if this process crashes.
-                await self._store.run("value_put", prefix, [large.id, "storage"])
+                await put([large.id, "storage"])
                 patience = None if self._agent else self._store.patience
                 await self._retrying(partial(external.put, _object_key(large.id), pieces), patience)
         except (StorageUnavailable, ServerFull):
