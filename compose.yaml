@@ -22,7 +22,7 @@
 #   STREAMMESH_CONSOLE_PORT    the console's port on the host's loopback interface
 #   STREAMMESH_NET             the first three octets of the container network, such as 10.20.30
 #   STREAMMESH_MAXMEMORY       Valkey's maxmemory
-#   STREAMMESH_MEMORY          the memory limit of Valkey's container; set it to twice STREAMMESH_MAXMEMORY
+#   STREAMMESH_MEMORY          the memory limit of Valkey's container; set it to 2.5 times STREAMMESH_MAXMEMORY
 #
 # The login link works once, and always shows port 8080. You can also log in with this token:
 #
@@ -90,7 +90,7 @@ x-server: &server
     retries: 6
     start_period: 120s
     start_interval: 1s
-  mem_limit: ${STREAMMESH_MEMORY:-2gb} # above maxmemory, because an AOF rewrite copies the pages that change
+  mem_limit: ${STREAMMESH_MEMORY:-2560mb} # accepted work may pass maxmemory by 25 %, and an AOF rewrite may double that
   pids_limit: 64
 
 x-another: &another # a further server, which starts after the first one has generated the passwords

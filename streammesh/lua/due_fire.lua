@@ -1,4 +1,4 @@
-#!lua flags=allow-oom
+#!lua
 -- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
 -- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
@@ -6,7 +6,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
---      must not fire early either
+--      must not fire early either  4 on a full server: the bytes that queued tasks may add. Other tasks are postponed.
 -- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
 --      are returned again after two seconds, until the script that handles them removes them. The exception is
 --      'expired <note>', which only reports a result of `inherited_expiry`.
@@ -23,6 +23,8 @@ local keeps_runs = ARGV[3] == 'run'
 local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, keeps_runs and '-1' or ARGV[1])
 -- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
+-- A queued task has its payload in its entry too. The limit lets the next call notice that the server has become full.
+local room, postponed = tonumber(ARGV[4]) or 16777216, 0
 
 -- Expires a task at its deadline. A running task is left to its agent, unless its entry has been idle for a minute,
 -- which means that the agent died and no other agent offers the capability.
@@ -81,6 +83,13 @@ local function fire(member)
       redis.call('ZADD', due, text(horizon + 5000), member)
       return false, true
     end
+    if room <= 0 then
+      -- Timers must not wait behind these tasks. The fraction keeps their order.
+      postponed = postponed + 1
+      if ARGV[4] then redis.call('ZADD', due, string.format('%.4f', horizon + 2000 + postponed / 4096), member) end
+      return false, true
+    end
+    room = room - #(task.payload or '') - 200
     redis.call('HDEL', TAG .. 'task:' .. id, 'due', 'delay')
     return requeue_task(id, task, now)
   end

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from streammesh.errors import ServerFull
+from streammesh.store.headroom import Pressure
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+
+#: The shortest pause between two calls while the headroom is short, because they may only postpone tasks.
+PAUSE_WHEN_FULL_MS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,9 +40,14 @@ class Timers:
         Due schedules, votes, auctions and forwarded tasks are returned for the caller to handle. If the caller does not
         handle them, they are returned again after two seconds.
         """
-        count, wait, *others = await self._store.run(
-            "due_fire", [self._keys.prefix(shard)], [limit, int(ahead * 1000), "" if of_runs else "run"]
-        )
+        prefix, args = self._keys.prefix(shard), [limit, int(ahead * 1000), "" if of_runs else "run"]
+        try:
+            count, wait, *others = await self._store.run("due_fire", [prefix], args)
+        except ServerFull:
+            usage = await self._store.headroom(prefix).measure()
+            room = usage.room_for_due_tasks
+            count, wait, *others = await self._store.run("due_fire", [prefix], [*args, room], when_full="write")
+            wait = wait if wait == "" or usage.pressure == Pressure.LOW else max(int(wait), PAUSE_WHEN_FULL_MS)
         return Fired(int(count), int(wait) / 1000 if wait != "" else None, tuple(others))
 
     async def resume(self, id: str) -> None:

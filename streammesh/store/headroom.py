@@ -66,6 +66,14 @@ class Usage:
         return self.headroom // 8
 
     @property
+    def room_for_due_tasks(self) -> int:
+        """The bytes that delayed tasks may add by entering their queues. They must leave room to run those queues."""
+        if self.used is None:
+            return self.allowance
+        end = max(self.limit + self.headroom * 3 // 4, self.lowest + self.headroom // 16)
+        return max(0, min(self.allowance, end - self.used))
+
+    @property
     def pressure(self) -> Pressure:
         if self.used is None:
             return Pressure.HIGH

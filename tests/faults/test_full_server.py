@@ -20,7 +20,7 @@ from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy
 from tests.support.servers import Server
 from tests.support.serving import serving
-from tests.support.topologies import ask
+from tests.support.topologies import Cluster, ask
 
 pytestmark = pytest.mark.full
 MB = 2**20
@@ -278,3 +278,35 @@ async def test_handler_that_keeps_enqueueing_waits_for_its_tasks_instead_of_fail
         await task.result(timeout=30)
     assert waited.is_set()
     assert peak[0] < end
+
+
+async def test_delayed_tasks_that_fill_the_server_do_not_all_enter_their_queue(own: Server, mesh: Mesh) -> None:
+    agent, peak = Agent("shop", slots=2), [0]
+
+    @agent.capability("mail", retention=0.001)
+    async def mail(text: str) -> None:
+        peak[0] = max(peak[0], used(own))
+
+    await mesh.enqueue_many("mail", [{"text": "t" * 100_000}] * 80, delay=0.001)
+    end = fill(own, 0.1)
+    async with serving(mesh, agent):
+        await eventually(lambda: not ask(own, "KEYS", "*:task:*"))
+    assert 0 < peak[0] < end
+
+
+@pytest.mark.slow
+async def test_one_full_node_of_a_cluster_finishes_its_runs_and_does_not_throttle_the_others(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Mesh.connect(cluster.url, shards=6) as mesh:
+        runs = [await mesh.start("part", n=n, id=f"r{n}") for n in range(30)]
+        node = cluster.owner(ask(cluster.primary(), "CLUSTER", "KEYSLOT", mesh.keys.prefix(1)))
+        ask(node, "SETRANGE", mesh.keys.prefix(1) + "ballast", 4 * MB, "x")
+        fill(node, 0.6)
+        async with serving(mesh, shop()):
+            assert [await run.result(timeout=30) for run in runs] == [2 * n for n in range(30)]
+        sent = await asyncio.gather(
+            *(mesh.enqueue("double", n=1, id=f"t{n}") for n in range(30)), return_exceptions=True
+        )
+    assert 0 < sum(isinstance(one, ServerFull) for one in sent) < 30
+    assert "short of headroom" in caplog.text

@@ -18,12 +18,12 @@ from streammesh.store.when_full import CREATES_WORK, USES_HEADROOM
 from tests.lua.shard import New, Shard, complete, dead, fail, release
 
 #: Scripts that an agent repeats with `allow-oom` if its throttles agree, and those whose data is dropped.
-THROTTLED, DROPPED = {"task_claim", "run_commit", "memory_note"}, {"task_emit", "run_emit"}
+THROTTLED, DROPPED = {"task_claim", "run_commit", "due_fire", "memory_note"}, {"task_emit", "run_emit"}
 #: Scripts that finish, repair or delete accepted work, or keep bounded records. No caller can fill Redis with them.
 ALWAYS = """
 agent_beat agent_evict agent_expire agent_join agent_leave agent_remove_disconnected archive_act archive_release
 archive_take auction_bid auction_cancel auction_confirm auction_score_bids auction_tend broadcast_trace bulk_begin
-bulk_step bulk_stop call_uncount capability_pause clock_move due_correct due_fire erase_records erase_traces
+bulk_step bulk_stop call_uncount capability_pause clock_move due_correct erase_records erase_traces
 failure_hook_put inbox_drain inbox_hand_on index_sweep letter_remove limit_act limit_put memory_turns mesh_open
 outbox_report prune_records run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork
 run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel task_find_orphans
@@ -42,12 +42,12 @@ def test_every_script_is_classified_and_has_the_flag_of_its_class() -> None:
 
 
 @pytest.fixture(autouse=True)
-def _claims_use_the_headroom(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Send the variant with which an agent repeats a refused claim."""
+def _agents_use_the_headroom(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Send the variant with which an agent repeats a refused call."""
     linked = Store.script
 
     def script(store: Store, name: str) -> scripts.Script:
-        return scripts.allowing_oom(linked(store, name)) if name == "task_claim" else linked(store, name)
+        return scripts.allowing_oom(linked(store, name)) if name in THROTTLED else linked(store, name)
 
     monkeypatch.setattr(Store, "script", script)
 

@@ -24,6 +24,7 @@ import redis
 from redis.exceptions import NoPermissionError
 
 from streammesh import sync
+from streammesh.store.headroom import HEADROOM_SHARE
 from streammesh.store.permission_check import LOOKING, RIGHTS
 from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
@@ -190,10 +191,10 @@ def test_password_file_is_read_only_for_agents(resolved: dict[str, Any], agents:
 
 
 def test_server_memory_limit_exceeds_maxmemory(resolved: dict[str, Any]) -> None:
-    """A rewrite of the append-only file copies what changes meanwhile."""
+    """Accepted work uses the headroom, and a rewrite of the append-only file copies what changes meanwhile."""
     valkey = resolved["services"]["valkey"]
     assert option(valkey, "--maxmemory") == "1gb"
-    assert int(valkey["mem_limit"]) >= 1.5 * 2**30
+    assert int(valkey["mem_limit"]) >= 2 * (1 + HEADROOM_SHARE) * 2**30
 
 
 def test_documents_folder_is_mounted_in_the_reader_service(resolved: dict[str, Any]) -> None:
