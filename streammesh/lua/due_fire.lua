@@ -6,7 +6,8 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
---      must not fire early either  4 on a full server: the bytes that queued tasks may add. Other tasks are postponed.
+--      must not fire early either  4 on a full server: the bytes that queued tasks may add. Other tasks are postponed,
+--      unless their queue is empty and ARGV 4 is not negative.
 -- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
 --      are returned again after two seconds, until the script that handles them removes them. The exception is
 --      'expired <note>', which only reports a result of `inherited_expiry`.
@@ -83,10 +84,10 @@ local function fire(member)
       redis.call('ZADD', due, text(horizon + 5000), member)
       return false, true
     end
-    if room <= 0 then
+    if room <= 0 and not (tonumber(ARGV[4] or -1) >= 0 and try('XLEN', lane_of(task)) == 0) then
       -- Timers must not wait behind these tasks. The fraction keeps their order.
       postponed = postponed + 1
-      if ARGV[4] then redis.call('ZADD', due, string.format('%.4f', horizon + 2000 + postponed / 4096), member) end
+      if ARGV[4] then redis.call('ZADD', due, string.format('%.4f', horizon + 50 + postponed / 4096), member) end
       return false, true
     end
     room = room - #(task.payload or '') - 200

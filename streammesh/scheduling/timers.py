@@ -10,7 +10,7 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
 #: The shortest pause between two calls while the headroom is short, because they may only postpone tasks.
-PAUSE_WHEN_FULL_MS = 100
+PAUSE_WHEN_FULL_MS = 50
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from streammesh.errors import ServerFull
 from streammesh.store.batcher import Batch
 
 #: The headroom as a share of `maxmemory`, and its minimum. Hosted servers often keep a third of `maxmemory` free.
-HEADROOM_SHARE, MIN_HEADROOM_BYTES = 0.25, 4 * 1024 * 1024
+HEADROOM_SHARE, MIN_HEADROOM_BYTES = 0.25, 8 * 1024 * 1024
 #: The headroom that is assumed if the server hides its memory use.
 ASSUMED_HEADROOM_BYTES = 64 * 1024 * 1024
 #: How often an agent checks whether the server is still full.
@@ -67,11 +67,10 @@ class Usage:
 
     @property
     def room_for_due_tasks(self) -> int:
-        """The bytes that delayed tasks may add by entering their queues. They must leave room to run those queues."""
-        if self.used is None:
-            return self.allowance
-        end = max(self.limit + self.headroom * 3 // 4, self.lowest + self.headroom // 16)
-        return max(0, min(self.allowance, end - self.used))
+        """The bytes that delayed tasks may add by entering their queues. See `due_fire.lua`."""
+        if self.pressure == Pressure.EXHAUSTED:
+            return -1
+        return self.allowance // 2 if self.pressure == Pressure.LOW else 0
 
     @property
     def pressure(self) -> Pressure:

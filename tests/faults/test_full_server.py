@@ -37,7 +37,7 @@ def _own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 @pytest.fixture
 def own(_own: Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     monkeypatch.setattr(commit_throttle, "RETRY_INTERVAL_S", 0.05)
-    ask(_own, "SETRANGE", "ballast", 4 * MB, "x")
+    ask(_own, "SETRANGE", "ballast", 8 * MB, "x")
     yield _own
     ask(_own, "CONFIG", "SET", "maxmemory", 0)
     ask(_own, "FLUSHALL")
@@ -204,7 +204,7 @@ async def test_flood_of_failures_waits_while_other_tasks_finish(
     await mesh.enqueue_many("broken", [{}] * 2000)
     healthy = await mesh.enqueue_many("double", [{"n": 1}] * 20, priority="low")
     await mesh.registry.pause("double")
-    end = fill(own, 0.3)
+    end = fill(own, 0.45)
     async with serving(mesh, agent):
         await eventually(lambda: "short of headroom" in caplog.text)
         await mesh.registry.resume("double")
@@ -225,7 +225,7 @@ async def test_agents_start_nothing_at_the_end_of_the_headroom_and_resume_by_the
 
         return agent
 
-    tasks, run = await mesh.enqueue_many("report", [{}] * 40), await mesh.start("unserved")
+    tasks, run = await mesh.enqueue_many("report", [{}] * 70), await mesh.start("unserved")
     end = fill(own, 0.1)
     await run.signal("early")
     for _ in range(2):
@@ -261,7 +261,7 @@ async def test_handler_that_keeps_enqueueing_waits_for_its_tasks_instead_of_fail
 
     @agent.capability("spread")
     async def spread(ctx: TaskContext) -> None:
-        for _ in range(40):
+        for _ in range(50):
             sending = asyncio.ensure_future(ctx.mesh.enqueue("leaf", text="t" * 100_000))
             if not (await asyncio.wait([sending], timeout=0.3))[0]:
                 waited.set()
@@ -287,7 +287,7 @@ async def test_delayed_tasks_that_fill_the_server_do_not_all_enter_their_queue(o
     async def mail(text: str) -> None:
         peak[0] = max(peak[0], used(own))
 
-    await mesh.enqueue_many("mail", [{"text": "t" * 100_000}] * 80, delay=0.001)
+    await mesh.enqueue_many("mail", [{"text": "t" * 200_000}] * 50, delay=0.001)
     end = fill(own, 0.1)
     async with serving(mesh, agent):
         await eventually(lambda: not ask(own, "KEYS", "*:task:*"))
@@ -301,7 +301,7 @@ async def test_one_full_node_of_a_cluster_finishes_its_runs_and_does_not_throttl
     async with Mesh.connect(cluster.url, shards=6) as mesh:
         runs = [await mesh.start("part", n=n, id=f"r{n}") for n in range(30)]
         node = cluster.owner(ask(cluster.primary(), "CLUSTER", "KEYSLOT", mesh.keys.prefix(1)))
-        ask(node, "SETRANGE", mesh.keys.prefix(1) + "ballast", 4 * MB, "x")
+        ask(node, "SETRANGE", mesh.keys.prefix(1) + "ballast", 8 * MB, "x")
         fill(node, 0.6)
         async with serving(mesh, shop()):
             assert [await run.result(timeout=30) for run in runs] == [2 * n for n in range(30)]
