@@ -33,7 +33,8 @@ def test_doctor_checks_for_every_event_type_that_signals_lost_data_or_another_fa
     aside = {
         kind for kind in TOLD if re.search(r"set_aside|unusable|too_large|lost|recreated|poison|went_back|held", kind)
     }
-    assert aside == set(_INCIDENTS)
+    # The outbox check reports lost rows for as long as they wait, not only for an hour.
+    assert aside - {"outbox.lost"} == set(_INCIDENTS)
 
 
 async def test_doctor_reports_discarded_corrupt_data_with_a_fix(mesh: Mesh) -> None:

@@ -46,6 +46,7 @@ READ_COMMANDS = {
     "runs": ["XLEN {key}", "XPENDING {key} agents", "XRANGE {key} - + COUNT 3"],
     "workflows": ["SMEMBERS {key}"],
     "started": ["LRANGE {key} -10 -1"],
+    "outbox": ["TYPE {key}", "TTL {key}"],
     "tally": ["HGETALL {key}"],
     "halted-runs": ["ZRANGE {key} 0 9 WITHSCORES"],
     "failed-runs": ["LRANGE {key} -10 -1"],

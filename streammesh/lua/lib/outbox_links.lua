@@ -8,8 +8,8 @@ local function follow_link(link)
   local key, previous, position, doubt_ms, doubt_key = string.match(link, '^(%S+) (%d+) (%d+) ?(%d*) ?(.*)$')
   if (redis.call('GET', key) or '0') ~= previous then return false end
   redis.call('SET', key, position)
-  if doubt_ms ~= '' and redis.call('PTTL', doubt_key) < tonumber(doubt_ms) then
-    redis.call('SET', doubt_key, '1', 'PX', doubt_ms)
+  if doubt_ms ~= '' and not redis.call('SET', doubt_key, '1', 'NX', 'PX', doubt_ms) then
+    redis.call('PEXPIRE', doubt_key, doubt_ms, 'GT')
   end
   return true
 end
