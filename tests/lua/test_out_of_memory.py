@@ -31,7 +31,7 @@ run_release run_retry_continue run_skip_step run_try_alone storage_note stream_o
 task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take value_forget
 value_release value_sweep vote_cast vote_close write_when_full
 """
-READS = "agent_list look run_retry_check schedule_read"
+READS = "agent_list erase_index_check look run_retry_check schedule_read"
 
 
 def test_every_script_is_classified_and_has_the_flag_of_its_class() -> None:
