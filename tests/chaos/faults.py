@@ -14,6 +14,7 @@ KINDS = {
     "agent_freeze": "SIGSTOP of an agent for 0.5 to 3 leases",
     "agent_drain": "SIGTERM of an agent, a new one starts",
     "server_kill": "SIGKILL of the server, started again on its data",
+    "power_cut": "like server_kill, but the append-only file loses up to 0.5 s; only with --only",
     "server_freeze": "SIGSTOP of the server for 0.5 to 3 leases",
     "server_full": "no memory for new work for 0.3 to 1.5 s",
     "capability_pause": "a capability is paused for 0.3 to 1.5 s",

@@ -20,7 +20,7 @@ from tests.chaos.history import Final, Recorder, read_final, read_history
 from tests.chaos.instrumentation import Ledger, mutated
 from tests.chaos.load import Producer, make_load
 from tests.chaos.stage import NAMESPACE, Stage
-from tests.chaos.verdict import FINAL, Outcome, Played, judge
+from tests.chaos.verdict import FINAL, Outcome, Played, judge, touched
 
 __all__ = ["Setting", "play"]
 
@@ -84,7 +84,9 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
             try:
                 await _suffer(stage, plan, producer, say)
                 say(f"calm after {time.monotonic() - began:.1f} s; waiting until all is settled")
-                settled_in = await _settled(stage, producing, [item.id for item in items], setting.patience)
+                excused = touched(read_history(setting.folder), stage.losses) if stage.losses else set()
+                ids = [item.id for item in items if item.id not in excused]
+                settled_in = await _settled(stage, producing, ids, setting.patience)
             finally:
                 producing.cancel()
                 await asyncio.gather(producing, return_exceptions=True)
@@ -105,6 +107,7 @@ async def play(setting: Setting, say: Callable[[str], None] = lambda _: None) ->
         settled_in,
         stage.surprises,
         left,
+        stage.losses,
     )
     return judge(played, items, events, final, executions, effects)
 

@@ -14,7 +14,8 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -24,7 +25,9 @@ from tests.chaos.faults import Fault
 from tests.chaos.history import EVERYBODY, Recorder
 from tests.chaos.proxy import Proxy
 from tests.chaos.victim import CAPABILITIES
+from tests.chaos.witness import Witness
 from tests.support.servers import Clock, Server
+from tests.support.write_losses import power_cut
 
 __all__ = ["Seat", "Stage"]
 
@@ -131,6 +134,8 @@ class Stage:
         with suppress(FileNotFoundError):
             self.clock = Clock(folder / "server")
         self.server = Server(flavour, folder / "server", {"appendfsync": fsync}, clock=self.clock)
+        #: With `always`, a lost write is a violation like any other.
+        self.witness = Witness(self.server) if fsync == "everysec" else None
         self.seats: list[Seat] = []
         #: The number of faults that were done, by kind.
         self.done: Counter[str] = Counter()
@@ -147,6 +152,8 @@ class Stage:
         await asyncio.to_thread(self.server.start)
         self._stack.callback(self.server.stop)
         try:
+            if self.witness:
+                self._stack.callback(asyncio.create_task(self.witness.keep_writing()).cancel)
             self.producer = await self._stack.enter_async_context(Proxy(self.server.port))
             # The first who opens a mesh creates it: with the shards that are wanted.
             self.inspector = await self._stack.enter_async_context(
@@ -230,10 +237,18 @@ class Stage:
             self.surprises.append(f"agent on seat {seat.number} left with code {process.returncode}")
 
     async def _server_kill(self, seat: Seat, size: float) -> None:
-        async with self._serving:
+        async with self._serving, self.witness.killing() if self.witness else nullcontext():
             with self._noting("server_kill", EVERYBODY):
                 self.server.kill()
                 await asyncio.sleep(size / 2)
+                await asyncio.to_thread(self.server.start)
+
+    async def _power_cut(self, seat: Seat, size: float) -> None:
+        async with self._serving, AsyncExitStack() as stack:
+            with self._noting("server_kill", EVERYBODY):
+                with power_cut(self.server):
+                    await asyncio.sleep(size / 2)
+                    await stack.enter_async_context(self.witness.killing() if self.witness else nullcontext())
                 await asyncio.to_thread(self.server.start)
 
     async def _server_freeze(self, seat: Seat, size: float) -> None:
@@ -353,6 +368,9 @@ class Stage:
         """End what is still going on: everybody runs, everything passes, whoever was told to go has gone."""
         for proxy in (self.producer, *(seat.proxy for seat in self.seats)):
             proxy.behave()
+        for capability in CAPABILITIES if self.losses else ():
+            # The end of a pause may have been lost.
+            await self._insist(partial(self.inspector.registry.resume, capability, by="chaos"))
         for seat in self.seats:
             self._look_after(seat)
             if seat.process and seat.process.poll() is None:
@@ -376,6 +394,11 @@ class Stage:
                 self._leaving.add(leaving)
                 leaving.add_done_callback(self._leaving.discard)
         await self.gone()
+
+    @property
+    def losses(self) -> list[tuple[float, float]]:
+        """The periods, in monotonic time, in which the server has lost acknowledged writes."""
+        return self.witness.losses if self.witness else []
 
     @property
     def started(self) -> int:

@@ -2,8 +2,7 @@
 
 `--chaos-seed N` chooses the tasks and the faults. A failed run prints its report and keeps its histories.
 
-The server uses `appendfsync always`. With `everysec` and a slow disk, a killed server can lose up to two seconds of
-acknowledged writes (see docs/guarantees.md), which would look like a bug in the scripts.
+CI uses `appendfsync always`, so that every task is checked. `witness.py` explains what `everysec` can lose.
 """
 
 from __future__ import annotations
@@ -59,6 +58,16 @@ def test_checker_detects_tasks_settled_twice_when_stale_attempts_are_allowed_to_
         if outcome.report.settled_twice:
             return
     pytest.fail("three runs without a fence, and nothing was settled twice")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_writes_that_the_server_has_lost_are_told_from_faults_in_the_scripts(seed):
+    outcome = run(seed, tasks=600, faults=4, pace=3, shares={"power_cut": 1})
+    assert (len(outcome.played.losses), outcome.violations) == (4, ()), outcome.text()
+    assert 0 < outcome.excused < 600
+    outcome = run(seed, tasks=600, faults=4, shares={"server_kill": 1})
+    assert not outcome.violations, outcome.text()
 
 
 @pytest.mark.slow

@@ -1,7 +1,8 @@
 """The verdict on a chaos run: the findings of `checker.py`, plus the driver's checks of its own load.
 
 Each line in ``Outcome.violations`` is a broken guarantee. The other counts, such as repeated executions, stale
-settlements and late notifications, are expected costs of the faults.
+settlements and late notifications, are expected costs of the faults. If `witness.py` has proved that the server lost
+acknowledged writes, the tasks that were active in that period are counted instead of checked.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from tests.chaos.history import Event, Execution, Final
 from tests.chaos.load import Item
 from tests.chaos.victim import AGAIN
 
-__all__ = ["FINAL", "Outcome", "Played", "judge"]
+__all__ = ["FINAL", "Outcome", "Played", "judge", "touched"]
 
 #: Violations in a report.
 SHOWN = 12
@@ -41,6 +42,8 @@ class Played:
     settled_in: float | None
     surprises: Sequence[str]
     left: Sequence[str]
+    #: The periods in which the server has lost acknowledged writes.
+    losses: Sequence[tuple[float, float]] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +61,8 @@ class Outcome:
     latest_answer: float
     #: Why tasks are dead.
     reasons: Mapping[str, int]
+    #: How many tasks were not checked, because the server may have lost their writes.
+    excused: int = 0
 
     def text(self) -> str:
         """The report, to be read."""
@@ -82,6 +87,7 @@ class Outcome:
                 f"allowed); {report.stale} settlements refused"
             ),
             f"  answers     at most {self.latest_answer:.2f} s after the task's end",
+            f"  everysec    lost writes in {len(played.losses)} kills, so {self.excused} tasks were not checked",
             f"  lost {len(report.lost)}, settled twice {len(report.settled_twice)}, violations {len(self.violations)}",
             f"  histories   {played.folder}",
         ]
@@ -93,6 +99,12 @@ class Outcome:
         return "\n".join(lines)
 
 
+def touched(events: Sequence[Event], periods: Sequence[tuple[float, float]]) -> set[str]:
+    """Return the tasks that have an event in one of the periods, with their parents and children."""
+    ids = {event.id for event in events if event.id and any(since <= event.mono <= until for since, until in periods)}
+    return {id.removesuffix(".child") + suffix for id in ids for suffix in ("", ".child")}
+
+
 def judge(
     played: Played,
     items: list[Item],
@@ -102,6 +114,11 @@ def judge(
     effects: Sequence[tuple[Execution, str]],
 ) -> Outcome:
     """Compare everything with everything."""
+    excused = touched(events, played.losses)
+    checked = [item for item in items if item.id not in excused]
+    unchecked, items = len(items) - len(checked), checked
+    events = [event for event in events if event.id not in excused]
+    final = replace(final, records={id: record for id, record in final.records.items() if id not in excused})
     report = check(events, final, executions, grace=4 * played.lease)
     court = _Court(items, events, final, effects)
     repeated, limit = court.repeated(), sum(played.faults.values()) * played.slots
@@ -118,7 +135,9 @@ def judge(
             violations.append(f"{key} outlived the last agent")
     if repeated > limit:
         violations.append(f"{repeated} executions were repeated, faults explain {limit} at most")
-    return Outcome(played, report, tuple(violations), repeated, limit, court.latest_answer(), court.reasons())
+    return Outcome(
+        played, report, tuple(violations), repeated, limit, court.latest_answer(), court.reasons(), unchecked
+    )
 
 
 class _Court:

@@ -95,7 +95,6 @@ class Server:
         self._path = f"{Path(binary).parent}{os.pathsep}{os.environ.get('PATH', '')}"
         self._options = {
             "bind": "127.0.0.1",
-            "port": str(self.port),
             "dir": str(directory),
             "save": "",
             "appendonly": "yes",
@@ -133,10 +132,11 @@ class Server:
         assert self._process is not None, "the server is not running"
         return self._process.pid
 
-    def start(self) -> None:
-        """Start the server, and wait until it has loaded its append-only file and answers."""
+    def start(self, **once: str) -> None:
+        """Start the server with the extra options ``once``, and wait until it has loaded its data and answers."""
         assert self._process is None, "the server is running"
-        command = [*self._command, *(word for name, value in self._options.items() for word in (f"--{name}", value))]
+        options = {"port": str(self.port)} | self._options | once
+        command = [*self._command, *(word for name, value in options.items() for word in (f"--{name}", value))]
         env = os.environ | {"PATH": self._path} | (self._clock.env if self._clock else {})
         with (self.directory / "server.log").open("ab") as log:
             self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=env)

@@ -1,0 +1,106 @@
+"""Servers that lose acknowledged writes. Each loss is a context manager, and what is written in its block is lost."""
+
+import shutil
+from contextlib import contextmanager
+
+from tests.support.eventually import eventually_sync
+from tests.support.servers import Server
+from tests.support.topologies import Cluster, ask
+
+
+def _has(server, section, *lines):
+    eventually_sync(lambda: set(lines) <= set(ask(server, "INFO", section, timeout=30).split()), timeout=60)
+
+
+@contextmanager
+def power_cut(server):
+    """Kill the server after the block, cut its append-only file back, and leave it stopped."""
+    log = max(server.directory.glob("appendonlydir/*.incr.aof"), key=lambda path: int(path.name.split(".")[2]))
+    size = log.stat().st_size
+    yield
+    server.kill()
+    with log.open("r+b") as file:
+        # A few more bytes leave a torn command.
+        file.truncate(min(size + 9, log.stat().st_size))
+
+
+class LossyServer:
+    """One primary. A promoted replica takes over its port, as it would take over a floating address."""
+
+    def __init__(self, folder):
+        self._folder, self._count, self._snapshots = folder, 0, []
+        self._server = self._new()
+        self.url = self._server.url
+
+    def _new(self):
+        self._count += 1
+        (folder := self._folder / f"redis-{self._count}").mkdir()
+        options = {"repl-diskless-sync-delay": "0", "auto-aof-rewrite-percentage": "0"}
+        return Server("valkey", folder, options)
+
+    def __enter__(self):
+        self._server.start()
+        return self
+
+    def __exit__(self, *_):
+        self._server.kill()
+
+    def _start_log(self):
+        ask(self._server, "CONFIG", "SET", "appendonly", "yes")
+        _has(self._server, "persistence", "aof_enabled:1", "aof_rewrite_in_progress:0", "aof_rewrite_scheduled:0")
+
+    @contextmanager
+    def cut(self, chance):
+        with power_cut(self._server):
+            yield
+        self._server.start()
+
+    @contextmanager
+    def failover(self, chance):
+        replica = self._new()
+        replica.start(appendonly="no", replicaof=f"127.0.0.1 {self._server.port}")
+        try:
+            _has(replica, "replication", "master_link_status:up")
+            ask(replica, "REPLICAOF", "NO", "ONE")
+            yield
+        finally:
+            old, self._server = self._server, replica
+            old.kill()
+        ask(replica, "CONFIG", "SET", "port", old.port)
+        replica.port = old.port
+        self._start_log()
+
+    @contextmanager
+    def restore(self, chance):
+        """Restore one of the last two snapshots. The older one may hold writes that another loss has undone."""
+        dump = self._server.directory / "dump.rdb"
+        ask(self._server, "SAVE", timeout=60)
+        self._snapshots = [*self._snapshots[-1:], dump.read_bytes()]
+        yield
+        self._server.kill()
+        shutil.rmtree(self._server.directory / "appendonlydir")
+        dump.write_bytes(chance.choice(self._snapshots))
+        self._server.start(appendonly="no")
+        self._start_log()
+
+
+class LossyCluster(Cluster):
+    """Three primaries, of which one at a time goes back."""
+
+    def __init__(self, folder):
+        super().__init__("valkey", folder / "nodes", timeout=20_000)
+
+    @contextmanager
+    def failover(self, chance):
+        primary = self.owner(chance.randrange(16384))
+        replica = self.replica(primary)
+        # With a wrong password, the replica cannot connect again.
+        ask(replica, "CONFIG", "SET", "masterauth", "wrong")
+        ask(replica, "CLIENT", "KILL", "TYPE", "master")
+        yield
+        primary.kill()
+        ask(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+        ask(replica, "CONFIG", "SET", "masterauth", "")
+        primary.start()
+        _has(primary, "replication", "role:slave", "master_link_status:up")
+        self.settled()
