@@ -1,0 +1,196 @@
+"""Commits purchases while Redis loses acknowledged writes, and agents and relays are killed. Then checks the books.
+
+    python -m tests.sql.lost_writes --seed 3 --purchases 2000 --faults 40 [--cluster]
+
+Each committed purchase and each occurrence of a schedule must have one charge, one booking and one receipt. Nothing
+else may have any, and a subscription must book its purchases in commit order. The seed chooses purchases and faults.
+"""
+
+import argparse
+import itertools
+import json
+import logging
+import random
+import shutil
+import sys
+import tempfile
+import time
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import psycopg
+
+from streammesh.sql import Database
+from streammesh.sync import Mesh
+from tests.sql.kill import Supervised
+from tests.support.postgres import Postgres
+from tests.support.write_losses import LossyCluster, LossyServer
+
+TABLES = """
+CREATE TABLE purchases (purchase TEXT PRIMARY KEY);
+CREATE TABLE charges (key TEXT PRIMARY KEY, purchase TEXT, reference TEXT, requests INT DEFAULT 1);
+CREATE TABLE bookings (seq SERIAL, purchase TEXT, reference TEXT);
+CREATE TABLE receipts (purchase TEXT)
+"""
+CUSTOMERS = [f"customer{number}" for number in range(8)]
+RENEWAL = {"workflow": "renewal", "every": 2, "missed": "all", "overlap": "allow"}
+#: The application of each process, by role.
+ROLES = {"agent": "agent", "agent with relay": "agent", "relay": "relay"}
+
+
+class Shop:
+    """The web process of tests/sql/billing.py, which never contacts Redis."""
+
+    def __init__(self, connection, db, seed):
+        self._connection, self._outbox = connection, db.outbox
+        self._chance = random.Random(f"purchases {seed}")
+        self._unconfirmed = []
+        self.committed = 0
+
+    def send(self, verb, *args, **options):
+        with self._connection.transaction():
+            getattr(self._outbox(self._connection), verb)(*args, **options)
+
+    def buy(self):
+        """Commit one purchase. Some are rolled back first."""
+        way = self._chance.choice(["task", "order", "order", self._chance.choice(CUSTOMERS)])
+        for undone in (True, False) if self._chance.random() < 0.1 else (False,):
+            purchase = f"{way}-{self.committed}{'-undone' * undone}"
+            with self._connection.transaction(force_rollback=undone):
+                self._connection.execute("INSERT INTO purchases VALUES (%s)", (purchase,))
+                if way == "task":
+                    self.send("enqueue", "sell", purchase=purchase)
+                elif way == "order":
+                    self.send("start", "order", id=purchase, purchase=purchase)
+                else:
+                    self.send("signal", way, "buy", purchase)
+        self.committed += 1
+        self._unconfirmed += [purchase] * (way == "order")
+        self.confirm(leave=3)
+
+    def confirm(self, leave=0):
+        while len(self._unconfirmed) > leave:
+            self.send("signal", self._unconfirmed.pop(0), "confirmed")
+
+
+def run(folder, *, seed, purchases, faults, cluster=False, patience=60.0):
+    """Return a report whose ``violations`` should be empty. ``patience`` limits each wait without progress."""
+    chance = random.Random(f"faults {seed}")
+    kinds = ["failover", "agent", "failover", "relay"] if cluster else ["cut", "failover", "restore", "agent", "relay"]
+    plan = chance.sample([*itertools.islice(itertools.cycle(kinds), faults)], faults)
+    with ExitStack() as stack:
+        url = stack.enter_context(Postgres()).url()
+        redis = stack.enter_context(LossyCluster(folder) if cluster else LossyServer(folder))
+        sql = stack.enter_context(psycopg.connect(url, autocommit=True))
+        sql.execute(TABLES)
+        (db := Database(url)).create_tables()
+        with Mesh.connect(redis.url) as mesh:
+            mesh.schedule("renewal", **RENEWAL)
+        processes = {}
+        for role, app in ROLES.items():
+            words = "-m", "streammesh", "-u", redis.url, "agent", "--app", f"tests.sql.billing:{app}"
+            processes[role] = Supervised(words, itertools.repeat(role), {"url": url, "folder": str(folder)})
+            stack.callback(processes[role].kill)
+
+        def count(table):
+            return sql.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+
+        def booked():
+            return count("bookings WHERE purchase NOT LIKE 'renewal%'")
+
+        def wait_for(condition, seconds=patience, pause=0.05):
+            """Give up without an error, because the books say best what is missing."""
+            progress, since = booked(), time.monotonic()
+            while not condition() and time.monotonic() - since < seconds:
+                for process in processes.values():
+                    process.revive()
+                time.sleep(pause)
+                if progress != (progress := booked()):
+                    since = time.monotonic()
+
+        def buy_until(total):
+            """Return when some of these purchases are booked, and others are still in progress."""
+            before, first = booked(), shop.committed
+            while shop.committed < total:
+                shop.buy()
+            wait_for(lambda: booked() >= max(before + (total - first) // 3, total - 40))
+
+        shop = Shop(sql, db, seed)
+        for customer in CUSTOMERS:
+            shop.send("start", "subscription", id=customer)
+        for number, fault in enumerate(plan):
+            first, middle, last = (purchases * (2 * number + half) // (2 * faults + 1) for half in (1, 1.5, 2))
+            buy_until(first)
+            with ExitStack() as loss:
+                if fault in ("agent", "relay"):
+                    loss.callback(processes[chance.choice([role for role in ROLES if fault in role])].kill)
+                else:
+                    loss.enter_context(getattr(redis, fault)(chance))
+                buy_until(middle)
+                buy_until(last)
+        buy_until(purchases)
+        shop.confirm()
+        for customer in CUSTOMERS:
+            shop.send("signal", customer, "buy", None)
+
+        with Mesh.connect(redis.url) as mesh:
+
+            def is_idle():
+                # In this order, work that moves on is still seen.
+                work = count("streammesh_outbox") or mesh.runs("open", limit=1) or mesh.tasks("open", limit=1)
+                return not (work or count("streammesh_outbox")) and count("receipts") >= count("charges") >= purchases
+
+            wait_for(lambda: count("charges WHERE purchase LIKE 'renewal%'"))
+            mesh.schedule("renewal", **RENEWAL).remove()
+            wait_for(is_idle, pause=0.5)
+            left = [*mesh.runs(["open", "failed", "cancelled"]), *mesh.tasks(["open", "failed", "dead"])]
+            violations = [f"{work.id} is {work.state}: {work.fields.get('error', '')}" for work in left]
+        violations += [f"an outbox row waits: {row}" for row in sql.execute("SELECT * FROM streammesh_outbox")]
+        return {
+            "purchases": count("purchases"),
+            "renewals": count("bookings") - booked(),
+            "faults": Counter(plan),
+            "charges requested again": count("charges WHERE requests > 1"),
+            "violations": [*_wrong_books(sql), *violations],
+        }
+
+
+def _wrong_books(sql):
+    def column(query):
+        return [value for (value,) in sql.execute(query)]
+
+    tables = {name: Counter(column(f"SELECT purchase FROM {name}")) for name in ("charges", "bookings", "receipts")}
+    times = [int(name.removeprefix("renewal-")) for name in tables["charges"] if name.startswith("renewal-")] or [0]
+    expected = {*column("SELECT purchase FROM purchases")}
+    expected |= {f"renewal-{at}" for at in range(min(times), max(times) + 1, 2)}
+    for purchase in sorted(expected.union(*tables.values())):
+        if {*(found := {name: rows[purchase] for name, rows in tables.items()}).values()} != {purchase in expected}:
+            yield f"{purchase} has {found}"
+    unpaired = "SELECT purchase, reference FROM bookings EXCEPT SELECT purchase, reference FROM charges"
+    for purchase, reference in sql.execute(unpaired):
+        yield f"{purchase} is booked with the reference {reference!r}, which the provider does not know"
+    for customer in CUSTOMERS:
+        query = (
+            f"SELECT split_part(purchase, '-', 2)::int FROM bookings WHERE purchase LIKE '{customer}-%' ORDER BY seq"
+        )
+        if (order := column(query)) != sorted(order):
+            yield f"{customer} has booked in the order {order}"
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--purchases", type=int, default=2000)
+    parser.add_argument("--faults", type=int, default=40)
+    parser.add_argument("--cluster", action="store_true", help="use three primaries, of which one at a time goes back")
+    parser.add_argument("--patience", type=float, default=60, help="how many seconds to wait without progress")
+    options = vars(parser.parse_args())
+    logging.disable()
+    logs = Path(tempfile.mkdtemp(prefix="lost-writes-"))
+    sys.stderr.write(f"logs, which stay after a failure: {logs}\n")
+    report = run(logs, **options)
+    sys.stdout.write(json.dumps(report, indent=1) + "\n")
+    if report["violations"]:
+        sys.exit(1)
+    shutil.rmtree(logs)
