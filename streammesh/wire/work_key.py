@@ -102,7 +102,8 @@ def idempotency_key() -> str:
     """Return 32 hex digits that are the same in every attempt of the current task or step, and differ for other work.
 
     Pass the key to services that deduplicate requests, such as payment APIs. It survives crashes, dead-letter replays
-    and retries of the task or its run. A task or run that reuses an ID gets new keys, and so does a fork.
+    and retries of the task or its run. A task or run that reuses an ID gets new keys, and so does a fork. Prefer a
+    business key, such as the invoice number, if the effect has one.
 
     Raises `ConfigError` anywhere else, including in workflow code, batch handlers and message handlers.
     """

@@ -1,0 +1,43 @@
+"""Each committed purchase is charged and booked once, although Redis loses writes and processes are killed."""
+
+import json
+import subprocess
+
+import pytest
+
+from tests.releases.release_code import release_python, unpack_release
+from tests.sql import lost_writes
+from tests.support.postgres import find_program
+
+pytestmark = [pytest.mark.full, pytest.mark.chaos]
+
+
+@pytest.fixture
+def seed(pytestconfig):
+    if not find_program("postgres"):
+        pytest.skip("needs PostgreSQL")
+    return pytestconfig.option.chaos_seed
+
+
+@pytest.mark.timeout(300)
+def test_books_are_right_after_a_power_cut_a_failover_and_a_restore(tmp_path, seed):
+    report = lost_writes.run(tmp_path, seed=seed, purchases=66, faults=5)
+    assert (report["purchases"], len(report["faults"]), report["violations"]) == (66, 5, [])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("cluster", [False, True], ids=["server", "cluster"])
+def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
+    report = lost_writes.run(tmp_path, seed=seed, purchases=2000, faults=40, cluster=cluster)
+    assert report["violations"] == []
+    assert report["charges requested again"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_books_of_release_0_4_are_wrong(tmp_path, seed):
+    command = release_python("-m", lost_writes.__name__, "--purchases=200", "--faults=5", "--patience=5")
+    environment = unpack_release("2e11b89d", tmp_path / "release") | {"PYTHONSAFEPATH": "1", "TMPDIR": str(tmp_path)}
+    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
+    assert any("has {'charges'" in violation for violation in json.loads(done.stdout)["violations"])
