@@ -11,7 +11,6 @@ import itertools
 import json
 import logging
 import random
-import shutil
 import sys
 import tempfile
 import time
@@ -185,12 +184,11 @@ if __name__ == "__main__":
     parser.add_argument("--faults", type=int, default=40)
     parser.add_argument("--cluster", action="store_true", help="use three primaries, of which one at a time goes back")
     parser.add_argument("--patience", type=float, default=60, help="how many seconds to wait without progress")
+    parser.add_argument("--logs", type=Path, help="an empty folder for the logs and the data of Redis")
     options = vars(parser.parse_args())
     logging.disable()
-    logs = Path(tempfile.mkdtemp(prefix="lost-writes-"))
-    sys.stderr.write(f"logs, which stay after a failure: {logs}\n")
+    logs = options.pop("logs") or Path(tempfile.mkdtemp(prefix="lost-writes-"))
+    sys.stderr.write(f"logs: {logs}\n")
     report = run(logs, **options)
     sys.stdout.write(json.dumps(report, indent=1) + "\n")
-    if report["violations"]:
-        sys.exit(1)
-    shutil.rmtree(logs)
+    sys.exit(bool(report["violations"]))

@@ -37,7 +37,8 @@ def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_books_of_release_0_4_are_wrong(tmp_path, seed):
-    command = release_python("-m", lost_writes.__name__, "--purchases=200", "--faults=5", "--patience=5")
-    environment = unpack_release("2e11b89d", tmp_path / "release") | {"PYTHONSAFEPATH": "1", "TMPDIR": str(tmp_path)}
+    options = "--purchases=200", "--faults=5", "--patience=5", f"--logs={tmp_path}"
+    environment = unpack_release("2e11b89d", tmp_path / "release") | {"PYTHONSAFEPATH": "1"}
+    command = release_python("-m", lost_writes.__name__, *options)
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
     assert any("has {'charges'" in violation for violation in json.loads(done.stdout)["violations"])
