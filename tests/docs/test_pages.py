@@ -235,6 +235,7 @@ def _count(line: Line) -> None:
 
 @held("python -m tests.releases.moving_runs")
 @held("python -m tests.sql.kill")
+@held("python -m tests.sql.lost_writes")
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", line.words[2]], [word for word in line.words[3:] if word[0] == "-"])
