@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 
-from streammesh.erasure.shard_reads import ShardReads
+from streammesh.erasure.shard_reads import ShardReads, batches
 from streammesh.errors import MeshError
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.storage.large_values import LargeValues
@@ -43,7 +43,8 @@ async def delete_unheld_values(store: Store, keys: Keys, shard: int, *, await_up
     reads, values = ShardReads(store, keys, shard), LargeValues(store, keys)
     ids, until = [id async for page in _ids(store, keys, shard) for id in page], None
     while True:
-        await reads.replies(("ZADD", keys.values(shard), "XX", 0, id) for id in ids)
+        for batch in batches(ids):
+            await store.run("erase_traces", [reads.prefix], ["values", *batch])
         await values.sweep(shard)
         records = map(fields_of, await reads.replies(("HGETALL", keys.value(id)) for id in ids))
         # The field of a holder is its kind and ID.

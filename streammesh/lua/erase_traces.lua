@@ -4,8 +4,15 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 keys, then pairs: the name of a key, and the name of its record, such as `task:<id>`
 --      or 1 list  2 the name of a list of IDs  3 run | task  4.. the IDs to remove
+--      or 1 values  2.. the large values that the next sweep must check. A full server rejects a plain ZADD.
 -- Returns 'ok'
 -- Called by erasure.traces.TraceCleanup._delete_keys and erasure.traces.TraceCleanup._listed_ids
+-- Called by erasure.unheld_values.delete_unheld_values
+if ARGV[1] == 'values' then
+  for i = 2, #ARGV do redis.call('ZADD', TAG .. 'large:~', 'XX', '0', ARGV[i]) end
+  return 'ok'
+end
+
 if ARGV[1] == 'keys' then
   for i = 2, #ARGV, 2 do
     if redis.call('EXISTS', TAG .. ARGV[i + 1]) == 0 then redis.call('DEL', TAG .. ARGV[i]) end
