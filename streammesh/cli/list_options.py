@@ -73,4 +73,5 @@ async def start_of(mesh: Mesh, since: float | datetime | None) -> datetime | Non
     """Convert ``--since`` or ``--until`` to a timestamp. A duration is subtracted from the Redis server's clock."""
     if since is None or isinstance(since, datetime):
         return since
-    return datetime.fromtimestamp(await mesh.status.now_ms() / 1000, UTC) - timedelta(seconds=since)
+    now = await mesh.status.now_ms() / 1000
+    return datetime.fromtimestamp(now, UTC) - timedelta(seconds=min(since, now))

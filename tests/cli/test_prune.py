@@ -42,6 +42,7 @@ def listed(cli: Cli) -> set[str]:
     [
         ("--older-than 0", "task-a task-b run-a run-b"),
         ("--older-than 1h", ""),
+        ("--older-than 99999999w", ""),
         ("--older-than 2999-01-01T00:00:00Z --state succeeded", ""),
         ("--state cancelled --workflow a", "run-a"),
         ("--workflow a@1 --workflow b@2 --capability b", "run-a task-b"),

@@ -112,6 +112,8 @@ async def prune_command(
 
 
 def _report(out: Output, pruned: Pruned, *, dry_run: bool) -> None:
+    from streammesh.inspection.server_memory import memory_text
+
     rows = [(*group, pruned.counts[group], size) for group, size in pruned.bytes.most_common()]
     if out.json:
         groups = [dict(zip(("kind", "name", "state", "count", "bytes"), row, strict=True)) for row in rows]
@@ -119,7 +121,7 @@ def _report(out: Output, pruned: Pruned, *, dry_run: bool) -> None:
         out.object({**totals, "groups": groups, "kept": {reason: pruned.kept[reason] for reason in _KEPT}})
         return
     if rows and not out.quiet:
-        cells = [(*group, str(count), _size(size)) for *group, count, size in rows]
+        cells = [(*group, str(count), memory_text(size)) for *group, count, size in rows]
         out.table(("KIND", "NAME", "STATE", "COUNT", "SIZE"), cells, right=["COUNT", "SIZE"])
     out.line(f"{'would prune' if dry_run else 'pruned'} {_totals(pruned)}")
     for reason, text in _KEPT.items():
@@ -134,10 +136,7 @@ def _count(pruned: Pruned, kind: str) -> int:
 
 
 def _totals(pruned: Pruned) -> str:
+    from streammesh.inspection.server_memory import memory_text
+
     runs, tasks = (f"{n} {kind}{'' if n == 1 else 's'}" for kind in ("run", "task") for n in [_count(pruned, kind)])
-    return f"{runs} and {tasks}, about {_size(pruned.bytes.total())}"
-
-
-def _size(size: int) -> str:
-    unit, factor = ("GB", 1e9) if size >= 1e9 else ("MB", 1e6) if size >= 1e6 else ("kB", 1e3)
-    return f"{size / factor:.1f} {unit}"
+    return f"{runs} and {tasks}, about {memory_text(pruned.bytes.total())}"
