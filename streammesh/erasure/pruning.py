@@ -148,9 +148,8 @@ class Pruning:
         for match in matches:
             if match.origin:
                 links.append((match, "task", match.origin, FINAL_STATES))
-                # A retry of the run would send the step again, and take its result from this proxy.
-                if owner := next(ancestors(match.origin), None):
-                    links.append((match, "run", owner[0], ("succeeded",)))
+                # A retry of a run above the step would send it again, and take its result from this proxy.
+                links += [(match, "run", id, ("succeeded",)) for id, _ in ancestors(match.origin)]
             elif reads.shard and "~" not in match.id:
                 # A new task with this ID would take the old proxy's result.
                 links.append((match, "task", self._keys.work_of(match.id), FINAL_STATES[1:]))

@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Deletes finished runs or tasks that nothing needs, and estimates their size. It stops early after large records.
--- Uses pruning, archive_queue, journal, record_index
+-- Uses pruning, archive_queue, journal
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run | task  2 '1' for a dry run, then two values per record: its ID, and '<state> <capability> <finished_at>'
 -- Returns {verdict, bytes, 1 if it waits for the archive or else 0} for each record that was examined. The verdict
@@ -50,7 +50,7 @@ end
 -- Whether a run must be archived first. A run that the archive has missed is queued.
 local function is_unarchived(id, head)
   if head.archive or redis.call('EXISTS', archive_state()) == 0 then return finite(head.archive) end
-  if dry then return soft('HEXISTS', archive_excluded(), versioned_name(head.capability, head.version)) ~= 1 end
+  if dry then return not is_excluded_from_archive(head.capability, head.version) end
   queue_if_missed(id, now)
   return redis.call('HGET', TAG .. 'run:' .. id, 'archive') ~= 'done'
 end

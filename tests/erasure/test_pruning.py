@@ -18,7 +18,7 @@ from streammesh.erasure.pruning import FINAL_STATES, Pruned, PruneFilter, Prunin
 from streammesh.erasure.selection import root_of
 from streammesh.errors import RunNotFound, TaskDead, TaskNotFound
 from streammesh.runs.archive.queue import ArchiveQueue
-from tests.erasure.shop import ADA, PADDING, Customer, running, shop_agent
+from tests.erasure.shop import ADA, PADDING, Customer, running, shop_agent, traces_of
 from tests.support.data_scan import Place, places_with
 from tests.support.driven_archive import archived
 from tests.support.eventually import eventually
@@ -286,3 +286,49 @@ async def test_removing_a_dead_letter_deletes_only_its_own_record_and_only_on_re
     assert await mesh.dead.remove(last, keep_record=False)
     with pytest.raises(TaskNotFound):
         await mesh.task("same").record()
+
+
+async def test_a_full_server_can_be_erased_archived_and_pruned(mesh: Mesh, ada: Customer, bob: Customer) -> None:
+    storage = mesh.store.external
+    assert storage is not None
+    for customer in (ada, bob):
+        run = await mesh.start("order", text=customer.name + PADDING, id=customer.name, headers=customer.headers)
+        await ArchiveQueue(mesh.store, mesh.keys).act(mesh.keys.shard_of(run.id), "on", storage.where)
+        await run.terminate()
+    await mesh.store.ask_each("CONFIG", "SET", "maxmemory", 1)
+    try:
+        await mesh.erase(header=ada.headers)
+        assert (await prune(mesh)).counts.total() == 1
+    finally:
+        await mesh.store.ask_each("CONFIG", "SET", "maxmemory", 0)
+    assert await traces_of(ADA, mesh) == []
+    assert [run.head.id for run in await archived(storage)] == [bob.name]
+
+
+async def test_nothing_of_a_run_is_pruned_while_its_end_is_being_applied_in_pieces(mesh: Mesh) -> None:
+    await (await mesh.start("order", id="wide")).terminate()
+    releases = mesh.keys.releases(mesh.keys.shard_of("wide"))
+    await mesh.store.command("HSET", mesh.keys.run("wide"), "releasing", 1)
+    await mesh.store.command("RPUSH", releases, "task wide wide~a/b.0")
+    assert await prune(mesh) == Pruned(kept=Counter(busy=1))
+    await mesh.store.command("DEL", releases)
+    assert (await prune(mesh)).counts.total() == 1
+
+
+async def test_a_shared_task_stays_for_each_run_that_waited_for_it(url: str, namespace: str) -> None:
+    async with Mesh.connect(url, namespace=namespace) as mesh:
+        task, run = await mesh.enqueue("shared"), await mesh.start("order")
+        await mesh.store.command("HSET", mesh.keys.task(task.id), "waiters", f"run=gone=a.0 run={run.id}=a.0")
+        await task.cancel()
+        assert await prune(mesh) == Pruned(kept=Counter(needed=1))
+        await run.terminate()
+        assert (await prune(mesh)).counts.total() == 2
+
+
+async def test_the_proxy_of_a_step_stays_for_its_run_even_without_the_original_task(mesh: Mesh) -> None:
+    run, origin = await mesh.start("order", id="order"), "order~life/limited.0"
+    await mesh.queue.put("limited", mesh.keys.work_of(origin), b"{}", "normal", ("waiters", f"forwarded={origin}"))
+    await mesh.queue.cancel([mesh.keys.work_of(origin)])
+    assert await prune(mesh) == Pruned(kept=Counter(needed=1))
+    await run.terminate()
+    assert (await prune(mesh)).counts.total() == 2
