@@ -147,7 +147,7 @@ async def test_a_complete_index_spares_the_records_of_other_customers(
 async def test_a_gap_in_the_index_makes_erase_scan_until_agents_have_verified_the_index_again(
     url: str, namespace: str, kind: str, damage: str
 ) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh:
+    async with Mesh.connect(url, namespace=namespace, shards=1) as mesh:
         keys, command, header = mesh.keys, mesh.store.command, {"customer": ADA}
         await mesh.enqueue("echo", id="indexed", delay=3600, headers=header)
         await mesh.start("order", id="indexed", delay=3600, headers=header)
@@ -168,7 +168,7 @@ async def test_a_gap_in_the_index_makes_erase_scan_until_agents_have_verified_th
 
 
 async def test_a_scan_that_began_on_another_server_does_not_verify_the_index(url: str, namespace: str) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh:
+    async with Mesh.connect(url, namespace=namespace, shards=1) as mesh:
         prefix, command = mesh.keys.prefix(), mesh.store.command
         for n in range(50):
             await command("HSET", f"{prefix}task:{n}", "state", "succeeded", "header.customer", ADA)

@@ -200,7 +200,7 @@ async def test_many_generated_runs_finish_once_whatever_is_pruned(url: str, name
 async def test_a_run_that_changes_after_the_scan_is_kept(
     url: str, namespace: str, change: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh:
+    async with Mesh.connect(url, namespace=namespace, shards=1) as mesh:
         input = {"program": [["work", 1], ["flaky", 2]], "done": []}
         async with running(World().agent(), mesh):
             run = await mesh.start("root", input, id="order")
@@ -221,7 +221,7 @@ async def test_a_run_that_changes_after_the_scan_is_kept(
 
 async def test_an_open_run_does_not_keep_the_work_of_its_earlier_generations(url: str, namespace: str) -> None:
     world, steps = World(), [["child", 1, [["work", 2]]], ["work", 3]]
-    async with Mesh.connect(url, namespace=namespace) as mesh, running(world.agent(), mesh):
+    async with Mesh.connect(url, namespace=namespace, shards=1) as mesh, running(world.agent(), mesh):
         await mesh.start("root", {"program": [*steps, ["again", 0], *steps, ["hold", 4]], "done": []})
         await eventually(lambda: world.blocked)
         pruned = await prune(mesh)
@@ -316,7 +316,7 @@ async def test_nothing_of_a_run_is_pruned_while_its_end_is_being_applied_in_piec
 
 
 async def test_a_shared_task_stays_for_each_run_that_waited_for_it(url: str, namespace: str) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh:
+    async with Mesh.connect(url, namespace=namespace, shards=1) as mesh:
         task, run = await mesh.enqueue("shared"), await mesh.start("order")
         await mesh.store.command("HSET", mesh.keys.task(task.id), "waiters", f"run=gone=a.0 run={run.id}=a.0")
         await task.cancel()
