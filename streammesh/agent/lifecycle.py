@@ -23,7 +23,6 @@ from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.quiet_streams import FEW_NAMES, QuietStreams
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
-from streammesh.agent.collaboration.builtin_messages import BUILTIN
 from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal
 from streammesh.agent.loop_restarts import run_supervised
@@ -32,6 +31,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.handlers.lifespan import StoppedOpening, opened
+from streammesh.messaging.messages import BUILTIN
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import shapes
 from streammesh.runtime import forced_exit, host_exit, host_loop

@@ -25,7 +25,7 @@ local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT',
 -- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
 -- A queued task has its payload in its entry too. The limit lets the next call notice that the server has become full.
-local room, postponed = tonumber(ARGV[4]) or 16777216, 0
+local room, postponed = tonumber(ARGV[4]) or 2097152, 0
 
 -- Expires a task at its deadline. A running task is left to its agent, unless its entry has been idle for a minute,
 -- which means that the agent died and no other agent offers the capability.

@@ -23,6 +23,7 @@ from streammesh.errors import (
     Refused,
     RemoteError,
     RequestTimeout,
+    ServerFull,
     UnknownAgent,
 )
 from streammesh.messaging.message import Message
@@ -42,6 +43,8 @@ BROADCAST_LENGTH = 1000
 
 #: Message type prefixes that only the mesh's scripts may send.
 RESERVED = ("auction.", "collect.", "gossip.", "vote.")
+#: The message types that every agent answers.
+BUILTIN = ("ping", "info", "stats", "gossip")
 
 
 def check_type(type: str) -> str:
@@ -87,9 +90,14 @@ class Messages:
         for name, value in pairs.items():
             entry += (name, value)
         kept = self.boundaries.mail if where.startswith("agent ") else kept
-        status = await self._store.run(
-            "message_send", [self._keys.prefix()], [where, kept, self.boundaries.for_message(), mode, *entry]
-        )
+        args = [where, kept, self.boundaries.for_message(), mode, *entry]
+        try:
+            status = await self._store.run("message_send", [self._keys.prefix()], args)
+        except ServerFull:
+            # Operators inspect agents with the built-in messages, which create no work.
+            if kind not in BUILTIN or not where.startswith("agent "):
+                raise
+            status = await self._store.run("message_send", [self._keys.prefix()], args, when_full="headroom")
         if status.startswith("unusable "):
             raise MeshError(
                 f"WRONGTYPE: the message was not sent, because the Redis key {status[9:]} has the wrong type or is a "

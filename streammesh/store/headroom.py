@@ -77,7 +77,7 @@ class Usage:
         if self.used is None:
             return Pressure.HIGH
         # A server may be found beyond its headroom, as when its limit is lowered. Work that frees memory must go on.
-        if self.used > max(self.limit + self.headroom, self.lowest + self.headroom // 8):
+        if self.used > max(self.limit + self.headroom, self.lowest + max(self.allowance, MIN_HEADROOM_BYTES // 2)):
             return Pressure.EXHAUSTED
         return Pressure.HIGH if self.share > 0.5 else Pressure.LOW
 

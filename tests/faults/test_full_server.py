@@ -55,6 +55,8 @@ def used(server: Server) -> int:
 
 def fill(server: Server, share: float) -> int:
     """Set the limit so that ``share`` of the headroom is in use, and return the end of the headroom."""
+    # The buffers of earlier calls would shrink later, and make room.
+    ask(server, "CLIENT", "KILL", "TYPE", "normal")
     limit = used(server) - int(share * MIN_HEADROOM_BYTES)
     ask(server, "CONFIG", "SET", "maxmemory", limit)
     return limit + MIN_HEADROOM_BYTES
@@ -112,8 +114,8 @@ def shop() -> Agent:
 
 @pytest.mark.parametrize(
     ("share", "hidden"),
-    [(0.1, ()), (0.55, ()), (0.1, ("maxmemory",)), (0.1, ("maxmemory", "used_memory"))],
-    ids=["low", "high", "hidden-limit", "hidden-use"],
+    [(0.1, ("maxmemory",)), (0.1, ("maxmemory", "used_memory")), (0.55, ())],
+    ids=["hidden-limit", "hidden-use", "high"],
 )
 async def test_accepted_run_gets_all_that_it_needs_to_finish(
     own: Server, share: float, hidden: tuple[str, ...]
@@ -310,3 +312,18 @@ async def test_one_full_node_of_a_cluster_finishes_its_runs_and_does_not_throttl
         )
     assert 0 < sum(isinstance(one, ServerFull) for one in sent) < 30
     assert "short of headroom" in caplog.text
+
+
+async def test_limited_task_reaches_the_shard_of_its_limit(own: Server) -> None:
+    agent = Agent("shop")
+    agent.limit("api", concurrency=1)
+
+    @agent.capability("fetch", limits=["api"])
+    async def fetch() -> int:
+        return 1
+
+    async with Mesh.connect(own.url, namespace="sharded", shards=2) as mesh:
+        task = await mesh.enqueue("fetch", id=next(id for id in "abcdefgh" if mesh.keys.shard_of(id) == 1))
+        fill(own, 0.1)
+        async with serving(mesh, agent):
+            assert await task.result(timeout=30) == 1

@@ -242,6 +242,27 @@ async def test_rows_wait_while_redis_cannot_accept_them(sql, tmp_path, monkeypat
         server.stop()
 
 
+@pytest.mark.full
+async def test_full_server_takes_the_signal_of_an_open_run_while_new_work_waits(sql, tmp_path, monkeypatch):
+    attempts, deliver = [], relay.deliver
+    monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
+    server = Server("valkey", tmp_path)
+    server.start()
+    try:
+        async with Mesh.connect(server.url, patience=0.2) as mesh, relaying(sql.db, mesh):
+            await mesh.start("flow", id="r")
+            await mesh.store.command("CONFIG", "SET", "maxmemory", 1)
+            await sql.send(lambda outbox: outbox.signal("r", "go"), task("one"), task("two"))
+            await eventually(lambda: len(attempts) >= 3)
+            assert (sql.waiting(), await task_ids(mesh)) == (2, [])
+            await mesh.store.command("CONFIG", "SET", "maxmemory", 0)
+            await eventually(lambda: sql.waiting() == 0)
+            assert await task_ids(mesh) == ["one", "two"]
+            assert await mesh.store.command("LLEN", mesh.keys.journal("r")) == 2
+    finally:
+        server.stop()
+
+
 @pytest.mark.parametrize("kind", POSTGRES + SQLITE)
 async def test_only_markers_older_than_the_retention_are_deleted(sql, mesh):
     await sql.send(task("clock"))

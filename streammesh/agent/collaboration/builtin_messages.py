@@ -10,9 +10,8 @@ from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.collaboration.gossip import GossipLoop
 from streammesh.messaging.message import Message
+from streammesh.messaging.messages import BUILTIN
 from streammesh.registry.registry import Card
-
-BUILTIN = ("ping", "info", "stats", "gossip")
 
 
 def stops(me: str, obey: Callable[[Mapping[str, str]], Awaitable[None]]) -> dict[str, Callable[..., Any]]:

@@ -126,7 +126,7 @@ class ForwardedTasks:
             payload = fields["payload"].encode()
         finally:
             self._copying.pop(id, None)
-        reply = await self._mesh.queue.put(claim.capability, id, payload, lane, tuple(extra))
+        reply = await self._mesh.queue.forward(claim.capability, id, payload, lane, tuple(extra))
         if reply != "ok":
             await self._mesh.queue.values.release(payload)
         if reply.rpartition(" ")[2] in _ENDED:

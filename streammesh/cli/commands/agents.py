@@ -82,7 +82,7 @@ async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None
 
 def _offered(info: AgentInfo) -> str:
     """Format an agent's capabilities, workflows, voting topics and message types."""
-    from streammesh.agent.collaboration.builtin_messages import BUILTIN
+    from streammesh.messaging.messages import BUILTIN
 
     types = [name for name in info.types if name not in BUILTIN]
     more = (("run", info.fields.get("workflows", "").split()), ("vote", info.topics), ("on", types))
