@@ -103,12 +103,15 @@ class _FunctionSource:
                     yield function
 
     def _named(self, node: ast.AST) -> Any:
-        """Return the value of a global name, or of an attribute of a module or class. Return None for anything else."""
+        """Return the value of a global name, an attribute of a module or class, or an object's method, or else None."""
         if isinstance(node, ast.Attribute):
             owner = self._named(node.value)
             if issubclass(type(owner), EnumType):
                 return owner.__members__.get(node.attr)
-            return vars(owner).get(node.attr) if type(owner) is ModuleType or _is_class(owner) else None
+            if type(owner) is ModuleType or _is_class(owner):
+                return vars(owner).get(node.attr)
+            method = inspect.getattr_static(owner, node.attr, None)
+            return method if type(method) in (FunctionType, staticmethod, classmethod) else None
         return self._scope.get(node.id) if isinstance(node, ast.Name) and node.id not in self._locals else None
 
     def _pattern(self, node: ast.expr) -> str:

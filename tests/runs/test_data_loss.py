@@ -209,6 +209,14 @@ async def by_method(run: Run):
     await Subscription().renew()
 
 
+subscription = Subscription()
+
+
+async def by_method_of_a_global(run: Run):
+    await run.signal("go")
+    await subscription.renew()
+
+
 async def by_computed_name(run: Run):
     number = await run.signal("go")
     await run.signal(f"change-{number}", as_type=Plan)
@@ -253,6 +261,8 @@ SEATS, GO = signal("change", {"seats": 3}), signal("go", None)
         (by_helper, [signal("change", [{"seats": 3}])], {"change.seats": "drop"}),
         (by_helper, [SEATS], {"change": "would be skipped"}),
         (by_method, [SEATS], {"change.seats": "drop"}),
+        (by_method_of_a_global, [SEATS], {"change.seats": "drop"}),
+        (by_method_of_a_global, [signal("change", {"quantity": 3})], {}),
         (by_computed_name, [signal("change-1", {"seats": 3})], {"change-1.seats": "drop"}),
         (by_computed_type, [SEATS], {"change": "cannot be checked"}),
         (by_computed_type, [GO, signal("change", {}), SEATS], {"change.seats": "drop"}),
