@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -10,7 +10,7 @@ from streammesh.errors import MeshError
 from streammesh.sql.chain import Chain
 from streammesh.sql.messages import OutboxMessage
 from streammesh.sql.relay_connection import Transaction
-from streammesh.sql.sent_statements import SIGNAL_VALUES
+from streammesh.sql.sent_statements import LOST, SIGNAL_VALUES
 from streammesh.sql.statements import Statements
 
 
@@ -22,26 +22,32 @@ async def erase_rows(
     Rows that were written after the request stay, because a relay may get it days later.
     """
     until = (await tx.query(sql.read_time)).rows[0][0] - int(age_s)
-    deleted = await _erase_waiting(tx, sql, request, until)
-    if chain is not None:
-        sent, selected = sql.sent, "created_at <= :until"
-        matches = f"(({sent.with_headers(request['headers'])}) OR {sent.with_target(request['targets'])})"
-        # The run of a kept start may have expired, so the erasure does not know its ID.
-        starts = f"SELECT target FROM streammesh_sent WHERE {matches} AND NOT {sent.is_signal}"
-        signals = f"{sent.is_signal} AND ({sent.with_target(request['runs'])} OR target IN ({starts}))"
-        statement = f"DELETE FROM streammesh_sent WHERE {selected} AND ({matches} OR ({signals}))"
-        deleted += (await tx.query(statement, until=until, **SIGNAL_VALUES)).changed
-    return deleted
+    if chain is None:
+        return await _erase_waiting(tx, sql, request, until)
+    sent, selected = sql.sent, "created_at <= :until"
+    matches = f"(({sent.with_headers(request['headers'])}) OR {sent.with_target(request['targets'])})"
+    # The run of a kept start may have expired or be lost, so the erasure does not know its ID.
+    starts = f"SELECT target FROM streammesh_sent WHERE {matches} AND NOT {sent.is_signal}"
+    lost = (await tx.query(f"{starts} AND lost = '{LOST}'", **SIGNAL_VALUES)).rows
+    deleted = await _erase_waiting(tx, sql, request, until, [target for (target,) in lost])
+    signals = f"{sent.is_signal} AND ({sent.with_target(request['runs'])} OR target IN ({starts}))"
+    statement = f"DELETE FROM streammesh_sent WHERE {selected} AND ({matches} OR ({signals}))"
+    return deleted + (await tx.query(statement, until=until, **SIGNAL_VALUES)).changed
 
 
-async def _erase_waiting(tx: Transaction, sql: Statements, request: Mapping[str, Any], until: int) -> int:
-    headers, targets, runs = set(request["headers"]), set(request["targets"]), set(request["runs"])
+async def _erase_waiting(
+    tx: Transaction, sql: Statements, request: Mapping[str, Any], until: int, lost_runs: Iterable[str] = ()
+) -> int:
+    headers, targets, runs = set(request["headers"]), set(request["targets"]), {*request["runs"], *lost_runs}
     deleted = after = 0
-    while rows := (await tx.query(sql.read_page, after=after, until=until)).rows:
+    while rows := (await tx.query(sql.read_page, after=after)).rows:
         after, chosen = rows[-1][0], []
-        for seq, text in rows:
+        for seq, text, created_at in rows:
             with suppress(MeshError):
                 message = OutboxMessage.decode(text)
+                # A row that Redis has lost has returned with a new `created_at`.
+                if min(created_at, message.first_sent or created_at) > until:
+                    continue
                 matches = bool(headers and headers <= {*message.header_digests}) or message.target in targets
                 if matches or (message.verb == "signal" and message.target in runs):
                     chosen.append(seq)

@@ -36,8 +36,7 @@ class Statements:
         "AND (substr(error, 1, length(:held)) = :held OR substr(error, 1, length(:missing)) = :missing)"
     )
     read_page = (
-        "SELECT seq, message FROM streammesh_outbox WHERE seq > :after AND created_at <= :until "
-        f"ORDER BY seq LIMIT {BATCH_ROWS}"
+        f"SELECT seq, message, created_at FROM streammesh_outbox WHERE seq > :after ORDER BY seq LIMIT {BATCH_ROWS}"
     )
     read_result = "SELECT result FROM streammesh_done WHERE id = :id"
     save_result = "UPDATE streammesh_done SET result = :result WHERE id = :id"

@@ -6,6 +6,7 @@ import pytest
 
 from streammesh import Run
 from streammesh.erasure import outbox_rows
+from streammesh.store.lenient_replies import fields_of
 from streammesh.testing import run_until_idle, working
 from tests.sql.libraries import resolved
 from tests.sql.relays import drained, relaying, signal, signals_of, start, task, task_ids
@@ -90,6 +91,40 @@ async def test_without_a_relay_erase_warns_and_the_next_relay_sends_nothing_that
         await drained(mesh)
     assert (sorted(run.id for run in await mesh.runs()), await signals_of(mesh, "bob")) == (["bob", "returned"], [0])
     assert stored(sql) == ["signal bob", "start bob", "start returned"]
+
+
+@pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy-sqlite"])
+async def test_an_erasure_after_a_restore_removes_the_rows_that_a_later_relay_finds_lost(sql, mesh, monkeypatch):
+    monkeypatch.setattr(outbox_rows, "NO_AGENT_S", 0)
+    await run_until_idle(mesh, sql.agent())
+    restore = await snapshot(mesh)
+    await sql.send(start("ada", headers=ADA), signal("ada", 0), start("bob", headers=BOB))
+    await run_until_idle(mesh, sql.agent())
+    await restore()
+    await mesh.erase(header=ADA)
+    # Five minutes pass before a relay starts.
+    (position,) = await mesh.store.command("KEYS", mesh.keys.outbox_position("*", 0))
+    await mesh.store.command("DECRBY", position, 300_000_000)
+    sql.query("UPDATE streammesh_sent SET sent_at = sent_at - 300000000, created_at = created_at - 300")
+    (requests,) = await mesh.store.command("KEYS", mesh.keys.outbox_requests("*"))
+    for id, text in fields_of(await mesh.store.command("HGETALL", requests)).items():
+        at, _, request = text.partition(" ")
+        await mesh.store.command("HSET", requests, id, f"{int(at) - 300_000} {request}")
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+    assert ([run.id for run in await mesh.runs()], stored(sql)) == (["bob"], ["start bob"])
+
+
+async def test_signals_that_wait_behind_a_lost_start_are_erased_with_it(sql, mesh):
+    empty = await snapshot(mesh)
+    await sql.send(start("ada", headers=ADA), start("bob", headers=BOB))
+    await run_until_idle(mesh, sql.agent())
+    await empty()
+    await sql.send(signal("ada", "address"), signal("bob", "address"))
+    async with working(mesh, sql.agent()):
+        await drained(mesh)
+        assert (await mesh.erase(header=ADA)).outbox_rows == 2
+    assert stored(sql) == ["signal bob", "start bob"]
 
 
 async def test_an_erasure_that_the_database_refuses_is_reported_and_blocks_no_row(sql, mesh):
