@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from streammesh.errors import InvalidPayload
+from streammesh.errors import InvalidPayload, MeshError
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
+from streammesh.text.printable import logger
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
@@ -21,6 +22,8 @@ from streammesh.wire.task_options import RECORD_OPTIONS, TaskOptions
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import moment, when
 from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
+
+_log = logger("streammesh.sql")
 
 FORMAT = 1
 _COMMON_OPTIONS = ("id", "delay", "at", "deadline", "headers", "key")
@@ -135,7 +138,13 @@ def _with_run_headers(own: Mapping[str, str]) -> dict[str, Any]:
     work = current_work.get()
     inherited = work.claim.run_headers if isinstance(work, WorkAttempt) and work.claim and work.problem != ENDED else {}
     headers = {name: value for name, value in inherited.items() if name not in HEADERS_TAKEN} | dict(own)
-    return {"headers": headers} if sent_headers(headers) else {}
+    try:
+        sent_headers(headers)
+    except MeshError as error:
+        # The call is valid by itself, so it must not fail.
+        _log.warning("an outbox row does not inherit its run's headers, so `erase` may miss its work: %s", error)
+        headers = dict(own)
+    return {"headers": headers} if headers else {}
 
 
 def _as_json(value: Any, what: str) -> Any:

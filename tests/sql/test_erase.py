@@ -52,6 +52,25 @@ async def test_the_work_of_a_run_passes_its_headers_on(sql, mesh):
     }
 
 
+@pytest.mark.parametrize(("count", "size"), [(40, 1), (1, 40_000)])
+async def test_a_row_without_room_for_the_headers_of_its_run_keeps_its_own(sql, mesh, caplog, count, size):
+    agent = sql.agent()
+    inherited, own = ({f"{name}{n}": "x" * size for n in range(count)} for name in ("run", "own"))
+
+    @sql.transaction
+    async def send(tx) -> None:
+        await resolved(sql.db.outbox(tx).enqueue("work", {}, id="task", headers=own))
+
+    @agent.workflow("flow")
+    async def flow(run: Run) -> None:
+        await run.step(send)
+
+    await mesh.start("flow", {}, headers=inherited)
+    await run_until_idle(mesh, agent)
+    assert (await mesh.task("task").record()).headers == own
+    assert "does not inherit its run's headers" in caplog.text
+
+
 @pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy-async", "django-sqlite"])
 async def test_erased_rows_are_never_sent_again(sql, mesh):
     async with working(mesh, sql.agent()):
