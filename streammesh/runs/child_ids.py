@@ -29,6 +29,11 @@ def child_id(
     return id
 
 
+def with_ancestors(id: str) -> list[str]:
+    """Return the IDs that a run's ancestors can have, outermost first, and then its own."""
+    return [*(id[:at] for at, character in enumerate(id) if character in ":~/" and at), id]
+
+
 def named_child(run: str, id: str, life: str = "") -> str:
     """Return the full ID of a child that the workflow named ``id``. Raises InvalidName."""
     # A name with a colon gets another separator, so that child `y` of `o:x` differs from child `x:y` of `o`.

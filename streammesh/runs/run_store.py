@@ -24,6 +24,7 @@ from streammesh.errors import (
 from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
 from streammesh.runs.archive.file_format import RunCopy, StreamedRun, generation_key, life_of, open_run
+from streammesh.runs.child_ids import with_ancestors
 from streammesh.runs.engine.journal_records import Record, only, read_record, untyped
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.run_fork import opening, taken_over
@@ -260,8 +261,7 @@ class Journal:
 
     async def was_resent(self, id: str) -> bool:
         """Return whether a relay has recently sent a lost start or signal again, to this run or to an ancestor."""
-        ids = [id, *(id[:at] for at, character in enumerate(id) if character in ":~/" and at)]
-        return bool(await self._store.command("EXISTS", *map(self._keys.outbox_resent, ids)))
+        return bool(await self._store.command("EXISTS", *map(self._keys.outbox_resent, with_ancestors(id))))
 
     async def act(self, id: str, action: str, *, by: str = "client") -> str:
         """Terminate, pause or resume a run. Return 'ok', 'closed <state>' or 'unchanged <state>'."""

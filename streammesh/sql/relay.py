@@ -197,7 +197,7 @@ class OutboxRelay:
         if any(message.verb == "signal" for message in messages):
             batch.waits = waits_in(await read_errors(tx, self._sql, rows[-1].seq))
         if chain is not None:
-            batch.lost = await self._sent.lost_targets(tx, chain, {one.target for one in messages if one.run})
+            batch.lost = {*await self._sent.lost_targets(tx, chain, {one.target for one in messages if one.run})}
         self._sending = background_task(deliver(self._mesh, batch, self._outcomes, time.monotonic() + SEND_S))
         await asyncio.wait([self._sending], timeout=SEND_S)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -147,8 +147,19 @@ class RelayChecks:
             self._waits_at = time.monotonic() + CHECK_S * len(errors) / RUNS_PER_CHECK
         if not errors:
             return False
-        targets = [target_digest("run", run) for run in waiting_signals.waits_in(errors)]
-        lost = await self._sent.lost_targets(tx, chain, targets) if chain else set()
+        lost = await self._still_lost(tx, chain, waiting_signals.waits_in(errors)) if chain else set()
         ended = await waiting_signals.ended_waits(self._mesh, errors, lost, REDIS_S)
         await waiting_signals.end_waits(tx, self._sql, last, errors, ended)
         return bool(ended)
+
+    async def _still_lost(self, tx: Transaction, chain: Chain, runs: Iterable[str]) -> set[str]:
+        """Return the targets of the ``runs`` that have lost rows, unless a new run has taken the ID."""
+        ids = {target_digest("run", run): run for run in runs}
+        lost = await self._sent.lost_targets(tx, chain, ids)
+        if not lost:
+            return set()
+        # A start that bypassed the outbox is noticed only here.
+        new = await waiting_signals.started_since(self._mesh, {ids[one]: at for one, at in lost.items()}, REDIS_S)
+        if replaced := {target for target in lost if ids[target] in new}:
+            await tx.together(*self._sent.replace(chain, replaced))
+        return lost.keys() - replaced

@@ -103,13 +103,13 @@ class SentRows:
             by_shard.setdefault(sent.shard, {})[seq] = sent
         return [(self._sql.keep(rows), {"shard": chain.names[f"s{shard}"]}) for shard, rows in by_shard.items()]
 
-    async def lost_targets(self, tx: Transaction, chain: Chain, targets: Collection[str]) -> set[str]:
-        """Return those of ``targets`` for which lost rows wait for an operator."""
+    async def lost_targets(self, tx: Transaction, chain: Chain, targets: Collection[str]) -> dict[str, float]:
+        """Map those of ``targets`` for which lost rows wait for an operator to the Unix time of the last such row."""
         if not targets:
-            return set()
+            return {}
         where = f"{self._lost} AND lost = '{LOST}' AND {self._sql.with_target(targets)}"
-        found = await tx.query(f"SELECT target FROM streammesh_sent WHERE {where}", **chain.names)
-        return {target for (target,) in found.rows}
+        statement = f"SELECT target, max(sent_at) FROM streammesh_sent WHERE {where} GROUP BY target"
+        return {target: sent_at / 1e6 for target, sent_at in (await tx.query(statement, **chain.names)).rows}
 
     def replace(self, chain: Chain, targets: Collection[str]) -> list[Statement]:
         """Return the statement that separates lost rows from the new runs that have taken their IDs."""

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from streammesh.client.mesh import Mesh
+from streammesh.runs.child_ids import with_ancestors
 from streammesh.sql.relay_connection import Transaction, asking_redis
 from streammesh.sql.statements import BATCH_ROWS, Statements
 from streammesh.wire.sent_rows import target_digest
+from streammesh.wire.times import iso
 
 #: After a loss, a parent needs some time to start its child again.
 MISSING_WAIT_S = 600
@@ -47,6 +49,19 @@ async def ended_waits(mesh: Mesh, errors: Collection[str], lost: Collection[str]
         or (error.startswith(MISSING) and state is not None)
         or (error.startswith(BEHIND_LOST) and target_digest("run", run) not in lost)
     ]
+
+
+async def started_since(mesh: Mesh, times: Mapping[str, float], timeout: float) -> set[str]:
+    """Return the runs that a client has started after their Unix time in ``times``, with or without a parent.
+
+    After a loss, an older parent or a schedule starts the same run again, so such a run does not count.
+    """
+    ids = [*{id for run in times for id in with_ancestors(run) if "~" not in id}]
+    async with asking_redis(timeout):
+        found = await mesh.store.commands([("HGET", mesh.keys.run(id), "started_at") for id in ids])
+    started = {id: at for id, at in zip(ids, found, strict=True) if isinstance(at, str)}
+    outermost = {run: next((started[id] for id in with_ancestors(run) if id in started), "") for run in times}
+    return {run for run, at in outermost.items() if at > iso(1000 * times[run])}
 
 
 async def end_waits(tx: Transaction, sql: Statements, last: int, errors: Collection[str], ended: list[str]) -> None:

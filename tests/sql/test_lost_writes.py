@@ -238,6 +238,52 @@ async def test_lost_rows_neither_block_nor_reach_a_run_that_has_taken_their_id(s
     assert ["started anew" in error for (error,) in sql.query("SELECT error FROM streammesh_outbox")] == [True, True]
 
 
+@pytest.mark.parametrize(("kind", "receiver"), [("psycopg", "order"), ("django-sqlite", "order:child")])
+async def test_a_suite_that_flushes_redis_and_keeps_its_database_can_reuse_run_ids(sql, mesh, receiver):
+    flush = await snapshot(mesh)
+    for test in range(2):
+        await mesh.start("flow", id="order")
+        await run_until_idle(mesh, agent := family(sql))
+        await sql.send(signal(receiver, test))
+        await run_until_idle(mesh, agent)
+        assert await signals_of(mesh, receiver) == [test]
+        await flush()
+
+
+@pytest.mark.parametrize("receiver", ["order", "order:child"])
+async def test_signals_stay_behind_lost_rows_if_the_run_continues_as_new_or_its_parent_restarts_it(
+    sql, mesh, monkeypatch, receiver
+):
+    monkeypatch.setattr(sent_rows, "SHORT_LOSS_S", 0)
+    await mesh.start("flow", id="order", again=True)
+    restore, agent = await snapshot(mesh), family(sql)
+    await run_until_idle(mesh, agent)
+    await sql.send(signal(receiver, "lost"))
+    await run_until_idle(mesh, agent)
+    await restore()
+    await run_until_idle(mesh, agent)
+    await sql.send(signal(receiver, "later"))
+    await run_until_idle(mesh, agent)
+    assert (await signals_of(mesh, receiver), sql.query("SELECT count(*) FROM streammesh_outbox")) == ([], [(1,)])
+
+
+def family(sql):
+    """Return an agent whose run has a child. Both stay open."""
+    agent = sql.agent()
+
+    @agent.workflow("child")
+    async def child(run: Run) -> None:
+        await run.signal("end")
+
+    @agent.workflow("flow")
+    async def flow(run: Run, again: bool = False) -> None:
+        if again:
+            await run.continue_as_new(again=False)
+        await run.child("child", id="child")
+
+    return agent
+
+
 async def test_an_empty_redis_is_reported_and_another_mesh_is_not(sql, mesh, caplog):
     empty = await snapshot(mesh)
     async with relaying(sql.db, mesh):
