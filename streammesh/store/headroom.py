@@ -39,7 +39,7 @@ class Pressure(IntEnum):
 
 
 @dataclass(slots=True)
-class Usage:
+class HeadroomUse:
     """The bytes that a full server uses, or None if it hides them. Writers add what they are about to write.
 
     ``lowest`` is the least that it has used since it became full. ``limit`` is `maxmemory`, or else ``lowest``.
@@ -97,19 +97,19 @@ class Headroom:
         self._measured_at = self._checked_at = -math.inf
         self.measure = partial(Batch(self._measure_for).put, None)
 
-    async def _measure_for(self, callers: list[None]) -> list[Usage]:
+    async def _measure_for(self, callers: list[None]) -> list[HeadroomUse]:
         reply = await self._info()
         lines = (line.partition(":") for line in reply.splitlines()) if isinstance(reply, str) else ()
         info = {name: int(value) for name, _, value in lines if value.isdecimal()}
         if "used_memory" not in info:
-            return [Usage(None)] * len(callers)
+            return [HeadroomUse(None)] * len(callers)
         # Redis does not count the buffers of replicas and of the AOF toward its limit.
         used, now = info["used_memory"] - info.get("mem_not_counted_for_evict", 0), time.monotonic()
         self._lowest = lowest = int(min(used, self._lowest if now - self._measured_at < FORGET_AFTER_S else used))
         self._measured_at = now
-        return [Usage(used, info.get("maxmemory") or lowest, lowest)] * len(callers)
+        return [HeadroomUse(used, info.get("maxmemory") or lowest, lowest)] * len(callers)
 
-    async def check(self) -> Usage | None:
+    async def check(self) -> HeadroomUse | None:
         """Measure for an agent. Return None if the server is no longer full."""
         if time.monotonic() - self._checked_at < RECHECK_INTERVAL_S:
             return await self.measure()

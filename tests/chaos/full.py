@@ -26,7 +26,7 @@ from redis.asyncio import Redis
 
 from streammesh import Mesh
 from streammesh.errors import ServerFull
-from streammesh.store.headroom import Usage
+from streammesh.store.headroom import HeadroomUse
 from tests.support.servers import Server
 
 ROOT = Path(__file__).parents[2]
@@ -51,7 +51,7 @@ class Report:
     left: list[str] = field(default_factory=list)
 
     def problems(self) -> list[str]:
-        ceiling = self.limit + Usage(0, self.limit).headroom + IN_PROGRESS_BYTES
+        ceiling = self.limit + HeadroomUse(0, self.limit).headroom + IN_PROGRESS_BYTES
         checks = {
             f"{len(self.accepted - self.finished)} accepted items did not finish": self.accepted - self.finished,
             f"{len(self.finished - self.accepted)} refused items ran": self.finished - self.accepted,

@@ -14,7 +14,7 @@ import pytest
 from streammesh import Agent, Mesh, Run, TaskContext, sync
 from streammesh.agent.runs import commit_throttle
 from streammesh.errors import ServerFull
-from streammesh.store.headroom import MIN_HEADROOM_BYTES, Pressure, Usage
+from streammesh.store.headroom import MIN_HEADROOM_BYTES, HeadroomUse, Pressure
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy
@@ -65,16 +65,16 @@ def fill(server: Server, share: float) -> int:
 @pytest.mark.parametrize(
     ("usage", "pressure"),
     [
-        (Usage(1120 * MB, 1000 * MB, 1000 * MB), Pressure.LOW),
-        (Usage(1130 * MB, 1000 * MB, 1000 * MB), Pressure.HIGH),
-        (Usage(1251 * MB, 1000 * MB, 1000 * MB), Pressure.EXHAUSTED),
+        (HeadroomUse(1120 * MB, 1000 * MB, 1000 * MB), Pressure.LOW),
+        (HeadroomUse(1130 * MB, 1000 * MB, 1000 * MB), Pressure.HIGH),
+        (HeadroomUse(1251 * MB, 1000 * MB, 1000 * MB), Pressure.EXHAUSTED),
         # The limit was lowered, or an earlier release went far past it.
-        (Usage(4010 * MB, 1000 * MB, 4000 * MB), Pressure.HIGH),
-        (Usage(4040 * MB, 1000 * MB, 4000 * MB), Pressure.EXHAUSTED),
-        (Usage(None), Pressure.HIGH),
+        (HeadroomUse(4010 * MB, 1000 * MB, 4000 * MB), Pressure.HIGH),
+        (HeadroomUse(4040 * MB, 1000 * MB, 4000 * MB), Pressure.EXHAUSTED),
+        (HeadroomUse(None), Pressure.HIGH),
     ],
 )
-def test_headroom_is_a_quarter_of_the_limit(usage: Usage, pressure: Pressure) -> None:
+def test_headroom_is_a_quarter_of_the_limit(usage: HeadroomUse, pressure: Pressure) -> None:
     assert usage.pressure == pressure
 
 

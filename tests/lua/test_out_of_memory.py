@@ -144,3 +144,14 @@ def test_script_missing_from_the_server_cache_is_sent_again(shard: Shard) -> Non
     assert shard.take().id == "a"
     shard.redis.script_flush()
     assert shard.renew("ann.1") == ([], [], 0)
+
+
+def test_task_that_skipped_the_queue_stays_with_its_agent_when_the_queue_reaches_it(shard: Shard) -> None:
+    entry = shard.new("a")
+    shard.redis.hset(shard.key("run:r"), mapping={"state": "parked", "open step.0": "task a"})
+    _, _, picked = shard.run("memory_turns", "ann.1", 1, 1, "+r", streams=["tasks:x"])
+    assert picked == [shard.key("tasks:x"), entry]
+    shard.redis.hset(shard.key("task:a"), mapping={"state": "running", "agent": "ann.1", "attempt": 1})
+    assert shard.claim("bob.2", 1) == []
+    shard.crash("ann.1")
+    assert shard.sweep("bob.2")[0] == [("tasks:x", "ann.1")]

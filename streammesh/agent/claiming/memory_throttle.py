@@ -15,7 +15,7 @@ from streammesh.agent.claiming.claim_order import ReadOrder
 from streammesh.agent.claiming.claimed_entry import Claim, RunClaim
 from streammesh.agent.claiming.memory_turns import take_turns
 from streammesh.agent.claiming.outcome import Complete, Dead, Fail, Outcome
-from streammesh.store.headroom import Pressure, Usage
+from streammesh.store.headroom import HeadroomUse, Pressure
 from streammesh.store.store import Store
 
 #: The range of the pause between two polls that find nothing.
@@ -51,7 +51,7 @@ class MemoryThrottle:
         #: Whether the latest claim had only tasks without a run. Those need no turn.
         self._needs_no_turn = True
         self._warned = Pressure.LOW
-        self._usage = Usage(None)
+        self._usage = HeadroomUse(None)
 
     async def pressure(self) -> Pressure | None:
         """Return the pressure, or None if the server is no longer full."""

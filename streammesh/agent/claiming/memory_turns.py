@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from streammesh.store.headroom import Usage
+from streammesh.store.headroom import HeadroomUse
 from streammesh.store.store import Store
 
 #: The number of turns falls from this to one as the headroom fills, so that the last of it serves a single run.
@@ -23,7 +23,13 @@ class Turns(NamedTuple):
 
 
 async def take_turns(
-    store: Store, prefix: str, me: str, usage: Usage, runs: Iterable[str], streams: Sequence[str] = (), most: int = 0
+    store: Store,
+    prefix: str,
+    me: str,
+    usage: HeadroomUse,
+    runs: Iterable[str],
+    streams: Sequence[str] = (),
+    most: int = 0,
 ) -> Turns:
     """Update the turns, and pick up to ``most`` entries of ``streams``. The script explains ``runs``."""
     left = min(1.0, max(0.0, (FALLS_UNTIL - usage.share) / (FALLS_UNTIL - FALLS_FROM)))

@@ -134,3 +134,11 @@ local function post_mail(agent, kind, id, payload, now, ...)
   if redis.call('EXISTS', stream) == 0 then create_stream(stream, nil, agent, now) end
   soft('XADD', stream, '*', 'id', id, 'type', kind, 'payload', payload, 'at', iso(now), ...)
 end
+
+-- Leaves a running entry that was delivered again, to `reader`. An entry that memory_turns has delivered early goes
+-- back to its owner, so that it is taken over without delay if that agent dies.
+local function leave_with_owner(stream, entry, owner, reader)
+  if owner and owner ~= reader and redis.call('EXISTS', TAG .. 'memory:turns') == 1 then
+    redis.call('XCLAIM', stream, 'agents', owner, 0, entry, 'JUSTID')
+  end
+end
