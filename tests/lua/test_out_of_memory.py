@@ -151,6 +151,7 @@ def test_task_that_skipped_the_queue_stays_with_its_agent_when_the_queue_reaches
     shard.redis.hset(shard.key("run:r"), mapping={"state": "parked", "open step.0": "task a"})
     _, _, picked = shard.run("memory_turns", "ann.1", 1, 1, "+r", streams=["tasks:x"])
     assert picked == [shard.key("tasks:x"), entry]
+    shard.redis.delete(shard.key("run:r"))
     shard.redis.hset(shard.key("task:a"), mapping={"state": "running", "agent": "ann.1", "attempt": 1})
     assert shard.claim("bob.2", 1) == []
     shard.crash("ann.1")
