@@ -15,13 +15,14 @@ from ops.bench.process import Server
 from ops.bench.workload_size import Size
 from streammesh import Agent, Mesh
 from streammesh.sql import Database
+from streammesh.sql.statements import BATCH_ROWS
 from streammesh.testing import working
 from tests.support.postgres import Postgres, find_program
 
 __all__ = ["measure"]
 
 #: The concurrent calls of the baseline. A relay sends as many rows in one batch.
-CONCURRENT_CALLS = 200
+CONCURRENT_CALLS = BATCH_ROWS
 TIMEOUT_S = 600.0
 
 

@@ -54,7 +54,8 @@ class SentStatements:
     @staticmethod
     def read_positions(shards: int) -> str:
         """Return one row with the position that each shard must have reached."""
-        last = "(SELECT max(sent_at) FROM streammesh_sent WHERE shard = :s{} AND lost IS NULL)"
+        # For max(), PostgreSQL reads all rows of the shard unless its statistics are recent.
+        last = "(SELECT sent_at FROM streammesh_sent WHERE shard = :s{} AND lost IS NULL ORDER BY sent_at DESC LIMIT 1)"
         return f"SELECT {', '.join(map(last.format, range(shards)))}"
 
     @staticmethod

@@ -11,7 +11,7 @@ from streammesh.errors import ConfigError
 from streammesh.sql.sent_statements import SentStatements
 from streammesh.wire.sent_rows import SENT_TABLE
 
-BATCH_ROWS = 200
+BATCH_ROWS = 500
 #: A batch ends with the row that exceeds this size.
 BATCH_BYTES = 2 * 1024 * 1024
 CLEANUP_ROWS = 1000

@@ -9,7 +9,7 @@ import pytest
 
 from streammesh import Mesh, Run
 from streammesh.sql import Database, relay
-from streammesh.sql.statements import Statements
+from streammesh.sql.statements import BATCH_ROWS, Statements
 from streammesh.testing import run_until_idle
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
 from tests.sql.relays import relaying, task, task_ids
@@ -283,9 +283,20 @@ async def test_a_batch_does_not_scan_the_backlog_or_load_many_large_rows(sql):
         scanned = (
             "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'streammesh_outbox'"
         )
-        assert connection.execute(scanned).fetchone()[0] < 500
-    sql.query("UPDATE streammesh_outbox SET message = repeat('x', 3000000) WHERE seq IN (202, 203)")
-    assert [seq for seq, _ in sql.query(statements.read_batch)] == [201, 202]
+        assert connection.execute(scanned).fetchone()[0] < 2.5 * BATCH_ROWS
+    sql.query(f"UPDATE streammesh_outbox SET message = repeat('x', 3000000) WHERE seq - {BATCH_ROWS} IN (2, 3)")
+    assert [seq - BATCH_ROWS for seq, _ in sql.query(statements.read_batch)] == [1, 2]
+
+
+async def test_a_batch_does_not_scan_the_sent_rows(sql):
+    statements = Statements("postgresql")
+    sql.query("INSERT INTO streammesh_sent (shard, sent_at) SELECT 'one', n FROM generate_series(1, 20000) AS n")
+    reads = statements.sent.read_newest, statements.sent.read_positions(1).replace(":s0", "'one'")
+    with psycopg.connect(sql.url) as connection:
+        connection.execute(statements.lock_postgres.replace(":timeout_ms", "'0'"))
+        assert [connection.execute(read).fetchone()[-1] for read in reads] == ["one", 20000]
+        scanned = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'streammesh_sent'"
+        assert connection.execute(scanned).fetchone()[0] < 10
 
 
 @pytest.mark.parametrize("kind", ["sqlalchemy", "sqlalchemy-async-sqlite"])
