@@ -80,8 +80,8 @@ def test_replay_reruns_dead_letters_under_the_same_id(shop: Cli, letters: list[s
 
 
 @pytest.mark.parametrize("selection", [("d1",), ("--all", "--yes")])
-@pytest.mark.parametrize(("options", "state"), [((), ""), (("--keep-records",), "dead")])
-def test_rm_deletes_the_task_records_unless_told_to_keep_them(
+@pytest.mark.parametrize(("options", "state"), [((), "dead"), (("--free-records",), "")])
+def test_rm_deletes_the_task_records_only_if_asked(
     shop: Cli, letters: list[str], selection: tuple[str, ...], options: tuple[str, ...], state: str
 ) -> None:
     shop.ok("dead", "rm", *selection, *options)

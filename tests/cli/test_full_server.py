@@ -77,8 +77,10 @@ task cancel later-1
 task cancel --all -c greet -y
 dead ls
 dead show letter-1
-dead rm letter-1 -y
+dead rm letter-1 -y --keep-records
+task show letter-1
 dead rm --all -y
+task show letter-2 -> 4
 bulk ls
 bulk show {bulk}
 bulk stop {bulk} -> 6

@@ -256,9 +256,17 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
 
 @command(dead_command, epilog=BULK)
 @_selection_options
-@click.option("--keep-records", is_flag=True, help="Keep the task records until they expire.")
-async def rm(mesh: Mesh, out: Output, keep_records: bool, **choice: Any) -> None:
-    """Remove dead letters and their task records permanently. Their IDs stop deduplicating."""
+@click.option(
+    "--free-records/--keep-records",
+    default=None,
+    help="Also delete the task records, whose IDs then stop deduplicating. The default is to keep them until they "
+    "expire, unless Redis is full.",
+)
+async def rm(mesh: Mesh, out: Output, free_records: bool | None, **choice: Any) -> None:
+    """Remove dead letters permanently."""
+    if free_records is None and (free_records := await _is_full(mesh)):
+        out.note("Redis is full, so the task records are deleted too; --keep-records keeps them")
+    keep_records = not free_records
     letters = await _select_letters(mesh, out, "remove", **choice)
     removed = kept = 0
     async for id, verdict in _apply(mesh, out, "remove", letters, keep_records=keep_records, **_selectors(choice)):
@@ -270,6 +278,11 @@ async def rm(mesh: Mesh, out: Output, keep_records: bool, **choice: Any) -> None
         out.note(f"{kept} of the task records were kept, because other work needs them; see `streammesh prune --help`")
     if letters:
         out.note(f"{removed} removed")
+
+
+async def _is_full(mesh: Mesh) -> bool:
+    prefixes = map(mesh.keys.prefix, range(mesh.keys.shards))
+    return any([await mesh.store.headroom(prefix).check() for prefix in prefixes])
 
 
 def _selectors(choice: dict[str, Any]) -> dict[str, Any]:

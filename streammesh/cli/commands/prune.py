@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _KEPT = {
     "needed": "because an open or failed run may need them",
     "failed": "failed runs, which you can still retry; to delete them, pass --state failed",
-    "letter": "because they have a dead letter; remove them with `streammesh dead rm`",
+    "letter": "because they have a dead letter; remove them with `streammesh dead rm --free-records`",
     "unarchived": "because they are not archived yet; set STREAMMESH_STORAGE_URL, or see `streammesh doctor`",
     "busy": "because a unique key, an ordering key, a push notification or an unfinished operation depends on them",
 }

@@ -28,7 +28,7 @@ _LABELS = {
 }
 #: How to reduce the kinds that have no retention to shorten.
 _CURES = {
-    "dead": "fix what streammesh dead ls -c {0} shows, then run streammesh dead rm -c {0} --all",
+    "dead": "fix what streammesh dead ls -c {0} shows, then run streammesh dead rm -c {0} --all --free-records",
     "waiting": "start more agents with {0}",
     "open": "let the runs finish that streammesh run ls -w {0} shows",
 }
