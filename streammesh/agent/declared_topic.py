@@ -10,14 +10,20 @@ from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.declared import Declaration, declared_below
-from streammesh.errors import BroadcastGap, ConfigError, MeshError, StoreUnavailable
+from streammesh.errors import BroadcastGap, ConfigError, MeshError, ServerFull, StoreUnavailable
 from streammesh.messaging.message import Message
+from streammesh.store.headroom import Pressure
 from streammesh.text.printable import logger
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_name
+from streammesh.wire.work_key import IN_MESSAGE, current_work
 
 MAX_CONCURRENT_STARTS = 100
 MAX_ID_CHARS = 128
+#: How often a subscription checks for room on a full server.
+ROOM_INTERVAL_S = 0.05
+#: The approximate bytes of a queued task or run, apart from its payload.
+START_BYTES = 1000
 
 _log = logger("streammesh.agent")
 
@@ -51,17 +57,18 @@ class DeclaredTopic:
         subscription = mesh.topics.subscribe(
             self.name, self.target.name, prefetch=MAX_CONCURRENT_STARTS, mesh=mesh, by_hand=True
         )
-        room = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
+        room, turn = asyncio.Semaphore(MAX_CONCURRENT_STARTS), asyncio.Lock()
         async with subscription as messages, asyncio.TaskGroup() as starting:
             while True:
                 try:
                     async for message in messages:
                         await room.acquire()
-                        starting.create_task(self._start(mesh, message)).add_done_callback(lambda _: room.release())
+                        start = starting.create_task(self._start(mesh, message, turn))
+                        start.add_done_callback(lambda _: room.release())
                 except BroadcastGap as gap:
                     _log.error("%s: %s", self.target.name, gap)
 
-    async def _start(self, mesh: Mesh, message: Message) -> None:
+    async def _start(self, mesh: Mesh, message: Message, turn: asyncio.Lock) -> None:
         lineage.set(message.line)
         # A deterministic ID makes redelivery idempotent.
         id = f"{self.name}:{message.entry}:{self.target.name}"
@@ -69,10 +76,14 @@ class DeclaredTopic:
         failed, pause = "", 0.1
         while True:
             try:
-                if self.target.kind == "workflow":
-                    await mesh.start(self.target.name, message.payload, id=id, version=self.target.version)
-                else:
-                    await mesh.enqueue(self.target.name, message.payload, id=id)
+                try:
+                    await self._send(mesh, message, id)
+                except ServerFull:
+                    token = current_work.set(IN_MESSAGE)
+                    try:
+                        await self._send_when_full(mesh, message, id, turn)
+                    finally:
+                        current_work.reset(token)
             except StoreUnavailable as error:
                 # Redis is full or unavailable. This agent keeps the message and continues to renew it.
                 _log.warning("topic=%s for=%s waits for the server: %s", self.name, self.target.name, error)
@@ -86,3 +97,34 @@ class DeclaredTopic:
             text = "topic=%s for=%s message %s could not be started and is now a dead letter: %s"
             _log.error(text, self.name, self.target.name, message.entry, failed)
         await message.done(failed)
+
+    async def _send(self, mesh: Mesh, message: Message, id: str) -> None:
+        if self.target.kind == "workflow":
+            await mesh.start(self.target.name, message.payload, id=id, version=self.target.version)
+        else:
+            await mesh.enqueue(self.target.name, message.payload, id=id)
+
+    async def _send_when_full(self, mesh: Mesh, message: Message, id: str, turn: asyncio.Lock) -> None:
+        """Use the headroom, because handlers keep publishing, and the topic would drop the waiting messages.
+
+        In the upper half, only an empty queue gets more work. Otherwise a backlog would leave no room to run it.
+        """
+        shard = mesh.keys.shard_of(id)
+        headroom = mesh.store.headroom(mesh.keys.prefix(shard))
+        name, version = self.target.name, self.target.version
+        if self.target.kind == "workflow":
+            queue = mesh.keys.runs(name if version == 1 else f"{name}@{version}", shard)
+        else:
+            queue = mesh.keys.tasks(name, shard=shard)
+        usage = await headroom.measure()
+        if usage.pressure == Pressure.LOW:
+            # A queued task holds its payload twice.
+            usage.add(START_BYTES + 2 * len(str(message.payload)))
+            await self._send(mesh, message, id)
+            return
+        async with turn:
+            while (left := await headroom.check()) and left.pressure > Pressure.LOW:
+                if left.pressure == Pressure.HIGH and not await mesh.store.command("XLEN", queue):
+                    break
+                await asyncio.sleep(ROOM_INTERVAL_S)
+            await self._send(mesh, message, id)

@@ -327,3 +327,31 @@ async def test_limited_task_reaches_the_shard_of_its_limit(own: Server) -> None:
         fill(own, 0.1)
         async with serving(mesh, agent):
             assert await task.result(timeout=30) == 1
+
+
+@pytest.mark.parametrize("share", [0.1, 0.55])
+async def test_published_messages_start_their_work_without_using_up_the_headroom(
+    own: Server, mesh: Mesh, share: float
+) -> None:
+    agent, peak, seen = Agent("shop", slots=2), [0], set[str]()
+
+    @agent.topic("orders")
+    @agent.capability("mail", retention=0.001)
+    async def mail(n: int, text: str) -> None:
+        peak[0] = max(peak[0], used(own))
+        seen.add(f"mail {n}")
+
+    @agent.topic("refunds")
+    @agent.workflow("refund")
+    async def refund(run: Run) -> None:
+        seen.add("refund")
+
+    async with serving(mesh, agent):
+        await eventually(lambda: len(ask(own, "KEYS", "*:topic:orders") + ask(own, "KEYS", "*:topic:refunds")) == 2)
+    for n in range(20):
+        await mesh.publish("orders", {"n": n, "text": "t" * 200_000})
+    await mesh.publish("refunds", {})
+    end = fill(own, share)
+    async with serving(mesh, agent):
+        await eventually(lambda: len(seen) == 21)
+    assert peak[0] < end
