@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 #: The values of the column ``lost``: an operator must decide, and the same for a run that was since started anew.
 LOST, REPLACED = "lost", "replaced"
-_PRIVILEGES = ("SELECT", "INSERT", "UPDATE", "DELETE")
+_PRIVILEGES = ("select", "insert", "update", "delete")
 
 
 class Sent(NamedTuple):

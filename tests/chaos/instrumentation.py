@@ -63,18 +63,18 @@ def listen_in(recorder: Recorder) -> None:
     run = store.Store.run
 
     async def listening(
-        self: store.Store, name: str, keys: Sequence[Any], args: Sequence[Any], link: Any = None, durability: Any = None
+        self: store.Store, name: str, keys: Sequence[Any], args: Sequence[Any], *rest: Any, **options: Any
     ) -> Any:
         if name == "task_settle":
-            return await settling(self, name, keys, args, link, durability)
-        reply = await run(self, name, keys, args, link, durability)
+            return await settling(self, name, keys, args, *rest, **options)
+        reply = await run(self, name, keys, args, *rest, **options)
         if name == "task_claim":
             for _, entry, id, attempt, _, deaths, *_ in map(claimed_item, reply[0]):
                 recorder.write("claim", "ok", id, attempt=attempt, agent=args[0], entry=entry, deaths=deaths)
         return reply
 
     async def settling(
-        self: store.Store, name: str, keys: Sequence[Any], args: Sequence[Any], link: Any, durability: Any
+        self: store.Store, name: str, keys: Sequence[Any], args: Sequence[Any], *rest: Any, **options: Any
     ) -> Any:
         items = settled_items(args)
         for _, _, id, attempt, verb, value, *_ in items:
@@ -82,7 +82,7 @@ def listen_in(recorder: Recorder) -> None:
             recorder.settling(id, attempt, args[0], verb, said)
         verdicts: Sequence[str] = [""] * len(items)
         try:
-            verdicts = await run(self, name, keys, args, link, durability)
+            verdicts = await run(self, name, keys, args, *rest, **options)
         finally:
             for item, verdict in zip(items, verdicts, strict=True):
                 recorder.settled(item[2], item[3], args[0], verdict)

@@ -20,7 +20,7 @@ def test_erase_lists_its_matches_and_deletes_them_only_after_a_confirmation(cli:
     unconfirmed = cli(*erase)
     assert (unconfirmed.code, "pass --yes" in unconfirmed.err, cli.state("task-ada")) == (2, True, "queued")
 
-    counts = {"runs": 1, "tasks": 1, "archived": 0, "dead_letters": 0, "warnings": []}
+    counts = {"runs": 1, "tasks": 1, "archived": 0, "dead_letters": 0, "warnings": [], "outbox_rows": 0}
     assert cli.ok(*erase, "--yes", "--json").json == counts
     assert cli.ok("task", "ls", "-q").lines + cli.ok("run", "ls", "-q").lines == ["task-bob", "run-bob"]
     assert cli.ok("erase", "--run", "run-bob", "--task", "task-bob", "-y").out.startswith("erased 1 run, 1 task, ")

@@ -67,16 +67,17 @@ def die_at(when: str, commit: int) -> None:
         keys: Sequence[Any],
         args: Sequence[Any],
         link: Link | ServerLinks | None = None,
-        durability: Any = None,
+        *rest: Any,
+        **options: Any,
     ) -> Any:
         nonlocal seen
         if name != "run_commit" or link is None:
-            return await run(self, name, keys, args, link, durability)
+            return await run(self, name, keys, args, link, *rest, **options)
         seen += 1
         mine = seen == commit
         if mine and when == "before":
             os.kill(os.getpid(), signal.SIGKILL)
-        reply = await run(self, name, keys, args, link, durability)
+        reply = await run(self, name, keys, args, link, *rest, **options)
         if mine and when == "after":
             os.kill(os.getpid(), signal.SIGKILL)
         return reply

@@ -92,7 +92,7 @@ async def test_run_gets_stuck_if_no_agent_has_workflow_code_that_matches_the_jou
 
         await eventually(stuck, timeout=20)
         head = await run.head()
-        assert "patched 'checked'" in head.fields["error"]
+        assert "the journal has step '<lambda>' at path '-lambda-.0'" in head.fields["error"]
         assert len(head.fields["misfits"].split()) == 1, "one has tried, and the last one made it stuck"
         # A third one, with the code that fits: an operator lets it go on.
         fits = clerk("new", True)

@@ -189,14 +189,16 @@ class Losses:
         self.mesh, self.kind, self.point, self.calls, self.repeat = mesh, "", -1, 0, False
         run = Store.run
 
-        async def losing(store: Store, name: str, keys: Any, args: Sequence[Any], link: Any = None, *more: Any) -> Any:
+        async def losing(
+            store: Store, name: str, keys: Any, args: Sequence[Any], link: Any = None, *more: Any, **options: Any
+        ) -> Any:
             doomed = []
             if link is not None and (name == "value_put" or any(MARK in str(arg) for arg in args)):
                 self.calls += 1
                 if self.calls == self.point or (self.repeat and name != "value_put"):
                     doomed = await self.damage(keys[0])
             try:
-                return await run(store, name, keys, args, link, *more)
+                return await run(store, name, keys, args, link, *more, **options)
             finally:
                 for id in doomed:
                     assert mesh.store.external
@@ -361,14 +363,16 @@ async def test_large_payload_is_intact_if_redis_restarts_from_a_snapshot_during_
 ) -> None:
     server, text, run, pieces = Server("redis", tmp_path, {"appendonly": "no"}), text_of(3), Store.run, count()
 
-    async def restarting(store: Store, name: str, keys: Any, args: Any, link: Any = None, *more: Any) -> Any:
+    async def restarting(
+        store: Store, name: str, keys: Any, args: Any, link: Any = None, *more: Any, **options: Any
+    ) -> Any:
         number = next(pieces) if name == "value_put" and link is not None else None
         if number == 1:
             await store.command("SAVE")
         elif number == 3:
             server.kill()
             server.start()
-        return await run(store, name, keys, args, link, *more)
+        return await run(store, name, keys, args, link, *more, **options)
 
     monkeypatch.setattr(Store, "run", restarting)
     server.start()

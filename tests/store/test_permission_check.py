@@ -76,6 +76,7 @@ def test_no_script_builds_a_command_name_dynamically() -> None:
         "newest_entries.lua: local got = try(command, key, ...)",
         "run_commit.lua: local reply = try(unpack(ARGV, place + 1, place + argc))",
         "test_clock.lua: function redis.call(command, ...)",
+        "write_when_full.lua: return try(unpack(ARGV))",
     ]
 
 
