@@ -78,7 +78,7 @@ class Forecast:
         """Return the seconds until the server reaches `limit`, or None if it does not within 90 days."""
         horizon = range(int(90 * DAY_S))
         found = bisect_left(
-            horizon, True, key=lambda at: self.other + sum(one.after(at) for one in self.shares) >= limit
+            horizon, True, key=lambda at: self.other + sum(share.after(at) for share in self.shares) >= limit
         )
         return found if found in horizon else None
 

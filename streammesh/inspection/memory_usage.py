@@ -31,7 +31,7 @@ FEW_SAMPLES, MANY_SAMPLES, LARGEST = 4, 64, 8
 _CHUNK_RETENTION_S = {"tasks": 3600.0, "runs": DAY_S}
 #: Bytes for each entry of a hash table, by `ServerMemory.compact`.
 _ENTRY_BYTES = {False: 40, True: 8}
-#: The queries per script call, which bound the time for which Redis serves nobody else.
+#: The queries per script call, which bound the time for which Redis serves no other client.
 _BATCH = {"stored": 200, "samples": 10, "rate": 20}
 
 
@@ -94,9 +94,11 @@ async def read_usage(store: Store, keys: Keys, servers: Sequence[ServerMemory]) 
     reader = _UsageReader(store, keys, servers)
     stocks = await reader.stocks(capabilities, workflows)
     # Shards hold the same kinds of records, so one shard's samples stand for all.
-    fullest = {(one.kind, one.query): one for one in sorted(stocks, key=lambda one: one.stored or one.ended)}
+    fullest = {
+        (stock.kind, stock.query): stock for stock in sorted(stocks, key=lambda stock: stock.stored or stock.ended)
+    }
     samples = await reader.samples(fullest.values(), FEW_SAMPLES)
-    stocks = [one for one in stocks if (one.kind, one.query) in samples]
+    stocks = [stock for stock in stocks if (stock.kind, stock.query) in samples]
     usages = await reader.usages(stocks, samples)
     weights = Counter[tuple[Kind, str]]()
     for stock, usage in zip(stocks, usages, strict=True):
@@ -151,7 +153,7 @@ class _UsageReader:
     async def samples(self, stocks: Iterable[_Stock], most: int) -> dict[tuple[Kind, str], _Means]:
         """Sample each stock. A stock whose newest records have all expired has no sample."""
         listed = list(stocks)
-        queries = [(one.shard, one.kind, one.query, most, self._entry_bytes[one.shard]) for one in listed]
+        queries = [(stock.shard, stock.kind, stock.query, most, self._entry_bytes[stock.shard]) for stock in listed]
         found = {}
         for stock, rows in zip(listed, await self._ask("samples", queries), strict=True):
             if rows:

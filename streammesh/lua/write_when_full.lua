@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- Runs a plain command that a full server has refused. Plain commands keep books, and only scripts create work.
+-- Runs a plain command that a full server has refused. That is safe, because only scripts create work.
 -- KEYS 1 the key of the command
 -- ARGV 1.. the command and its arguments
 -- Returns the command's reply

@@ -52,8 +52,8 @@ async def examine_memory(store: Store, keys: Keys, *, brief: bool = False) -> li
     for server in servers:
         own = [usage for usage in usages if usage.shard in server.shards]
         where = f"{server.name}: " if len(servers) > 1 else ""
-        for one in check_server(server, own, settings.get(server.name, {}), complete=complete):
-            found.append(Finding(one.subject, one.verdict, where + one.text, one.cure))
+        for finding in check_server(server, own, settings.get(server.name, {}), complete=complete):
+            found.append(Finding(finding.subject, finding.verdict, where + finding.text, finding.cure))
     return found
 
 

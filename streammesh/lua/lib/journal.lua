@@ -29,7 +29,7 @@ end
 -- Returns a token for a new life of a run. Everything that the run creates has the token in its ID, so another run with
 -- the same ID never finds leftovers. Every release derives idempotency keys and random values from the token.
 -- With a `cause`, it is a digest of nine characters that starts with a letter, so a run that Redis has lost gets the
--- same token again. Release 0.4 reads no longer tokens. The digest must never change.
+-- same token again. Release 0.4 cannot read a longer token. The digest must never change.
 -- Otherwise it is the epoch time in ms, in base 36, and is greater than a `former` token of that kind. Seconds would
 -- not do: a run with a short retention can expire and restart within one second.
 local function life_of(former, now, cause)

@@ -41,27 +41,29 @@ class Advice:
 
     def paragraphs(self, limit: int | None = MAX_LISTED) -> list[tuple[str, str]]:
         """Return the advice as texts, each with the command that follows it or ''. ``limit`` shortens lists."""
-        said = [(f"{self.rejection}.", "")] if self.rejection else []
+        paragraphs = [(f"{self.rejection}.", "")] if self.rejection else []
         retry, fork = shlex.join(["streammesh", "run", "retry", self.retry]), self.fork
         if self.parent:
-            said.append((f"Its parent {self.parent} will not get a new result, and may have handled the failure.", ""))
+            paragraphs.append(
+                (f"Its parent {self.parent} will not get a new result, and may have handled the failure.", "")
+            )
         if self.retry and not self.skip:
             above = "Its parent has failed too, so recover from the top:"
-            said.append(("After fixing the cause, retry the run:" if self.retry == self.id else above, retry))
+            paragraphs.append(("After fixing the cause, retry the run:" if self.retry == self.id else above, retry))
         if fork:
             if self.retry and not self.skip:
-                said.append((f"A fork from {fork.path} continues in a new run instead.", ""))
+                paragraphs.append((f"A fork from {fork.path} continues in a new run instead.", ""))
             elif self.rejection:
-                said.append((f"A fork of {fork.id} from {fork.path} continues in a new run.", ""))
-            said += [(sentence, "") for sentence in fork.sentences(limit)]
-            said.append(("To start the fork:", fork.command))
+                paragraphs.append((f"A fork of {fork.id} from {fork.path} continues in a new run.", ""))
+            paragraphs += [(sentence, "") for sentence in fork.sentences(limit)]
+            paragraphs.append(("To start the fork:", fork.command))
         if self.skip:
             when = "When the fork has succeeded, supply its result" if fork else "Supply the child's result"
-            said.append((f"{when}:", shlex.join(["streammesh", "run", "skip", *self.skip, "--result", "RESULT"])))
-            said.append(("Then retry:", retry))
+            paragraphs.append((f"{when}:", shlex.join(["streammesh", "run", "skip", *self.skip, "--result", "RESULT"])))
+            paragraphs.append(("Then retry:", retry))
         elif not (fork or self.retry):
-            said.append(("The run has no step to fork from, so start a new run.", ""))
-        return said
+            paragraphs.append(("The run has no step to fork from, so start a new run.", ""))
+        return paragraphs
 
     def lines(self, limit: int | None = MAX_LISTED) -> list[str]:
         return [f"{text} {command}".rstrip() for text, command in self.paragraphs(limit)]

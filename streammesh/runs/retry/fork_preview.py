@@ -77,12 +77,12 @@ class ForkPreview:
             ),
             "The fork does not get these signals": self.signals,
         }
-        said = [f"{text}: {_listed(paths, limit)}." for text, paths in lists.items() if paths]
+        sentences = [f"{text}: {_listed(paths, limit)}." for text, paths in lists.items() if paths]
         if self.compensations_unknown:
-            said.insert(0, "The run has not recorded which steps, if any, a saga has undone.")
+            sentences.insert(0, "The run has not recorded which steps, if any, a saga has undone.")
         if self.is_open:
-            said.insert(0, "The run is still open, and continues alongside the fork unless you terminate it.")
-        return said
+            sentences.insert(0, "The run is still open, and continues alongside the fork unless you terminate it.")
+        return sentences
 
 
 def _listed(paths: Sequence[str], limit: int | None) -> str:
