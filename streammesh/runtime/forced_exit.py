@@ -260,12 +260,14 @@ def end_with(
 ) -> None:
     """Arrange that the threads and children running now, except ``before``, do not delay the program's exit.
 
-    Those that start later are waited for as usual. A forced exit uses the code of the program's SystemExit, or else
-    ``code``. The `atexit` functions get ``grace`` seconds, and at least ATEXIT_TIMEOUT_S.
+    Those that start later are waited for as usual, except the threads and process pools that these threads start.
+    A forced exit uses the code of the program's SystemExit, or else ``code``. The `atexit` functions get ``grace``
+    seconds, and at least ATEXIT_TIMEOUT_S.
 
     ``tasks`` have ignored cancellation. They stay referenced, because garbage collection would resume their ``except``
     blocks.
     """
+    earlier_pools = _process_pools()
     pid, stuck_tasks, leftovers = os.getpid(), list(tasks), _leftovers(before)
     pools = [pool for pool in _idle_process_pools() if pool not in before]
     exit_code = _track_exit_code(code) if leftovers or stuck_tasks else lambda: code
@@ -275,13 +277,16 @@ def end_with(
         _exit_after_timeout(max(grace, ATEXIT_TIMEOUT_S), exit_code)
 
     others: list[Joinable] = []
+    abandoned = partial(_abandoned, leftovers, earlier_pools)
 
     def exit_after_others() -> None:
         for worker in others:
-            worker.join()
+            # A pool's first child starts before its manager thread, so it may be recognized only later.
+            while worker.is_alive() and worker not in abandoned():
+                worker.join(IDLE_EXIT_S)
         # Idle executor threads exit by themselves during this time.
         time.sleep(EXIT_WAIT_S)
-        _exit(exit_code(), [worker.name for worker in leftovers if worker.is_alive()])
+        _exit(exit_code(), [worker.name for worker in abandoned()])
 
     start_watchdog = _exit_thread(limit_atexit, "atexit watchdog")
     start_pool_watchers = [_exit_thread(partial(_terminate_when_idle, pool), "pool watcher") for pool in pools]
@@ -291,7 +296,7 @@ def end_with(
         # Runs in the main thread, before Python starts to join threads.
         if os.getpid() != pid:
             return
-        running = [worker.name for worker in leftovers if worker.is_alive()]
+        running = [worker.name for worker in abandoned()]
         # Register now, so that it runs before all other atexit functions.
         atexit.register(_start_atexit)
         # Threads cannot be started once the atexit functions are running.
@@ -355,6 +360,14 @@ def _leftovers(before: Collection[Joinable]) -> frozenset[Joinable]:
     return frozenset(worker for worker in leftovers if worker.is_alive())
 
 
+def _abandoned(leftovers: Collection[Joinable], earlier_pools: Collection[Any]) -> set[Joinable]:
+    """Return the ``leftovers`` that still run, and the process pools that they have started since."""
+    running = {worker for worker in leftovers if worker.is_alive()}
+    # Such a pool's manager thread has inherited the daemon flag, but Python joins it regardless.
+    late = (pool for pool in _process_pools() if pool.daemon and pool not in earlier_pools)
+    return running.union(*([pool, *pool.processes.values()] for pool in late))
+
+
 def _idle() -> set[Joinable]:
     """Return idle pool threads and processes. They exit with the program, which may still submit work to them."""
     frames = sys._current_frames()
@@ -363,10 +376,14 @@ def _idle() -> set[Joinable]:
     return idle.union(*([pool, *pool.processes.values()] for pool in _idle_process_pools()))
 
 
-def _idle_process_pools() -> list[Any]:
-    """Return the manager thread of each idle ProcessPoolExecutor."""
+def _process_pools() -> list[Any]:
+    """Return the manager thread of each running ProcessPoolExecutor."""
     pools = [*getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", ())]
-    return [pool for pool in pools if pool.is_alive() and not pool.pending_work_items and not pool.is_shutting_down()]
+    return [pool for pool in pools if pool.is_alive()]
+
+
+def _idle_process_pools() -> list[Any]:
+    return [pool for pool in _process_pools() if not pool.pending_work_items and not pool.is_shutting_down()]
 
 
 def _terminate_when_idle(pool: Any) -> None:

@@ -71,6 +71,53 @@ def test_script_exits_normally_after_the_agent_stops(
     assert (found, out) == (wanted, "finished\n"), err
 
 
+LATE_POOL = """
+import multiprocessing, os, signal, threading, time
+from concurrent.futures import ProcessPoolExecutor
+from streammesh import Agent
+agent, kept = Agent("a", grace=0.1), []
+returned, submitted = threading.Event(), threading.Event()
+
+def own():
+    time.sleep(1.5)
+    print("finished", flush=True)
+
+def submit(*call):
+    kept.append(ProcessPoolExecutor(1, multiprocessing.get_context("fork")))
+    kept[-1].submit(*call)
+
+@agent.capability("leave")
+def leave():
+    kept.append(threading.current_thread())
+    os.kill(os.getpid(), signal.SIGTERM)
+    returned.wait()
+    submit(time.sleep, 600)
+    submitted.set()
+    {then}
+
+code = agent.run({url!r}, namespace={namespace!r})
+returned.set()
+{wait}
+submit(own)
+kept[-1].shutdown(wait=False)
+raise SystemExit(code)
+"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("then", "wait"), [("pass", "kept[0].join()"), ("time.sleep(600)", "submitted.wait()")], ids=["returns", "blocks"]
+)
+def test_process_pool_that_an_abandoned_handler_starts_late_does_not_block_exit(
+    script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, then: str, wait: str
+) -> None:
+    with sync.Mesh.connect(url, namespace=namespace) as mesh:
+        mesh.enqueue("leave")
+    code = LATE_POOL.format(then=then, wait=wait, url=url, namespace=namespace)
+    found, out, err = ended(script(f"import os, sys\nos.execv(sys.executable, [sys.executable, '-c', {code!r}])"))
+    assert (found, out) == (143, "finished\n"), err
+
+
 WATCHES = """
 import asyncio, os, signal
 from streammesh import Agent

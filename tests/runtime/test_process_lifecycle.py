@@ -237,10 +237,12 @@ LEAVES = {
 }
 
 
-def _working(mesh: sync.Mesh, url: str) -> Callable[[], bool]:
+def _working(mesh: sync.Mesh, handler: str) -> Callable[[], bool]:
     """Whether the handler has left what it leaves, or is at it."""
     task = mesh.enqueue("leave", id="leave")
-    return lambda: task.record().state in ("running", "succeeded")
+    # A child that is still starting at the exit may outlive the agent, and would keep the test's pipes open.
+    states = ("succeeded",) if handler == LEAVES["processes"] else ("running", "succeeded")
+    return lambda: task.record().state in states
 
 
 @pytest.mark.parametrize("handler", LEAVES.values(), ids=LEAVES)
@@ -249,7 +251,7 @@ def test_agent_exits_after_the_grace_period_even_if_a_handler_left_work_running(
 ) -> None:
     program = script(AGENT.format(handler=handler, options=""))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
-        eventually_sync(_working(mesh, url), what="it is at work")
+        eventually_sync(_working(mesh, handler), what="it is at work")
         program.send_signal(signal.SIGTERM)
         code, out, err = ended(program)
     assert code == 143, err
@@ -265,7 +267,7 @@ def test_second_signal_exits_the_agent_immediately(
 ) -> None:
     program = script(AGENT.format(handler=handler, options="").replace("grace=0.5", "grace=600"))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
-        eventually_sync(_working(mesh, url), what="it is at work")
+        eventually_sync(_working(mesh, handler), what="it is at work")
         program.send_signal(signal.SIGINT)
 
         def again() -> bool:
