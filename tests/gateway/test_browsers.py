@@ -1,4 +1,4 @@
-"""CORS, signed stream URLs, and the page of docs/gateway/browsers.md in Chromium."""
+"""CORS, signed stream URLs, and the page of docs/gateway/http.md in Chromium."""
 
 import asyncio
 import json
@@ -92,10 +92,10 @@ async def test_signed_url_opens_only_its_stream_on_any_replica_until_it_expires(
 @needs_chromium
 @pytest.mark.full
 async def test_documented_page_streams_and_approves_although_its_gateway_restarts(gateways, tmp_path, monkeypatch):
-    (tmp_path / "support.py").write_text(documented("browsers", "python"))
+    (tmp_path / "support.py").write_text(documented("http", "python"))
     await gateways.agent(runpy.run_path(str(tmp_path / "support.py"))["agent"])
     first = await gateways.process(expose=["reply"])
-    site = HTMLResponse(documented("browsers", "html").replace("http://127.0.0.1:8000", first.url))
+    site = HTMLResponse(documented("http", "html").replace("http://127.0.0.1:8000", first.url))
     with listen("127.0.0.1", 0) as listening:
         async with served(site, listening), browsing("http://127.0.0.1:", but="Failed to load resource") as browser:
             page = await browser.new_page()

@@ -1,4 +1,4 @@
-"""The clients in docs/gateway/clients.md, behind a balancer that alternates replicas and cuts a stream at its form."""
+"""The clients in docs/reference/gateway.md, behind a balancer that alternates replicas and cuts streams at a form."""
 
 import asyncio
 import json

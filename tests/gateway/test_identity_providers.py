@@ -1,4 +1,4 @@
-"""The provider table of the authentication guide, against imitations of each provider's tokens on loopback."""
+"""The provider table of the deployment guide, against imitations of each provider's tokens on loopback."""
 
 import logging
 import re
@@ -13,7 +13,7 @@ from tests.gateway.issuer import Issuer
 from tests.gateway.test_oauth import PUBLIC, status
 from tests.support.eventually import eventually
 
-GUIDE = Path(__file__).parents[2] / "docs" / "gateway" / "authentication.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "gateway" / "deployment.md"
 API, CLIENT = "orders.example.test", "shop"
 #: The claims of an access token that a client has requested for an API.
 SHAPES = {

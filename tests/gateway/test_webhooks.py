@@ -183,7 +183,7 @@ def test_form_decoding_reverses_url_encoding(text, unescaped):
 
 @pytest.mark.slow
 async def test_the_guides_body_limit_admits_githubs_largest_event_as_a_form(gateways, mesh, tmp_path):
-    agent, guide = Agent("ci"), (Path(__file__).parents[2] / "docs/gateway/webhooks.md").read_text()
+    agent, guide = Agent("ci"), (Path(__file__).parents[2] / "docs/gateway/http.md").read_text()
     agent.capability("on_event")(lambda event: len(event["commits"]))
     await gateways.agent(agent)
     (tmp_path / "hook").write_text(SECRET)
