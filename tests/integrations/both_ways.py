@@ -36,8 +36,8 @@ def probe(state, result=None):
 
 
 def documented_callbacks(framework):
-    """Return the rows of the guide's table: each callback and where it runs."""
-    page = (Path(__file__).parents[2] / "docs/integrations/llm-state.md").read_text()
+    """Return the rows of the documented table: each callback and where it runs."""
+    page = (Path(__file__).parents[2] / "docs/reference/llm-agents.md").read_text()
     table = page.partition(f"| {framework} callback | Runs in |\n|---|---|\n")[2].partition("\n\n")[0]
     return [tuple(line.strip("| ").split(" | ")) for line in table.splitlines()]
 

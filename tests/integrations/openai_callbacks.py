@@ -1,4 +1,4 @@
-"""One agent of the OpenAI Agents SDK for each row of the guide's table of callbacks."""
+"""One agent of the OpenAI Agents SDK for each row of the documented table of callbacks."""
 
 from dataclasses import asdict, replace
 

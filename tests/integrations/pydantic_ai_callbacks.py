@@ -1,4 +1,4 @@
-"""One Pydantic AI agent for each row of the guide's table of callbacks."""
+"""One Pydantic AI agent for each row of the documented table of callbacks."""
 
 from dataclasses import asdict
 
