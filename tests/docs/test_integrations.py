@@ -142,7 +142,7 @@ def run_with_page(page: str, script: str, folder: Path, url: str, namespace: str
 def test_sentry_gets_one_event_per_failure_with_only_the_context_of_the_failed_task_or_run(
     tmp_path: Path, url: str, namespace: str
 ) -> None:
-    events = run_with_page("operations/logging.md", SENTRY, tmp_path, url, namespace)
+    events = run_with_page("operations/monitoring.md", SENTRY, tmp_path, url, namespace)
     ids = [event["tags"]["work.id"] for event in events]
     assert sorted(ids) == ["ada", "bob", "cy", "di", "ed", "item-1", "item-2", "order-1"]
     by_id = dict(zip(ids, events, strict=True))
