@@ -35,20 +35,22 @@ from streammesh.cli.app_loader import find_agent
 from streammesh.sync import Mesh
 from streammesh.testing import sync_working
 from tests.docs.test_pages import HOWTOS, ROOT, Page, save, type_into, typed
+from tests.docs.test_pages import follow as follow_in_a_shell
 from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
 from tests.support.programs import UNUSED_PLUGINS
 
 SMALLER = {"20000": "200", "19999": "199"}
 DJANGO_GUIDE = ROOT / "docs" / "howto" / "django.md"
-#: The example in testing-llm-agents.md runs both ways by itself.
+#: This heading separates the two projects of that guide, which have different settings.
+NATIVE_API = "\n## Native API\n"
 ADAPTER_GUIDES = [
     "integrations/pydantic-ai",
     "integrations/openai-agents",
-    "integrations/llm-recipes",
+    "integrations/llm-agents",
     "integrations/langgraph",
-    "integrations/writing-an-adapter",
-    "operations/llm-runs",
+    "reference/adapters",
+    "operations/console",
 ]
 
 
@@ -179,11 +181,18 @@ def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path,
     follow(page, folder, url, namespace)
 
 
-def test_django_guide_produces_the_documented_output(folder, url, namespace):
+@pytest.mark.timeout(240)
+@pytest.mark.full
+def test_django_backend_example_produces_the_documented_output(tmp_path_factory):
+    backend, _ = Page(DJANGO_GUIDE).text.split(NATIVE_API)
+    assert follow_in_a_shell(markdown.blocks(backend), tmp_path_factory.mktemp("page")) == {}
+
+
+def test_django_native_example_produces_the_documented_output(folder, url, namespace):
     """A process can configure Django only once, and other tests need their own settings."""
     code = (
         f"import sys; sys.path.append({str(ROOT)!r}); from tests.docs.test_howtos import *; "
-        "follow(Page(DJANGO_GUIDE), Path.cwd(), *sys.argv[1:])"
+        "follow(Page(DJANGO_GUIDE), Path.cwd(), *sys.argv[1:], start=NATIVE_API)"
     )
     done = subprocess.run([sys.executable, "-c", code, url, namespace], capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stderr
@@ -203,13 +212,14 @@ def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, 
     gc.collect()
 
 
-def follow(page: Page, folder: Path, url: str, namespace: str) -> None:
+def follow(page: Page, folder: Path, url: str, namespace: str, start: str = "") -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     text = page.text
     for large, small in {**SMALLER, "8000": str(port)}.items():
         text = text.replace(large, small)
-    found = markdown.blocks(text)
+    skipped_lines = text[: text.index(start)].count("\n")
+    found = [block for block in markdown.blocks(text) if block.number > skipped_lines]
     save(found, folder)
     known = set(sys.modules)
     try:

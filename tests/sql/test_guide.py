@@ -1,4 +1,4 @@
-"""The migrations in the SQL guide create the same tables as `create_tables`, and the Flask example works."""
+"""The migrations in the guides create the same tables as `create_tables`, and the Flask example works."""
 
 import runpy
 import subprocess
@@ -31,7 +31,8 @@ with sync_working(signup.mesh, points.agent), points.app.app_context():
 
 @pytest.fixture
 def example(tmp_path):
-    save(Page(ROOT / "docs/howto/sql.md").blocks, tmp_path)
+    for guide in ("sql.md", "django.md"):
+        save(Page(ROOT / "docs/howto" / guide).blocks, tmp_path)
     return lambda file, name: runpy.run_path(str(tmp_path / file))[name]
 
 
@@ -42,7 +43,7 @@ def drop_tables(sql):
 
 
 def test_the_flask_view_commits_a_task_that_writes_without_a_warning(tmp_path, monkeypatch):
-    save(Page(ROOT / "docs/howto/flask.md").blocks, tmp_path)
+    save(Page(ROOT / "docs/howto/web-application.md").blocks, tmp_path)
     monkeypatch.setenv("STREAMMESH_REDIS_URL", "memory://flask")
     done = subprocess.run(
         [sys.executable, "-c", FLASK_SESSION], cwd=tmp_path, capture_output=True, text=True, check=False
