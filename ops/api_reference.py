@@ -64,6 +64,9 @@ INSTANTIATED = {
 }
 INTERNAL_FIELDS = {"beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
 INTERNAL_METHODS = {"await_end", "encloses", "make", "of", "through"}
+#: The synchronous members whose docstrings add to those of their async twins. The others are only links to their twins,
+#: unless the signatures differ.
+SYNC_DIFFERENCES = {"Mesh.connect", "Mesh.open", "Mesh.close", "Mesh.map", "Mesh.subscribe", "Subscription.stop"}
 #: A longer signature gets one line per parameter.
 WIDTH = 100
 
@@ -114,33 +117,91 @@ def index() -> Iterator[str]:
 
 def subject(page: str) -> Iterator[str]:
     """Yield the entries of one page."""
-    for entry in entries():
-        if entry.page == page:
-            yield from _entry(entry)
+    on_page = [entry for entry in entries() if entry.page == page]
+    modules = {entry.module for entry in on_page if PUBLIC_MODULE.fullmatch(entry.module)}
+    if len(modules) == 1:
+        others = ", ".join(f"`{entry.name}`" for entry in on_page if entry.module not in modules)
+        yield f"Import these names from `{min(modules)}`{f' (except {others})' if others else ''}.\n"
+    for entry in on_page:
+        yield from _entry(entry, show_import=len(modules) > 1 and entry.module in modules)
 
 
-def _entry(entry: Entry) -> Iterator[str]:
+def _entry(entry: Entry, *, show_import: bool) -> Iterator[str]:
     name, value = entry.name, entry.value
     yield f"## {entry.heading}\n"
-    code = [f"from {entry.module} import {name}"] if PUBLIC_MODULE.fullmatch(entry.module) else []
+    code = [f"from {entry.module} import {name}"] if show_import else []
     if inspect.isfunction(value):
         code.append(_signatures(name, value))
     elif name in INSTANTIATED:
         code.append(_signatures(name, value.__init__))
     if code:
         yield _fenced("\n\n".join(code))
-    yield _docstring(value if inspect.isclass(value) or inspect.isfunction(value) else type(value), entry)
-    if not inspect.isclass(value):
-        return
-    if fields := _fields(value):
+    first = next(one for one in entries() if one.value is value)
+    if first is not entry:
+        yield f"The same as [`{first.name}`]({_href(first.page, _anchor(first.heading), entry)}).\n"
+    elif inspect.isclass(value):
+        yield from _class(entry)
+    else:
+        yield _docstring(value if inspect.isfunction(value) else type(value), entry)
+
+
+def _class(entry: Entry) -> Iterator[str]:
+    """Yield the description of a class, its fields, its properties and its methods."""
+    yield _docstring(entry.value, entry)
+    if fields := _fields(entry.value):
+        if base := _extended_options(entry):
+            yield f"It has the fields of [`{base.name}`]({_target(base.name, entry)}), and these:\n"
+            fields = [field for field in fields if field not in _fields(base.value)]
         yield _fenced("\n".join(fields))
-    for member_name, member in _members(value):
-        yield f"### {name}.{member_name}\n"
-        if not isinstance(member, property):
-            yield _fenced(_signatures(member_name, member))
-        elif returned := _returned(typing.cast(Any, member.fget)):
-            yield _fenced(f"{member_name}: {returned}")
-        yield _docstring(member, entry)
+    members = dict(_members(entry.value))
+    if properties := {name: member for name, member in members.items() if isinstance(member, property)}:
+        yield "Properties:\n"
+        for name, member in properties.items():
+            kind = _returned(typing.cast(Any, member.fget))
+            yield f"- `{name}`{f' (`{kind}`)' if kind else ''}: {' '.join(_docstring(member, entry).split())}"
+        yield ""
+    if wrappers := [name for name in members if _only_wraps(entry, name)]:
+        links = ", ".join(f"[`{name}`]({_target(name, entry)})" for name in wrappers)
+        yield f"These methods are as in the async class: {links}.\n"
+    for name in members:
+        if name not in properties and name not in wrappers:
+            yield from _method(entry, name, members)
+
+
+def _method(entry: Entry, name: str, members: dict[str, Any]) -> Iterator[str]:
+    yield f"### {entry.name}.{name}\n"
+    first = next(other for other, member in members.items() if member is members[name])
+    if first != name:
+        yield f"An alias of [`{first}`]({_target(first, entry)}).\n"
+        return
+    if not _async_twin(entry, name):
+        yield _fenced(_signatures(name, members[name]))
+    yield _docstring(members[name], entry)
+
+
+def _async_twin(entry: Entry, name: str) -> Entry | None:
+    """For a synchronous class, return the async class if its method ``name`` has the same parameters and result."""
+
+    def shape(cls: type) -> list[tuple[list[str], str]]:
+        method = dict(_members(cls)).get(name)
+        variants = (typing.get_overloads(method) or [method]) if inspect.isfunction(method) else []
+        return [(_parameters(one), _returned(one).replace("AsyncIterator", "Iterator")) for one in variants]
+
+    if entry.module != "streammesh.sync" or not (own := shape(entry.value)):
+        return None
+    namesakes = (one for one in entries() if one.name == entry.name and one is not entry)
+    return next((one for one in namesakes if shape(one.value) == own), None)
+
+
+def _only_wraps(entry: Entry, name: str) -> Entry | None:
+    """Return the async class whose method ``name`` also documents the method of a synchronous class."""
+    return None if f"{entry.name}.{name}" in SYNC_DIFFERENCES else _async_twin(entry, name)
+
+
+def _extended_options(entry: Entry) -> Entry | None:
+    """Return the TypedDict on the same page whose fields ``entry`` extends. Python 3.11 does not record such bases."""
+    candidates = (one for one in entries() if one.page == entry.page and typing.is_typeddict(one.value))
+    return next((one for one in candidates if set(_fields(one.value)) < set(_fields(entry.value))), None)
 
 
 def _fields(cls: type) -> list[str]:
@@ -170,11 +231,14 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
 
 
 def _signatures(name: str, function: Callable[..., Any]) -> str:
-    """Return the signature of a function, or of each of its overloads."""
+    """Return the signature of a function, or of each of its overloads, which omit the types that stay the same."""
     prefix = "async " if inspect.iscoroutinefunction(function) else ""
     signatures = []
+    previous: list[str] = []
     for variant in typing.get_overloads(function) or [function]:
-        parameters = _parameters(variant)
+        typed = _parameters(variant)
+        parameters = [_without_type(parameter) if parameter in previous else parameter for parameter in typed]
+        previous = typed
         end = f") -> {returned}" if (returned := _returned(variant)) else ")"
         signature = f"{prefix}{name}({', '.join(parameters)}{end}"
         if len(signature) > WIDTH:
@@ -183,13 +247,19 @@ def _signatures(name: str, function: Callable[..., Any]) -> str:
     return "\n".join(signatures)
 
 
+def _without_type(parameter: str) -> str:
+    declaration, equals, default = parameter.partition(" = ")
+    return declaration.partition(":")[0] + equals.strip() + default
+
+
 def _parameters(function: Callable[..., Any]) -> list[str]:
     """Return the parameters without ``self``. `str(signature)` would quote annotations, and varies between Pythons."""
     parts: list[str] = []
     previous = None
+    is_method = "." in function.__qualname__
     for parameter in inspect.signature(function).parameters.values():
         kind = parameter.kind
-        if parameter.name not in ("self", "cls"):
+        if not (is_method and parameter.name in ("self", "cls")):
             if previous is parameter.POSITIONAL_ONLY and kind is not previous and parts:
                 parts.append("/")
             if kind is parameter.KEYWORD_ONLY and previous not in (kind, parameter.VAR_POSITIONAL):
@@ -236,19 +306,25 @@ def _target(name: str, source: Entry) -> str | None:
     else:
         wanted = [(source.page, f"{source.name}.{name}"), *((page, name) for page in (source.page, *SUBJECTS))]
     for page, qualified in wanted:
-        if anchor := _anchors().get((page, qualified)):
-            return f"{'' if page == source.page else page}#{anchor}"
+        if place := _places().get((page, qualified)):
+            return _href(*place, source)
     return None
 
 
+def _href(page: str, anchor: str, source: Entry) -> str:
+    return f"{'' if page == source.page else page}#{anchor}"
+
+
 @cache
-def _anchors() -> dict[tuple[str, str], str]:
-    """Return the anchor of each heading, by page and name."""
-    found = {}
+def _places() -> dict[tuple[str, str], tuple[str, str]]:
+    """Return the page and anchor that describe each name, by the name's own page and the name."""
+    found: dict[tuple[str, str], tuple[str, str]] = {}
     for entry in entries():
-        found[entry.page, entry.name] = _anchor(entry.heading)
-        for name, _ in _members(entry.value) if inspect.isclass(entry.value) else ():
-            found[entry.page, f"{entry.name}.{name}"] = _anchor(f"{entry.name}.{name}")
+        found.setdefault((entry.page, entry.name), (entry.page, _anchor(entry.heading)))
+        for name, member in _members(entry.value) if inspect.isclass(entry.value) else ():
+            qualified = f"{entry.name}.{name}"
+            heading = entry.heading if isinstance(member, property) else qualified
+            found[entry.page, qualified] = ((_only_wraps(entry, name) or entry).page, _anchor(heading))
     return found
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from textwrap import indent
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -26,6 +26,8 @@ __all__ = ["PAGES", "REFERENCE", "main", "renewed"]
 
 REFERENCE = Path(__file__).resolve().parents[1] / "docs" / "reference"
 MARK = "<!-- ops/reference writes all that follows. -->\n"
+#: A command links to an earlier one if they share at least this many options. Fewer are easier to read in place.
+MIN_SHARED_OPTIONS = 5
 
 
 def _text(thing: Any) -> str:
@@ -40,45 +42,70 @@ def _first(thing: Any) -> str:
     return " ".join(_text(thing).partition("\n\n")[0].split())
 
 
+class _Option(NamedTuple):
+    flag: str
+    usage: str
+    help: str
+
+
 def commands() -> Iterator[str]:
     """Yield every command with its arguments and options, as `--help` shows them."""
-    context = click.Context(root, info_name="streammesh")
-    yield "## Overview\n\n| Command | Purpose | Subcommands |\n|---|---|---|"
-    for section in SECTIONS.values():
-        for name, (_, purpose) in section.items():
-            group = root.get_command(context, name)
-            inside = group.list_commands(context) if isinstance(group, click.Group) else []
-            yield f"| `streammesh {name}` | {purpose} | {' '.join(f'`{word}`' for word in inside)} |"
+    top = click.Context(root, info_name="streammesh")
+    yield "## Overview\n"
+    for title, section in SECTIONS.items():
+        yield f"- {title}: {', '.join(_link(name) for name in section)}"
     yield "\n## Exit codes\n\n| Exit code | Meaning |\n|---|---|"
     yield from (f"| {code} | {meaning} |" for code, meaning in EXIT_CODES.items())
-    yield "\n## All commands\n"
-    for names in SECTIONS.values():
-        for name in names:
-            command = root.get_command(context, name)
-            assert command is not None
-            yield from _command(command, click.Context(command, info_name=name, parent=context))
+    yield ""
+    described: dict[str, list[_Option]] = {}
+    for title, section in SECTIONS.items():
+        yield f"## {title}\n"
+        for name, (_, purpose) in section.items():
+            context = _subcommand(top, name)
+            yield f"### {context.command_path}\n"
+            if not isinstance(context.command, click.Group):
+                yield from _command(context, described)
+                continue
+            names = context.command.list_commands(context)
+            yield f"{purpose} Subcommands: {', '.join(_link(f'{name} {inner}', inner) for inner in names)}.\n"
+            for inner in names:
+                yield f"#### {context.command_path} {inner}\n"
+                yield from _command(_subcommand(context, inner), described)
 
 
-def _command(command: click.Command, context: click.Context) -> Iterator[str]:
-    if isinstance(command, click.Group):
-        for name in command.list_commands(context):
-            one = command.get_command(context, name)
-            assert one is not None
-            yield from _command(one, click.Context(one, info_name=name, parent=context))
-        return
-    words = command.collect_usage_pieces(context)
-    yield f"### {context.command_path}\n"
-    yield f"`{' '.join([context.command_path, *words])}`\n"
+def _subcommand(parent: click.Context, name: str) -> click.Context:
+    assert isinstance(parent.command, click.Group)
+    command = parent.command.get_command(parent, name)
+    assert command is not None
+    return click.Context(command, info_name=name, parent=parent)
+
+
+def _command(context: click.Context, described: dict[str, list[_Option]]) -> Iterator[str]:
+    """Yield the section of one command, and add the options that it describes in full to ``described``."""
+    command, path = context.command, context.command_path.removeprefix("streammesh ")
+    if arguments := [piece for piece in command.collect_usage_pieces(context) if piece != command.options_metavar]:
+        yield f"Arguments: `{' '.join(arguments)}`\n"
     yield f"{inspect.cleandoc(command.help or '')}\n"
     options = [
-        param for param in command.get_params(context) if isinstance(param, click.Option) and "--help" not in param.opts
+        _Option(max(param.opts, key=len), *(" ".join(cell.split()) for cell in record))
+        for param in command.get_params(context)
+        if isinstance(param, click.Option) and "--help" not in param.opts and (record := param.get_help_record(context))
     ]
-    rows = [row for option in options if (row := option.get_help_record(context))]
-    if rows:
-        yield "| Option | Meaning |\n|---|---|"
-        cells = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in rows]
-        yield from (f"| `{option}` | {about} |" for option, about in cells)
-        yield ""
+    if not options:
+        return
+    common = {earlier: [option for option in options if option in theirs] for earlier, theirs in described.items()}
+    source = max(common, key=lambda earlier: len(common[earlier]), default="")
+    shared = common[source] if source and len(common[source]) >= MIN_SHARED_OPTIONS else []
+    described[path] = [option for option in options if option not in shared]
+    yield from (f"- `{option.usage}`: {option.help}" for option in described[path])
+    if shared:
+        flags = ", ".join(f"`{option.flag}`" for option in shared)
+        yield f"- {flags}: As in {_link(source)}."
+    yield ""
+
+
+def _link(path: str, text: str = "") -> str:
+    return f"[`{text or path}`](#streammesh-{path.replace(' ', '-')})"
 
 
 def events() -> Iterator[str]:

@@ -13,22 +13,16 @@ ROOT = Path(__file__).resolve().parents[2]
 REFERENCE = ROOT / "docs" / "reference"
 
 
-def rows(page: str, head: str) -> list[list[str]]:
-    """The cells of the table on a reference page whose first column is ``head``."""
-    text = (REFERENCE / page).read_text(encoding="utf-8")
-    table = text[text.index(f"| {head} |") :].partition("\n\n")[0]
-    return [[cell.strip() for cell in row.strip("|").split("|")] for row in table.splitlines()[2:]]
-
-
 def test_every_error_is_documented_under_its_base_class() -> None:
-    documented = {kind: re.findall(r"`(\w+)`", cell) for kind, cell in rows("errors.md", "Error")}
+    branches = (REFERENCE / "errors.md").read_text(encoding="utf-8").split("\n- ")[1:]
+    documented = {text.split("`")[1]: re.findall(r"^ +- `(\w+)`:", text, re.MULTILINE) for text in branches}
     for kind in vars(errors).values():
         if not inspect.isclass(kind) or not issubclass(kind, errors.MeshError) or kind is errors.MeshError:
             continue
         assert kind.__name__ in errors.__all__
         branch = next(one for one in kind.__mro__ if one.__bases__[0] is errors.MeshError)
-        row = next(row for row in documented if f"`{branch.__name__}`" in row)
-        assert kind is branch or kind.__name__ in documented[row], kind.__name__
+        subclasses = documented[branch.__name__]
+        assert kind is branch or kind.__name__ in subclasses, kind.__name__
 
 
 def test_event_type_list_matches_the_events_that_scripts_write() -> None:

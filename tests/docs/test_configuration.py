@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from ops.reference import REFERENCE
 from streammesh import Agent, Mesh, sync
 from streammesh.client.settings import from_env
 from streammesh.store.topology import topology_url
@@ -58,15 +59,17 @@ def test_every_url_option_is_listed_and_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("heading", "function"),
+    ("page", "heading", "function"),
     [
-        ("Mesh.connect arguments", Mesh.connect),
-        ("Mesh.connect arguments", sync.Mesh.connect),
-        ("Agent arguments", Agent),
-        ("Agent.run arguments", Agent("shop").run),
+        ("client.md", "Mesh.connect", Mesh.connect),
+        ("client.md", "Mesh.connect", sync.Mesh.connect),
+        ("agents.md", "class Agent", Agent),
+        ("agents.md", "Agent.run", Agent("shop").run),
     ],
 )
-def test_every_argument_is_listed_with_its_default(heading: str, function) -> None:
+def test_every_argument_is_listed_with_its_default(page: str, heading: str, function) -> None:
+    assert f"(api/{page}#{heading.lower().replace('.', '').replace(' ', '-')})" in PAGE
+    section = (REFERENCE / "api" / page).read_text(encoding="utf-8").partition(f"# {heading}\n")[2]
+    listed = re.findall(r"^    (\w+): .+?(?: = (.+))?,$", section.split("```")[1], re.MULTILINE)
     parameters = inspect.signature(function).parameters.values()
-    defaults = {one.name: "required" if one.default is one.empty else repr(one.default) for one in parameters}
-    assert {name: cells[1] for name, cells in table(heading).items()} == defaults
+    assert dict(listed) == {one.name: "" if one.default is one.empty else repr(one.default) for one in parameters}

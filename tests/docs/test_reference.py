@@ -6,10 +6,12 @@ import re
 from collections import Counter
 from importlib import import_module
 
+import click
 import pytest
 
 from ops import api_reference
 from ops.reference import PAGES, REFERENCE, renewed
+from streammesh.cli.main import root
 from tests.conventions.rules import PUBLIC_MODULES
 
 
@@ -30,3 +32,25 @@ def test_no_two_headings_of_an_api_page_share_an_anchor(page: str) -> None:
     headings = re.findall(r"^##+ (.+)$", renewed(f"api/{page}"), re.MULTILINE)
     anchors = Counter(heading.lower().replace(".", "") for heading in headings)
     assert [anchor for anchor, count in anchors.items() if count > 1] == []
+
+
+def test_every_option_is_named_in_the_section_of_its_command() -> None:
+    page = renewed("commands.md")
+
+    def check(command: click.Command | None, path: str) -> None:
+        assert command
+        context = click.Context(command)
+        if isinstance(command, click.Group):
+            for name in command.list_commands(context):
+                check(command.get_command(context, name), f"{path} {name}")
+            return
+        section = page.split(f"# {path}\n")[1].partition("\n#")[0]
+        for option in command.params:
+            if isinstance(option, click.Option) and not option.hidden:
+                assert set(option.opts) & set(re.findall(r"--[\w-]+", section)), f"{path} {option.opts}"
+
+    check(root, "streammesh")
+
+
+def test_a_function_keeps_a_parameter_named_cls() -> None:
+    assert "treat_as(cls: " in renewed("api/workflows.md")
