@@ -68,7 +68,8 @@ class Database:
     ) -> None:
         self._driver = driver_for(source)
         self._statements = Statements(self._driver.dialect)
-        self._outbox, self._markers = Table("streammesh_outbox", self._driver), Table("streammesh_done", self._driver)
+        self._outbox = Table("streammesh_outbox", self._driver, needs_relay=True)
+        self._markers = Table("streammesh_done", self._driver)
         self._retention = seconds(retention, "retention", least=1)
         # Without its marker, work that is sent again would commit twice.
         self._keep_sent = min(seconds(keep_sent, "keep_sent", least=1), self._retention)

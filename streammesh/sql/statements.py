@@ -58,14 +58,11 @@ class Statements:
     _tagged = "FROM pg_stat_activity WHERE strpos(query, :tag) = 1 AND state <> 'idle' AND pid <> pg_backend_pid()"
     find_working = f"SELECT 1 {_tagged} AND state = 'active' AND wait_event_type IS DISTINCT FROM 'Client'"
     end_abandoned = f"SELECT pg_terminate_backend(pid) {_tagged}"
-    find_marker_schema = (
-        "SELECT nspname, true FROM pg_namespace "
-        "WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('streammesh_done'))"
-    )
-    #: The schemas that have a table, and whether the connection's ``search_path`` leads to it.
-    find_schemas = (
-        "SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class "
-        "JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = '{}'"
+    #: The schema in which the connection's ``search_path`` finds a table, and whether another schema has one.
+    find_schema = (
+        "SELECT (SELECT nspname FROM pg_namespace "
+        "WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{0}'))), "
+        "EXISTS (SELECT 1 FROM pg_class WHERE relname = '{0}' AND oid IS DISTINCT FROM to_regclass('{0}'))"
     )
 
     def __init__(self, dialect: str) -> None:

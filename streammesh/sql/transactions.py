@@ -184,7 +184,6 @@ class _TransactionCall:
             arguments = declared.signature.bind(*args, **kwargs).arguments
             self._digests = digests_of(self._name, arguments, declared.ignored, salt=self._attempt.key)
             self._is_cleanup = self._attempt.stopped and _knows_of_stop(self._attempt)
-        self._finds_schema = bool(self._marker) and self._sql.postgres
         self._conflicts = self._reconnects = self._read_only_tries = 0
         self._connected = self._committing = self._in_doubt = False
         try:
@@ -226,7 +225,8 @@ class _TransactionCall:
         self._raise_if_stopped()
         with self._driver.begin() as connection:
             self._connected, execute = True, functools.partial(self._driver.execute, connection)
-            query = self._on_marker(execute, execute(self._sql.find_marker_schema) if self._finds_schema else None)
+            bound = self._declared.markers.bind(execute) if self._marker else execute
+            query = functools.partial(bound, id=self._marker)
             if self._marker and not query(self._sql.insert_marker).changed:
                 return self._stored(query(self._sql.read_result))
             with self._watching(connection), self._driver.session(connection) as session, self._running():
@@ -243,8 +243,8 @@ class _TransactionCall:
         self._raise_if_stopped()
         async with self._driver.begin_async() as connection:
             self._connected, execute = True, functools.partial(self._driver.execute, connection)
-            found = await execute(self._sql.find_marker_schema) if self._finds_schema else None
-            query = self._on_marker(execute, found)
+            bound = await self._declared.markers.bind_async(execute) if self._marker else execute
+            query = functools.partial(bound, id=self._marker)
             if self._marker and not (await query(self._sql.insert_marker)).changed:
                 return self._stored(await query(self._sql.read_result))
             # SQLAlchemy's events name the synchronous connection.
@@ -309,11 +309,6 @@ class _TransactionCall:
             message = f"transaction {self._name} {outcome}, because its attempt was stopped or has ended"
             _log.warning("%s", message)
             raise asyncio.CancelledError(message)
-
-    def _on_marker(self, execute: Callable[..., Any], found: SqlResult | None) -> Callable[..., Any]:
-        """Keep to the table that is visible before the function runs, where release 0.4 has its markers too."""
-        table = self._declared.markers.in_schema(found) if found else self._declared.markers
-        return functools.partial(table.query, execute, id=self._marker)
 
     def _watching(self, connection: Any) -> AbstractContextManager[None]:
         return watching(WriteWatch(connection, self._declared.warn_of_outside_write))

@@ -20,8 +20,9 @@ def add_tenant(sql, *, copies):
     return None
 
 
-@pytest.mark.parametrize(("kind", "copies"), [*((kind, True) for kind in KINDS), ("sqlalchemy", False)])
-async def test_markers_and_rows_stay_in_the_tables_of_the_relay(sql, mesh, copies):
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("copies", [False, True])
+async def test_rows_go_to_the_relay_unless_the_tenant_has_its_own_outbox(sql, mesh, copies, caplog):
     add_tenant(sql, copies=copies)
 
     async def invoice(tx) -> int:
@@ -33,7 +34,9 @@ async def test_markers_and_rows_stay_in_the_tables_of_the_relay(sql, mesh, copie
     # A web process has the tenant's path before its first use of the outbox.
     await sql.commit(invoice)
     assert await in_a_task(sql, mesh, sql.transaction(invoice)) == 42
-    assert (sql.waiting(), sql.query("SELECT count(result) FROM streammesh_done")) == (2, [(1,)])
+    assert sql.query("SELECT count(result) FROM streammesh_done") == [(1,)]
+    assert sql.query(f"SELECT count(*) FROM {'acme' if copies else 'public'}.streammesh_outbox") == [(2,)]
+    assert caplog.text.count("in schema 'acme'") == copies
 
 
 @pytest.mark.parametrize(("copies", "schema"), [(True, "acme"), (False, "public")])
@@ -49,11 +52,31 @@ async def test_a_marker_is_in_the_table_that_release_0_4_would_find(sql, mesh, c
     assert sql.query(f"SELECT count(result) FROM {schema}.streammesh_done") == [(1,)]
 
 
-async def test_a_source_with_its_own_path_keeps_its_own_tables(sql):
-    db = add_tenant(sql, copies=True)
+async def test_each_call_uses_the_outbox_of_its_connection_as_in_release_0_4(sql, caplog):
+    add_tenant(sql, copies=True)
     with psycopg.connect(sql.url) as connection:
-        db.outbox(connection).enqueue("ping")
-    assert (sql.waiting(), sql.query("SELECT count(*) FROM acme.streammesh_outbox")) == (0, [(1,)])
+        outbox = sql.db.outbox(connection)
+        outbox.enqueue("ping")
+        assert "search_path" not in caplog.text
+        connection.execute("SET LOCAL search_path TO acme")
+        outbox.enqueue("ping")
+    assert (sql.waiting(), sql.query("SELECT count(*) FROM acme.streammesh_outbox")) == (1, [(1,)])
+
+
+async def test_the_schema_of_an_earlier_call_need_not_exist(sql):
+    """A second database may have its tables in another schema."""
+    await sql.send(lambda outbox: outbox.enqueue("ping"))
+    sql.query("ALTER SCHEMA public RENAME TO billing")
+    with psycopg.connect(sql.url, options="-csearch_path=billing") as connection:
+        sql.db.outbox(connection).enqueue("ping")
+    assert sql.query("SELECT count(*) FROM billing.streammesh_outbox") == [(2,)]
+
+
+async def test_a_connection_with_an_outbox_works_while_the_source_is_unavailable(sql):
+    add_tenant(sql, copies=True)
+    with psycopg.connect(sql.url) as connection:
+        Database(f"{sql.url}_missing").outbox(connection).enqueue("ping")
+    assert sql.waiting() == 1
 
 
 async def test_the_tables_of_another_application_are_not_used(sql):
