@@ -152,7 +152,7 @@ SCRIPTS = [
 
 
 @pytest.mark.parametrize("word", SCRIPTS)
-async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: Line, word: str, caplog) -> None:
+async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: Line, word: str) -> None:
     """The tasks of a lost claim are found as strays after half a lease; a repeated settlement changes nothing."""
     ran: Counter[int] = Counter()
     async with client(line, mesh, patience=None) as far, at_work(far, counter(ran)):
@@ -171,9 +171,7 @@ async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: 
         assert [await mesh.task(task.id).result(30) for task in tasks if not isinstance(task, Exception)] == list(
             range(40)
         )
-    # A claim that reaches the agent half a lease late looks like a lost one. Its attempt runs, and is then fenced off.
-    late = caplog.text.count("stale: complete refused") if word == "task_claim" else 0
-    assert ran.total() - len(ran) == late
+    assert set(ran.values()) == {1}
     assert await leaked_keys(mesh) == []
     assert await mesh.dead.counts() == {}
 

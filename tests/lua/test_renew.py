@@ -78,6 +78,18 @@ def test_task_is_requeued_if_the_claim_reply_was_lost(shard: Shard) -> None:
     assert len(shard.events("task.strays_handed_back")) == 1
 
 
+@pytest.mark.parametrize("extra", [{}, {"header.tenant": "acme"}], ids=["plain", "header"])
+def test_task_that_starts_long_after_its_prefetch_is_not_a_stray(shard: Shard, extra: dict[str, str]) -> None:
+    """The heartbeat thread has listed the held tasks just before the claim."""
+    shard.new("a", extra=extra)
+    shard.open()
+    [entry] = shard.read("ann.1")
+    shard.age("ann.1")
+    [task] = shard.claim("ann.1", given=[("tasks:x", entry)])
+    assert shard.renew("ann.1", []) == ([], [], 0)
+    assert shard.settle("ann.1", complete(task)) == ["ok"]
+
+
 def test_renew_requeues_a_prefetched_task_if_the_prefetch_reply_was_lost(shard: Shard) -> None:
     shard.new("a")
     shard.open()

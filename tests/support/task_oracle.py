@@ -114,6 +114,7 @@ class Oracle:
                 items += self.take(me, entry, consumer)
         for entry in given:
             if entry in self.of(me):
+                entry.aged = False
                 items += self.take(me, entry, "")
         for entry in self.read(me, max(0, count - len(items))):
             items += self.take(me, entry, "")

@@ -46,7 +46,8 @@ local function claim()
   for n = 1, given do
     local s, entry = tonumber(ARGV[5 + 2 * n]), ARGV[6 + 2 * n]
     local delivery = not has_limits(s) and try('XPENDING', KEYS[s], 'agents', entry, entry, '1')[1]
-    local got = delivery and delivery[2] == agent and try('XRANGE', KEYS[s], entry, entry)[1]
+    local got = delivery and delivery[2] == agent and 4 * delivery[3] <= tonumber(ARGV[3])
+      and try('XRANGE', KEYS[s], entry, entry)[1]
     if not (got and start(index_of(s), entry, got[2])) then return {given = n - 1, stream = 2} end
     started[s] = (started[s] or 0) + 1
   end
