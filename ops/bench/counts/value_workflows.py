@@ -61,6 +61,13 @@ async def step_text(run: Run, n: int) -> int:
     return await _steps_with(run, prose(1_000_000), n)
 
 
+async def step_new_text(run: Run, n: int) -> int:
+    text = prose(1_000_000)
+    for i in range(n):
+        await run.step(look, f"{i} {text}", i)
+    return n
+
+
 async def call_rows(run: Run, n: int) -> int:
     value = rows(1700)
     for i in range(n):
@@ -79,6 +86,6 @@ def new_agent(slots: int) -> Agent:
     """Return an agent with only these workflows. More queues would change the costs of the other workloads."""
     agent = Agent("values", slots=slots, lease=3600.0)
     agent.capability("look")(look)
-    for workflow in (step_model, step_rows, step_text, call_rows, long_chat):
+    for workflow in (step_model, step_rows, step_text, step_new_text, call_rows, long_chat):
         agent.workflow(workflow.__name__)(workflow)
     return agent
