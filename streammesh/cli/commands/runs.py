@@ -50,7 +50,7 @@ def run_command() -> None:
     "--on-conflict",
     type=click.Choice(["attach", "fail", "replace", "again"]),
     default="attach",
-    help="What to do if the ID exists: use that run (attach, the default), exit with 6 (fail), terminate and restart "
+    help="If the ID exists: use that run (attach, the default), exit with 6 (fail), terminate and restart "
     "it (replace), or restart it only if it has finished (again).",
 )
 @click.option(

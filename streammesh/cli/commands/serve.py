@@ -38,7 +38,7 @@ KEEP_ALIVE_S = 75
 )
 @click.option("--oauth-jwks-url", metavar="URL", help="The issuer's key set (default: from its metadata).")
 @click.option("--oauth-scope", multiple=True, metavar="SCOPE=PATTERNS", help="Names that a scope allows. Repeatable.")
-@click.option("--oauth-scope-prefix", metavar="URI/", help="What clients put before a scope when they sign in.")
+@click.option("--oauth-scope-prefix", metavar="URI/", help="Prefix that clients put before a scope at sign-in.")
 @click.option("--oauth-role", multiple=True, metavar="ROLE=PATTERNS", help="Names that a role allows. Repeatable.")
 @click.option("--oauth-role-claim", metavar="CLAIM", help="The claim that lists roles, such as realm_access.roles.")
 @click.option(
