@@ -97,7 +97,7 @@ def treat_as(cls: type, kind: Literal["data", "resource"]) -> None:
             f'treat_as takes a class and "data" or "resource", but got a {type(cls).__name__} and {kind!r:.40}'
         )
     if cls.__module__ == "builtins" or issubclass(cls, (*VALUE_TYPES, tuple)):
-        raise ConfigError(f"treat_as: {cls.__qualname__} is built in or immutable; wrap it in a class of your own")
+        raise ConfigError(f"treat_as: {cls.__qualname__} is built in or immutable; wrap it in a dataclass")
     if kind == "data" and (_has_finalizer(cls) or not (_is_attribute_only(cls) or issubclass(cls, COLLECTIONS))):
         raise ConfigError(
             f"treat_as: {cls.__qualname__} cannot be data, because it has __del__ or keeps state outside its "

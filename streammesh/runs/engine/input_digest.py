@@ -134,7 +134,7 @@ def sketched(
         owner = owner.name if isinstance(owner, PurePath) and owner.is_absolute() else owner
         used = _digest(_sketch(owner, 0).encode())
     values = (*args, *kwargs.values()) if kwargs else args
-    members = () if JSON_TYPES.issuperset(map(type, values)) else [one for one in values if isinstance(one, Enum)]
+    members = () if JSON_TYPES.issuperset(map(type, values)) else [item for item in values if isinstance(item, Enum)]
     if members:
         # Kept out of the argument digest for compatibility with the first release.
         used = " ".join([*used.split(), *(_digest(ascii(member.name).encode()) for member in members)])

@@ -1,13 +1,13 @@
-"""Cheaper ways to compute `repr` and SHA-256 of long texts, with exactly the same results."""
+"""Cheaper ways to compute `repr` and SHA-256 of long strings, with exactly the same results."""
 
 from __future__ import annotations
 
 from hashlib import sha256
 
-#: Shorter texts gain nothing.
+#: Shorter strings gain nothing.
 LONG_TEXT = 2048
 MAX_KEPT_BYTES = 4 * 1024 * 1024
-#: The end of a text that the next one need not repeat, such as closing brackets or a short last argument.
+#: The end of a string that the next one need not repeat, such as closing brackets or a short last argument.
 _TAIL_BYTES = 256
 
 _ASCII = bytes(range(128))
@@ -33,7 +33,7 @@ def long_repr(text: str) -> str:
 
 
 class PrefixHash:
-    """Hashes only the new end of a long text that continues the previous one, as a chat history does."""
+    """Hashes only the new end of a long string that continues the previous one, as a chat history does."""
 
     _prefix, _state = memoryview(b""), sha256()
 

@@ -33,7 +33,7 @@ class _Stopping(Exception):
 async def retry_run(journal: Journal, id: str, by: str, *, unattended: bool = False) -> str:
     """Retry the run ``id``, as `RunHandle.retry` does. Return 'ok nothing' if no failed step runs again.
 
-    An ``unattended`` retry is also rejected after steps in an error handler, because nobody checks what they undid.
+    An ``unattended`` retry is also rejected after steps in an error handler, which may have undone earlier work.
     """
     return await _retry_or_advise(journal, id, check_text(by, "by"), new_id(), unattended)
 
