@@ -70,6 +70,8 @@ def test_only_a_function_that_reads_the_run_or_a_durable_agent_needs_the_workflo
         lambda ctx, ticket: cast(SimpleNamespace, ctx.deps).agent.run(),
         lambda ctx, ticket: attrgetter("deps")(ctx).agent.run(),
         lambda ticket: Desk().expert.run(),
+        # A loop variable could be any object that was read before it, so this needs @runs_in("step").
+        lambda ctx, ticket: [(ctx.deps, item.agent) for item in [ticket]],
         through_an_alias,
         Desk().answer,
     ]

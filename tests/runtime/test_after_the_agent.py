@@ -79,6 +79,7 @@ agent, kept = Agent("a", grace=0.1), []
 returned, submitted = threading.Event(), threading.Event()
 
 def own():
+    # Outlasts EXIT_WAIT_S, after which an abandoned pool is ended. A slow machine cannot make this fail.
     time.sleep(1.5)
     print("finished", flush=True)
 
