@@ -14,11 +14,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-__all__ = ["build", "foreign"]
+__all__ = ["build", "foreign", "sections"]
 
 ROOT = Path(__file__).resolve().parent.parent
 #: The sources of the site.
-SOURCES = ("README.md", "docs", "streammesh/lua/README.md")
+SOURCES = ("README.md", "CHANGELOG.md", "docs", "streammesh/lua/README.md")
 SETTINGS = """
 [project]
 site_name = "streammesh"
@@ -49,15 +49,22 @@ toc.permalink = true
 FOREIGN = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=["']?((?:https?:)?//[^"'\s>]+)""")
 
 
+def sections() -> dict[str, list[tuple[str, str]]]:
+    """Return the title and path of each page by section, from the table in docs/README.md."""
+    table = (ROOT / "docs" / "README.md").read_text(encoding="utf-8").partition("## All pages\n")[2]
+    return {
+        section: [(title, f"docs/{path}") for title, path in re.findall(r"\[([^]]+)\]\(([^)]+)\)", links)]
+        for section, links in re.findall(r"^\| ([\w -]+) \| (\[.*) \|$", table, re.MULTILINE)
+    }
+
+
 def navigation() -> str:
-    """Return the menu as TOML, with the pages in the order of the table in README.md."""
-    table = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Documentation\n")[2]
-    sections = ['{ "Home" = "README.md" }']
-    for section, links in re.findall(r"^\| (\w+) \| (\[.*) \|$", table, re.MULTILINE):
-        pages = re.findall(r"\[([^]]+)\]\(([^)]+)\)", links)
-        entries = ", ".join(f"{{ {json.dumps(name)} = {json.dumps(path)} }}" for name, path in pages)
-        sections.append(f"{{ {json.dumps(section)} = [{entries}] }}")
-    return f"[{', '.join(sections)}]"
+    """Return the menu as TOML."""
+    menu = ['{ "Home" = "README.md" }', '{ "Contents" = "docs/README.md" }']
+    for section, pages in sections().items():
+        entries = ", ".join(f"{{ {json.dumps(title)} = {json.dumps(path)} }}" for title, path in pages)
+        menu.append(f"{{ {json.dumps(section)} = [{entries}] }}")
+    return f"[{', '.join(menu)}]"
 
 
 def foreign(site: Path) -> list[str]:

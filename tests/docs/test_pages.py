@@ -25,7 +25,7 @@ from pathlib import Path
 import click
 import pytest
 
-from ops import ci
+from ops import ci, site
 from streammesh.cli.main import root
 from streammesh.wire import keys
 from tests.conventions.rules import GROUPS
@@ -412,7 +412,7 @@ def test_docs_have_exactly_one_benchmark_figures_block() -> None:
 @every_page
 def test_every_code_block_has_a_known_language(page: Page) -> None:
     # tests/gateway runs these blocks in Chromium and nginx.
-    run_elsewhere = {"docs/gateway/browsers.md": {"html"}, "docs/gateway/deployment.md": {"nginx"}}.get(str(page), ())
+    run_elsewhere = {"docs/gateway/http.md": {"html"}, "docs/gateway/deployment.md": {"nginx"}}.get(str(page), ())
     assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid", *run_elsewhere}
     assert page.text.count("\n```") == 2 * len(page.blocks)
 
@@ -425,6 +425,14 @@ def test_screenshot_is_under_150_kb_and_used_in_a_page(image: Path) -> None:
 
 def test_the_readme_is_short() -> None:
     assert len(PAGES[0].text.splitlines()) <= 150
+
+
+def test_the_manual_stays_within_its_budget() -> None:
+    words = {str(page): len(page.text.split()) for page in PAGES[1:]}
+    guides = [count for name, count in words.items() if not name.startswith("docs/reference/")]
+    assert len(guides) <= 70
+    assert sum(guides) <= 60_000
+    assert sum(words.values()) <= 118_000
 
 
 @every_page
@@ -455,9 +463,16 @@ def test_links_and_anchors_resolve(page: Page) -> None:
         assert not anchor or anchor in anchors(Page(there)), target
 
 
-def test_the_readme_links_to_every_page() -> None:
-    linked = set(re.findall(r"\]\((docs/[\w/.-]+\.md)", PAGES[0].text))
-    assert linked == {str(page) for page in PAGES[1:]}
+def test_the_index_lists_every_page_once() -> None:
+    """The site's menu comes from that table."""
+    listed = [path for pages in site.sections().values() for _, path in pages]
+    assert sorted(listed) == sorted(str(page) for page in PAGES if page.path.name != "README.md")
+
+
+def test_pages_that_the_package_names_exist() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "streammesh").rglob("*.py"))
+    # A path after `=` is an example argument.
+    assert set(re.findall(r"(?<!=)docs/[\w/-]+\.md", text)) <= {str(page) for page in PAGES}
 
 
 # -- the test of the test: a page that is wrong is found out

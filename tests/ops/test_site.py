@@ -30,14 +30,15 @@ def test_every_page_is_built_and_in_the_menu(folder: Path) -> None:
     menu = site.navigation()
     for page in PAGES:
         path = Path(str(page))
-        built = "index.html" if path.name == "README.md" else str(path.with_suffix(".html"))
+        built = path.with_name("index.html") if path.name == "README.md" else path.with_suffix(".html")
         assert (folder / built).exists(), built
         assert f'"{path}"' in menu
 
 
 def test_broken_anchors_and_external_resources_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "docs").mkdir()
-    (tmp_path / "README.md").write_text("# Start\n\n## Documentation\n\n| Start | [Tasks](docs/tasks.md) |\n")
+    (tmp_path / "README.md").write_text("# Start\n")
+    (tmp_path / "docs" / "README.md").write_text("# Index\n\n## All pages\n\n| Start | [Tasks](tasks.md) |\n")
     (tmp_path / "docs" / "tasks.md").write_text("# Tasks\n\nSee [dead letters](#dead-letters).\n")
     monkeypatch.setattr(site, "ROOT", tmp_path)
     monkeypatch.setattr(site, "SOURCES", ("README.md", "docs"))
