@@ -190,15 +190,9 @@ def helped(program: list[str], options: list[str]) -> None:
 
 @held("./ops/demo")
 def _demo(line: Line) -> None:
-    """Run by tests/ops/test_demo.py. Its source has the text that it prints."""
+    """Run by tests/ops/test_demo.py."""
     assert os.access(ROOT / "ops" / "demo", os.X_OK)
-    source = (ROOT / "ops" / "demo.py").read_text()
-    heads = re.search("┃.*┃", line.expected or "")
-    for head in heads[0].strip("┃").split("┃") if heads else ():
-        assert f'"{head.strip()}"' in source
-    if line.expected:
-        for description in re.findall(r"SIGKILL to librarian\.\d+ (.+)", line.expected):
-            assert f'("{description}", ' in source
+    assert not line.expected, "nothing would check this output"
 
 
 @held("./ops/test")
@@ -233,9 +227,6 @@ def _count(line: Line) -> None:
     helped([sys.executable, "-m", "ops.bench.counts"], names)
 
 
-@held("python -m tests.releases.moving_runs")
-@held("python -m tests.sql.kill")
-@held("python -m tests.sql.lost_writes")
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", line.words[2]], [word for word in line.words[3:] if word[0] == "-"])
@@ -407,6 +398,17 @@ def test_architecture_diagram_matches_the_package_groups_in_the_import_rules() -
 def test_docs_have_exactly_one_benchmark_figures_block() -> None:
     text = "".join(page.text for page in PAGES)
     assert len(re.findall(r"<!-- figures: .* -->\n(.*\n)*?<!-- end of figures -->", text)) == 1
+
+
+def test_each_benchmark_ratio_agrees_with_its_two_figures() -> None:
+    text = Page(ROOT / "docs" / "benchmarks.md").text.replace(",", "").replace("**", "")
+    ratios = [
+        (float(f"{float(ours) / float(theirs):.2g}"), float(shown))
+        for ours, peers in re.findall(r"^\|[^|]+\| ([\d.]+)(.*)", text, re.MULTILINE)
+        for theirs, shown in re.findall(r"([\d.]+)(?:/s| ms) \(([\d.]+)\)", peers)
+    ]
+    assert len(ratios) == len(re.findall(r"\([\d.]+\)", text)) > 0
+    assert [pair for pair in ratios if pair[0] != pair[1]] == []
 
 
 @every_page
