@@ -50,7 +50,6 @@ ADAPTER_GUIDES = [
     "integrations/llm-agents",
     "integrations/langgraph",
     "reference/adapters",
-    "operations/console",
 ]
 
 
