@@ -263,6 +263,8 @@ def makes_defaults(value: Any) -> bool:
 
     The causes are ``__post_init__``, validators, and default factories other than empty collections.
     """
+    if type(value) in _SCALARS:
+        return False
     fields = fields_of(type(value))
     if fields is None:
         items = value.values() if isinstance(value, dict) else value if isinstance(value, _ARRAYS_AND_SETS) else ()

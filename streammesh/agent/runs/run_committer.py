@@ -63,7 +63,7 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     That is where and why the run failed, how far it got when it parks or commits effects ``alone``, and whether a step
     that is ``suspected`` of crashing an agent is still running.
     """
-    if then == "continue" and not (alone or suspected):
+    if then == "succeeded" or (then == "continue" and not (alone or suspected)):
         return []
     failure = execution.lifecycle.failure
     notes = []
@@ -147,6 +147,8 @@ class RunCommitter:
     async def send_last(self, claim: RunClaim, commit: Commit) -> None:
         """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread."""
         status, tail = await self.send(claim, commit)
+        if status != "more":
+            return
         effects, unread = commit.effects, Counter[str]()
         while status == "more":
             notes: list[Effect] = []

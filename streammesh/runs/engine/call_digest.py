@@ -261,7 +261,8 @@ class StepDigests:
                 pass  # An integer is too long.
             else:
                 if detail := _detail_of(function):
-                    main = _as_text(self._hash.digest(",".join([function.__name__, *texts]).encode()))
+                    call = ",".join([function.__name__, *texts]).encode()
+                    main = _as_text(self._hash.digest(call) if len(call) > LONG_TEXT else sha256(call).digest())
                     return _with_parts(f"{main} {detail}", texts[:_MAX_PARTS])
         tables = self._tables.copies()
         if self._described:

@@ -19,7 +19,8 @@ _COMPARED = ("what", "was", "name", "args", *Fingerprint.__annotations__)
 
 def converted(records: Sequence[Record]) -> list[Record]:
     """Return a whole journal in today's format."""
-    if not records or ("typed" in records[0] and all("kept" in retry for retry in of_kind("retry", records))):
+    has_old_retry = len(records) > 1 and any("kept" not in retry for retry in of_kind("retry", records))
+    if not records or ("typed" in records[0] and not has_old_retry):
         return [*records]
     return [*map(JournalConverter().convert, records)]
 

@@ -253,6 +253,8 @@ class Outbox:
         return len(records), count
 
     def _take(self, max_bytes: int) -> tuple[list[Record], list[bytes], list[Effect]]:
+        if not (self.records or self.effects):
+            return [], [], []
         sizes: dict[str, int] = {}
         for effect in self.effects:
             sizes[effect.path] = sizes.get(effect.path, 0) + effect.size

@@ -55,6 +55,8 @@ class IdlePoint(NamedTuple):
     @classmethod
     def read(cls, text: str) -> Self:
         """Parse the field, and ignore an invalid value."""
+        if not text:
+            return cls()
         words = text.split()[:2]
         return cls(*map(int, words)) if all(word.isdecimal() and len(word) < 10 for word in words) else cls()
 
@@ -104,8 +106,9 @@ class ReplayCursor:
         if self.known.pop(RETRY_MARK, None):
             self.retry = RetryHistory(self.id, records)
             self.step_numbers.read_retries(records, self.retry.calls)
-        self.step_numbers.read(self.known.values())
-        self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
+        if self.known:
+            self.step_numbers.read(self.known.values())
+            self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
         self.seen = len(records)
         self.headers = self.headers or first.get("headers", {})
         life = first.get("life", "")
