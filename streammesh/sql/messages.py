@@ -136,7 +136,8 @@ def prefixes_of(id: str) -> tuple[str, str]:
 def _with_run_headers(own: Mapping[str, str]) -> dict[str, Any]:
     """Return the option ``headers`` with those of the run whose step or task is running, or no option."""
     work = current_work.get()
-    inherited = work.claim.run_headers if isinstance(work, WorkAttempt) and work.claim and work.problem != ENDED else {}
+    claim = work.claim if isinstance(work, WorkAttempt) and work.problem != ENDED else None
+    inherited = claim.run_headers if claim else {}
     headers = {name: value for name, value in inherited.items() if name not in HEADERS_TAKEN} | dict(own)
     try:
         sent_headers(headers)

@@ -8,6 +8,7 @@ import gc
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -189,16 +190,20 @@ async def test_passing_a_task_option_named_like_a_handler_parameter_warns_once(
 
 
 async def test_finished_attempt_objects_are_freed_without_the_cyclic_garbage_collector(mesh: Mesh) -> None:
-    agent = Agent("store")
+    agent, handler_tasks = Agent("store"), weakref.WeakSet()
 
     @agent.capability("noop")
-    async def noop() -> None: ...
+    async def noop() -> None:
+        handler_tasks.add(asyncio.current_task())
 
     gc.disable()
     try:
         async with serving(mesh, agent):
             await mesh.results(await mesh.enqueue_many("noop", [{}] * 50), timeout=30)
             assert not [one for one in gc.get_objects() if type(one) is Attempt and one._services.mesh is mesh]
+            # A claim holds its asyncio task and its payload. The agent's loops may still refer to their last batch.
+            await mesh.call("noop", timeout=30)
+            await eventually(lambda: len(handler_tasks) < 50)
     finally:
         gc.enable()
 
