@@ -46,6 +46,7 @@ class OutboxReport:
 
     ``last_error`` describes the newest undeliverable row. ``relay_error`` says why this relay cannot work. ``held``
     counts the signals that wait for their run, and ``lost`` the rows that wait for `streammesh outbox recover`.
+    ``schema`` is the argument of `Database`. ``unread_schemas`` names the other schemas whose outbox has old rows.
     """
 
     name: str
@@ -57,6 +58,8 @@ class OutboxReport:
     held: int | None = None
     lost: int | None = None
     sent_table: SentTable = ""
+    schema: str = ""
+    unread_schemas: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,8 @@ async def publish_report(mesh: _Mesh, report: OutboxReport) -> None:
             "held": report.held,
             "lost": report.lost,
             "sent_table": report.sent_table,
+            "schema": clean(report.schema),
+            "unread_schemas": clean(report.unread_schemas),
         }
     pairs = [item for kind, part in parts.items() for item in (f"{kind} {report.name}", codec.encode(part))]
     await mesh.store.run("outbox_report", [mesh.keys.prefix(), mesh.keys.outboxes], pairs)
@@ -137,6 +142,8 @@ def _status(name: str, stored: dict[str, str], now_ms: int) -> OutboxStatus:
         held,
         lost,
         table if table in ("used", "missing", "forbidden") else "",
+        str(counts.get("schema", "")),
+        str(counts.get("unread_schemas", "")),
     )
     at, _, resent = stored.get(f"resent {name}", "").partition(" ")
     resent_age_s = abs(now_ms - whole(at)) / 1000 if resent else None

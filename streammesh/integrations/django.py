@@ -50,6 +50,8 @@ else:
 __all__ = ["Backend", "close_connections", "create_agent"]
 
 _log = logging.getLogger("streammesh.agent")
+#: Option -> argument of `Database`.
+_DATABASE_OPTIONS = {"MARKER_RETENTION": "retention", "KEEP_SENT": "keep_sent", "SCHEMA": "schema"}
 _OPTIONS = (
     "URL",
     "NAMESPACE",
@@ -58,7 +60,7 @@ _OPTIONS = (
     "IMPORTS",
     "UNKNOWN_TASK_TIMEOUT",
     "DATABASE",
-    "MARKER_RETENTION",
+    *_DATABASE_OPTIONS,
 )
 #: Leaves room for several processes within PostgreSQL's default of 100 connections.
 _DEFAULT_SLOTS = 8
@@ -91,8 +93,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
     """Stores Django tasks in a mesh. Each queue is a capability.
 
     ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION``, ``IMPORTS``, ``UNKNOWN_TASK_TIMEOUT``,
-    ``DATABASE`` and ``MARKER_RETENTION``. Raises ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is
-    empty.
+    ``DATABASE``, ``MARKER_RETENTION``, ``KEEP_SENT`` and ``SCHEMA``. Raises ``ImproperlyConfigured`` for any other
+    option, and if ``QUEUES`` is empty.
     """
 
     supports_defer = True
@@ -252,11 +254,11 @@ def _database_of(backend: Backend) -> Database | None:
         raise ImproperlyConfigured(
             f"{where}: invalid DATABASE; expected an alias from settings.DATABASES, which has: {list(connections)}"
         )
-    retention = backend.options.get("MARKER_RETENTION")
+    given = [option for option in _DATABASE_OPTIONS if backend.options.get(option) is not None]
     try:
-        return Database(connections[alias], **({} if retention is None else {"retention": retention}))
+        return Database(connections[alias], **{_DATABASE_OPTIONS[option]: backend.options[option] for option in given})
     except ConfigError as error:
-        raise ImproperlyConfigured(f"{where}: check DATABASE and MARKER_RETENTION: {error}") from None
+        raise ImproperlyConfigured(f"{where}: check {' and '.join(['DATABASE', *given])}: {error}") from None
 
 
 def _relaying_backends(backends: Sequence[Backend], served: Sequence[Backend]) -> list[Backend]:
@@ -264,7 +266,7 @@ def _relaying_backends(backends: Sequence[Backend], served: Sequence[Backend]) -
     by_database = {backend.options["DATABASE"]: backend for backend in served if backend.options.get("DATABASE")}
     for backend in backends:
         other = by_database.get(backend.options.get("DATABASE"), backend)
-        for option in ("URL", "NAMESPACE", "MARKER_RETENTION"):
+        for option in ("URL", "NAMESPACE", *_DATABASE_OPTIONS):
             if backend.options.get(option) != other.options.get(option):
                 raise ImproperlyConfigured(
                     f"TASKS[{backend.alias!r}] and TASKS[{other.alias!r}] share the outbox of one DATABASE, so they "

@@ -53,7 +53,10 @@ class Database:
       A retry after that time repeats the write.
     - ``keep_sent``: How long `relay` keeps a sent row, to send it again if Redis loses it. Make it longer than the age
       of any Redis backup that you would restore. It is at most ``retention``.
-    - ``name``: The outbox's name in logs, metrics and ``doctor``. The default is the database's name.
+    - ``schema``: The existing PostgreSQL schema for streammesh's tables, whatever a connection's ``search_path`` is.
+      SQLite ignores it.
+    - ``name``: The outbox's name in logs, metrics and ``doctor``. The default is the database's name, followed by any
+      ``schema`` other than ``public``.
 
     Raises `ConfigError` for any other source or kind of database.
     """
@@ -64,16 +67,21 @@ class Database:
         *,
         retention: float | timedelta = timedelta(days=30),
         keep_sent: float | timedelta = timedelta(days=2),
+        schema: str | None = None,
         name: str | None = None,
     ) -> None:
         self._driver = driver_for(source)
-        self._statements = Statements(self._driver.dialect)
-        self._outbox = Table("streammesh_outbox", self._driver, needs_relay=True)
-        self._markers = Table("streammesh_done", self._driver)
+        self._statements = Statements(self._driver.dialect, _checked_schema(schema))
+        schema = self._statements.schema
+        self._outbox = Table("streammesh_outbox", self._driver, schema, needs_relay=True)
+        self._markers = Table("streammesh_done", self._driver, schema)
         self._retention = seconds(retention, "retention", least=1)
         # Without its marker, work that is sent again would commit twice.
         self._keep_sent = min(seconds(keep_sent, "keep_sent", least=1), self._retention)
-        self._name = (PurePath(self._driver.database).name or "default") if name is None else check_id(name, "name")
+        # Outboxes with one name would share their reports, and only one of them would get an erasure.
+        suffix = "" if schema in (None, "public") else f".{schema}"
+        default_name = (PurePath(self._driver.database).name or "default") + suffix
+        self._name = default_name if name is None else check_id(name, "name")
 
     def create_tables(self) -> Any:
         """Create the tables ``streammesh_outbox``, ``streammesh_sent`` and ``streammesh_done``, unless they exist.
@@ -85,14 +93,16 @@ class Database:
         if not self._driver.supports_blocking:
             return self._create_tables_async()
         with self._driver.begin() as connection:
-            found = self._driver.execute(connection, self._statements.tables_exist)
+            found = self._driver.execute(connection, self._statements.tables_exist, schema=self._statements.schema)
             for statement in self._statements.create_tables(*found.rows[0]):
                 self._driver.execute(connection, statement)
         return None
 
     async def _create_tables_async(self) -> None:
         async with self._driver.begin_async() as connection:
-            found = await self._driver.execute(connection, self._statements.tables_exist)
+            found = await self._driver.execute(
+                connection, self._statements.tables_exist, schema=self._statements.schema
+            )
             for statement in self._statements.create_tables(*found.rows[0]):
                 await self._driver.execute(connection, statement)
 
@@ -158,3 +168,10 @@ class Database:
 
     def __repr__(self) -> str:
         return f"Database({self._name!r})"
+
+
+def _checked_schema(schema: object) -> str | None:
+    # PostgreSQL would silently shorten a longer name.
+    if schema is None or (isinstance(schema, str) and schema.isprintable() and 0 < len(schema.encode()) <= 63):
+        return schema
+    raise ConfigError(f"invalid schema={schema!r:.80}; pass a schema's name of 1 to 63 bytes, such as 'public'")

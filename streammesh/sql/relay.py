@@ -23,6 +23,7 @@ from streammesh.sql.database_errors import UnusableConnection, describe
 from streammesh.sql.dedicated_connection import Statement
 from streammesh.sql.delivery import OutboxRow, Outcomes, RowBatch, deliver, parse
 from streammesh.sql.drivers.driver import Driver
+from streammesh.sql.other_outboxes import unread_schemas
 from streammesh.sql.relay_checks import RelayChecks
 from streammesh.sql.relay_connection import RelayConnection, Transaction
 from streammesh.sql.sent_rows import SentRows
@@ -37,6 +38,7 @@ POLL_S = 0.2
 RETRY_S = 1.0
 REPORT_S = 5.0
 CLEANUP_S = 60.0
+OTHER_OUTBOXES_S = 60.0
 #: How long a transaction waits for Redis. It then releases the lock, because another relay may still reach Redis.
 SEND_S = 5.0
 #: After this time without a statement, PostgreSQL disconnects a frozen relay, which releases its lock.
@@ -56,7 +58,7 @@ class OutboxRelay:
         self, mesh: Mesh, driver: Driver, statements: Statements, name: str, retention: float, keep_sent: float
     ) -> None:
         self._mesh = mesh
-        self._connection = RelayConnection(driver)
+        self._connection = RelayConnection(driver, statements.schema)
         self._sql = statements
         self._name = name
         self._retention, self._keep_sent = math.ceil(retention), math.ceil(keep_sent)
@@ -70,7 +72,8 @@ class OutboxRelay:
         self._stalled = False
         self._sending: asyncio.Task[None] | None = None
         self._error = ""
-        self._report_at = self._cleanup_at = 0.0
+        self._unread_schemas = ""
+        self._report_at = self._cleanup_at = self._other_outboxes_at = 0.0
         self._stopping = False
         self._idle, self._wake = asyncio.Event(), asyncio.Event()
         #: For `_backlog`: whether rows were seen since its last call, and the event that the next batch sets.
@@ -128,6 +131,8 @@ class OutboxRelay:
                 return
             if time.monotonic() >= self._cleanup_at and not self._error:
                 await self._delete_old_rows()
+            if time.monotonic() >= self._other_outboxes_at and self._sql.postgres and not self._error:
+                await self._check_other_outboxes()
             if time.monotonic() >= self._report_at:
                 await self._report()
             if not busy:
@@ -259,6 +264,22 @@ class OutboxRelay:
                 if deleted.changed == CLEANUP_ROWS:
                     self._cleanup_at = 0.0
 
+    async def _check_other_outboxes(self) -> None:
+        try:
+            unread = await unread_schemas(self._connection, self._sql)
+        except Exception as error:
+            _log.warning("outbox=%s cannot check the outboxes of other schemas: %s", self._name, describe(error))
+        else:
+            if unread and not self._unread_schemas:
+                _log.warning(
+                    "outbox=%s rows wait in the outboxes of other schemas, which this relay does not read: %s; "
+                    "run streammesh doctor",
+                    self._name,
+                    unread,
+                )
+            self._unread_schemas = unread
+        self._other_outboxes_at = time.monotonic() + OTHER_OUTBOXES_S
+
     async def _read_report(self, tx: Transaction) -> OutboxReport:
         backlog, age, errors, undeliverable = (await tx.query(self._sql.count_rows, held=HELD)).rows[0]
         newest = (await tx.query(self._sql.last_error, held=HELD)).rows if undeliverable else []
@@ -266,8 +287,19 @@ class OutboxRelay:
         usable = await self._sent.is_usable(tx)
         lost = (await self._sent.count_lost(tx, await self._sent.names(tx)))[0] if usable else None
         sent_table: SentTable = "used" if usable else "missing" if usable is None else "forbidden"
-        counts = backlog, max(0, age or 0), undeliverable
-        return OutboxReport(self._name, *counts, last_error, self._error, errors - undeliverable, lost, sent_table)
+        return OutboxReport(
+            self._name,
+            backlog,
+            max(0, age or 0),
+            undeliverable,
+            last_error,
+            self._error,
+            held=errors - undeliverable,
+            lost=lost,
+            sent_table=sent_table,
+            schema=self._sql.schema or "",
+            unread_schemas=self._unread_schemas,
+        )
 
     async def _report(self) -> None:
         try:

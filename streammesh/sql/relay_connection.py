@@ -44,10 +44,13 @@ async def asking_redis(timeout: float) -> AsyncIterator[None]:
 
 
 class RelayConnection:
-    """Runs one transaction at a time."""
+    """Runs one transaction at a time. With ``schema``, its statements find only the tables there."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, schema: str | None = None) -> None:
         self._driver = driver
+        self._settings: list[Statement] = [(Statements.read_committed, {})]
+        if schema:
+            self._settings.append((Statements.use_schema, {"schema": schema}))
         self._postgres = driver.dialect == "postgresql"
         self._connection: DedicatedConnection | None = None
         #: Starts each statement, so that another connection can find it in ``pg_stat_activity``.
@@ -63,7 +66,7 @@ class RelayConnection:
                 self._connection = dedicated_connection(self._driver)
                 await self._answer(self._connection.open())
             if self._postgres:
-                await self._query(Statements.read_committed)
+                await self._run(*self._settings)
             yield Transaction(self._query, self._run)
             if self._postgres:
                 await self._run(commit=True)

@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 
 from streammesh.errors import ConfigError
 from streammesh.sql.sent_statements import SentStatements
@@ -17,6 +18,17 @@ BATCH_BYTES = 2 * 1024 * 1024
 CLEANUP_ROWS = 1000
 #: The first half of the advisory lock keys, which is "mesh" in ASCII.
 _LOCK_CLASS = 0x6D657368
+_TABLE = re.compile(r"\bstreammesh_(?:outbox|sent|done)\b")
+
+
+def qualified(statement: str, schema: str | None) -> str:
+    """Put ``schema`` before the names of the tables. The statement must not have these names in string literals."""
+    if not schema:
+        return statement
+    # The drivers would take some characters for parameters.
+    escaped = re.sub(r'["\\:%]', lambda match: f"\\{ord(match[0]):04x}", schema)
+    quoted = f'"{schema}"' if escaped == schema else f'U&"{escaped}"'
+    return _TABLE.sub(lambda match: f"{quoted}.{match[0]}", statement)
 
 
 class Statements:
@@ -43,6 +55,7 @@ class Statements:
 
     #: At a stricter level, the relay could cause serialization failures in the application.
     read_committed = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+    use_schema = "SELECT set_config('search_path', quote_ident(:schema), true)"
     #: The lock and the settings end with the transaction, as PgBouncer requires. The statistics of a queue table are
     #: always out of date, so without the planner settings each batch could scan and sort the whole backlog. Those
     #: settings inflate the estimated costs, which would start the JIT compiler.
@@ -64,17 +77,26 @@ class Statements:
         "WHERE oid = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('{0}'))), "
         "EXISTS (SELECT 1 FROM pg_class WHERE relname = '{0}' AND oid IS DISTINCT FROM to_regclass('{0}'))"
     )
+    find_other_outboxes = (
+        "SELECT nspname FROM pg_class AS tables JOIN pg_namespace AS schemas ON schemas.oid = relnamespace "
+        "WHERE relname = 'streammesh_outbox' AND relkind = 'r' AND tables.oid <> to_regclass('streammesh_outbox') "
+        "AND has_schema_privilege(schemas.oid, 'USAGE') AND has_table_privilege(tables.oid, 'SELECT')"
+    )
+    limit_lock_wait = "SET LOCAL lock_timeout = '1s'"
 
-    def __init__(self, dialect: str) -> None:
+    def __init__(self, dialect: str, schema: str | None = None) -> None:
         if dialect not in ("postgresql", "sqlite"):
             raise ConfigError(f"streammesh.sql does not support {dialect}; use PostgreSQL, or SQLite for development")
         self.postgres = dialect == "postgresql"
+        #: The schema that the application has chosen for the tables. Otherwise ``search_path`` decides.
+        self.schema = schema if self.postgres else None
         if self.postgres:
             now = "CAST(floor(extract(epoch FROM statement_timestamp())) AS BIGINT)"
             serial, length, unlocked = "BIGSERIAL PRIMARY KEY", "octet_length", " FOR UPDATE SKIP LOCKED"
         else:
             now = "CAST((julianday('now') - 2440587.5) * 86400 AS INTEGER)"
             serial, length, unlocked = "INTEGER PRIMARY KEY AUTOINCREMENT", "length", ""
+        self._now = now
         self.sent = SentStatements(self.postgres, now, CLEANUP_ROWS)
         # IF NOT EXISTS alone fails when two processes create a table concurrently.
         self._lock_schema = [f"SELECT pg_advisory_xact_lock({_LOCK_CLASS}, 0)"] if self.postgres else []
@@ -89,9 +111,11 @@ class Statements:
         #: CREATE INDEX IF NOT EXISTS waits for all writers and blocks new ones, even if the index exists. The second
         #: column is for `streammesh_sent`, which is optional, so a role that may not create it goes without.
         self.tables_exist = (
-            "SELECT to_regclass('streammesh_outbox') IS NOT NULL AND to_regclass('streammesh_done_age') IS NOT NULL, "
-            "to_regclass('streammesh_sent') IS NOT NULL OR current_setting('transaction_read_only') = 'on' "
-            "OR NOT has_schema_privilege(current_schema(), 'CREATE')"
+            "SELECT to_regclass(prefix || 'streammesh_outbox') IS NOT NULL "
+            "AND to_regclass(prefix || 'streammesh_done_age') IS NOT NULL, "
+            "to_regclass(prefix || 'streammesh_sent') IS NOT NULL OR current_setting('transaction_read_only') = 'on' "
+            "OR NOT has_schema_privilege(coalesce(chosen, current_schema()), 'CREATE') "
+            "FROM CAST(:schema AS TEXT) AS chosen, coalesce(quote_ident(chosen) || '.', '') AS prefix"
             if self.postgres
             else "SELECT 0, 0"
         )
@@ -123,7 +147,15 @@ class Statements:
     def create_tables(self, has_required: bool, skips_sent: bool) -> list[str]:
         """Return the statements that create what is missing, given the row of `tables_exist`."""
         missing = [*([] if has_required else self._required_tables), *([] if skips_sent else SENT_TABLE)]
-        return missing and [*self._lock_schema, *missing]
+        return missing and [*self._lock_schema, *(qualified(statement, self.schema) for statement in missing)]
+
+    def find_old_rows(self, schemas: Sequence[str]) -> str:
+        """Return the statement that selects the index of each schema whose next outbox row is older than ``:age``."""
+        head = "SELECT created_at FROM streammesh_outbox WHERE error IS NULL ORDER BY seq LIMIT 1"
+        return " UNION ALL ".join(
+            f"SELECT {index} WHERE ({qualified(head, schema)}) < {self._now} - :age"
+            for index, schema in enumerate(schemas)
+        )
 
     @staticmethod
     def delete_messages(seqs: Iterable[int]) -> str:

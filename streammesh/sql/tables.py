@@ -1,24 +1,23 @@
 """Runs statements on the application's connections, whose ``search_path`` may be that of a tenant.
 
-A table is the one that the connection finds, because a tenant or a second database may have its own tables and relay.
-If the connection finds none, it is the one that a new connection finds, because the relay has such a connection.
+Without a fixed schema, a table is the one that the connection finds, because a tenant or a second database may have its
+own tables and relay. If the connection finds none, it is the one that a new connection finds, as the relay's does.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import re
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing
 from contextvars import Context
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from streammesh.sql.drivers.driver import Driver, SqlResult
 from streammesh.sql.relay_connection import RelayConnection
-from streammesh.sql.statements import Statements
+from streammesh.sql.statements import Statements, qualified
 from streammesh.text.printable import logger
 
 _log = logger("streammesh.sql")
@@ -26,86 +25,90 @@ _log = logger("streammesh.sql")
 Execute = Callable[..., Any]
 
 
+class _Found(NamedTuple):
+    """The schema in which a connection's ``search_path`` finds the table, and whether another schema has one."""
+
+    schema: str | None
+    elsewhere: bool
+
+
 class Table:
     """One of streammesh's tables. If it ``needs_relay``, the first use of a tenant's copy logs a warning."""
 
-    def __init__(self, name: str, driver: Driver, *, needs_relay: bool = False) -> None:
-        self._name, self._driver, self._warns = name, driver, needs_relay
-        self._lookup = Statements.find_schema.format(name) if driver.dialect == "postgresql" else ""
+    def __init__(self, name: str, driver: Driver, schema: str | None, *, needs_relay: bool = False) -> None:
+        self._name, self._driver, self._fixed, self._warns = name, driver, schema, needs_relay
+        self._lookup = Statements.find_schema.format(name) if driver.dialect == "postgresql" and not schema else ""
         self.forget_schema()
 
     def forget_schema(self) -> None:
         """Ask a new connection again when its schema is next needed."""
-        #: None until a new connection has been asked, and '' if that gave no schema.
+        #: None until a new connection has answered, and '' if it has found no table.
         self._default: str | None = None
 
     def query(self, execute: Execute, statement: str, /, **values: Any) -> Any:
         """Return ``execute(statement, **values)`` with the table's name qualified. That may be an awaitable."""
         if not self._lookup:
-            return execute(statement, **values)
-        if inspect.isawaitable(found := execute(self._lookup)):
-            return self._query_async(execute, found, statement, values)
-        return self._bind(execute, found)(statement, **values)
+            return _execute_in(self._fixed, execute, statement, **values)
+        if inspect.isawaitable(result := execute(self._lookup)):
+            return self._query_async(execute, result, statement, values)
+        return _execute_in(self._resolve(result), execute, statement, **values)
 
     def bind(self, execute: Execute) -> Execute:
         """Return a version of ``execute`` that keeps to the present table, even if ``search_path`` changes."""
-        return self._bind(execute, execute(self._lookup)) if self._lookup else execute
+        return partial(_execute_in, self._resolve(execute(self._lookup)) if self._lookup else self._fixed, execute)
 
     async def bind_async(self, execute: Execute) -> Execute:
         """Like `bind`, for an async connection."""
-        return await self._bind_async(execute, await execute(self._lookup)) if self._lookup else execute
+        schema = await self._resolve_async(execute(self._lookup)) if self._lookup else self._fixed
+        return partial(_execute_in, schema, execute)
 
     async def _query_async(
-        self, execute: Execute, found: Awaitable[SqlResult], statement: str, values: dict[str, Any]
+        self, execute: Execute, result: Awaitable[SqlResult], statement: str, values: dict[str, Any]
     ) -> Any:
-        bound = await self._bind_async(execute, await found)
-        return await bound(statement, **values)
+        return await _execute_in(await self._resolve_async(result), execute, statement, **values)
 
-    def _bind(self, execute: Execute, found: SqlResult) -> Execute:
-        if self._needs_default(found):
+    def _resolve(self, result: SqlResult) -> str | None:
+        if self._needs_default(found := _Found(*result.rows[0])):
             # This thread may already have an event loop.
             with ThreadPoolExecutor(1) as thread:
                 thread.submit(Context().run, asyncio.run, self._find_default(found)).result()
-        return partial(self._execute_in, self._choose_schema(found), execute)
+        return self._choose_schema(found)
 
-    async def _bind_async(self, execute: Execute, found: SqlResult) -> Execute:
-        if self._needs_default(found):
+    async def _resolve_async(self, result: Awaitable[SqlResult]) -> str | None:
+        if self._needs_default(found := _Found(*(await result).rows[0])):
             # The application's connection hooks may take the tenant from a context variable.
             await asyncio.create_task(self._find_default(found), context=Context())
-        return partial(self._execute_in, self._choose_schema(found), execute)
+        return self._choose_schema(found)
 
-    def _needs_default(self, found: SqlResult) -> bool:
-        visible, has_hidden = found.rows[0]
-        return bool(has_hidden) and (self._warns and self._default is None if visible else not self._default)
+    def _needs_default(self, found: _Found) -> bool:
+        if not found.elsewhere:
+            return False
+        if found.schema is None:
+            # A migration may have created the table since a new connection found none.
+            return not self._default
+        return self._warns and self._default is None
 
-    async def _find_default(self, found: SqlResult) -> None:
+    async def _find_default(self, found: _Found) -> None:
         try:
             async with aclosing(RelayConnection(self._driver)) as connection, connection.begin() as tx:
-                self._default = (await tx.query(self._lookup)).rows[0][0] or ""
+                self._default = _Found(*(await tx.query(self._lookup)).rows[0]).schema or ""
         except Exception:
-            if not found.rows[0][0]:
+            if found.schema is None:
                 raise
-            # Only the warning needs the answer, so the application's transaction continues.
-            self._default = self._default or ""
+            # Only the warning needs the answer, and the relay also reports rows that wait in a copy.
+            self._warns = False
 
-    def _choose_schema(self, found: SqlResult) -> str | None:
-        visible, has_hidden = found.rows[0]
-        if self._warns and visible and has_hidden and visible != self._default:
+    def _choose_schema(self, found: _Found) -> str | None:
+        if self._warns and found.schema and found.elsewhere and found.schema != self._default:
             self._warns = False
             _log.warning(
-                "search_path leads to the %s in schema %r, which this Database's relay may not read; run a relay for "
-                "each schema that has this table, or move the rows of the tenants' copies and drop those copies",
+                "search_path leads to the %s in schema %r, which this Database's relay may not read; choose one "
+                "outbox with Database(…, schema=…), or run a relay for each schema that has this table",
                 self._name,
-                visible,
+                found.schema,
             )
-        return visible or self._default
-
-    def _execute_in(self, schema: str | None, execute: Execute, statement: str, /, **values: Any) -> Any:
-        name = f"{_quoted(schema)}.{self._name}" if schema else self._name
-        return execute(statement.replace(self._name, name), **values)
+        return found.schema or self._default
 
 
-def _quoted(name: str) -> str:
-    """Quote an identifier without the characters that the drivers take for parameters."""
-    escaped = re.sub(r'["\\:%]', lambda match: f"\\{ord(match[0]):04x}", name)
-    return f'"{name}"' if escaped == name else f'U&"{escaped}"'
+def _execute_in(schema: str | None, execute: Execute, statement: str, /, **values: Any) -> Any:
+    return execute(qualified(statement, schema), **values)

@@ -413,8 +413,12 @@ def test_each_benchmark_ratio_agrees_with_its_two_figures() -> None:
 
 @every_page
 def test_every_code_block_has_a_known_language(page: Page) -> None:
-    # tests/gateway runs these blocks in Chromium and nginx.
-    run_elsewhere = {"docs/gateway/http.md": {"html"}, "docs/gateway/deployment.md": {"nginx"}}.get(str(page), ())
+    # tests/gateway and tests/sql run these blocks in Chromium, nginx and PostgreSQL.
+    run_elsewhere = {
+        "docs/gateway/http.md": {"html"},
+        "docs/gateway/deployment.md": {"nginx"},
+        "docs/reference/sql.md": {"sql"},
+    }.get(str(page), ())
     assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid", *run_elsewhere}
     assert page.text.count("\n```") == 2 * len(page.blocks)
 

@@ -7,6 +7,7 @@ from asgiref.local import Local
 
 from streammesh import Mesh
 from streammesh.errors import ConfigError
+from streammesh.sql import Database
 from streammesh.testing import run_until_idle
 
 BACKEND = "streammesh.integrations.django.Backend"
@@ -68,6 +69,20 @@ async def test_a_retried_django_task_commits_its_write_and_its_follow_up_once(sq
     await sql.call(tasks.call_back_then_fail_once.enqueue)
     report = await run_until_idle(mesh, adapter.create_agent())
     assert (report.attempts, report.succeeded, sql.ledger()) == (3, 2, [("credit", 1)])
+
+
+async def test_the_options_of_the_backend_reach_its_database(sql, kind, adapter, mesh):
+    if "sqlite" in kind:
+        pytest.skip("not applicable: SQLite has no schemas")
+    sql.query("CREATE SCHEMA jobs")
+    Database(sql.url, schema="jobs").create_tables()
+    adapter.task_backends.settings["default"]["OPTIONS"] |= {"SCHEMA": "jobs", "KEEP_SENT": 7 * 86400}
+    await sql.call(import_module("tests.integrations.django_shop.tasks").add.enqueue, 1)
+    assert (sql.waiting(), sql.query("SELECT count(*) FROM jobs.streammesh_outbox")) == (0, [(1,)])
+    assert (await run_until_idle(mesh, adapter.create_agent())).succeeded == 1
+    assert adapter.task_backends["default"]._database._keep_sent == 7 * 86400
+    with pytest.raises(adapter.ImproperlyConfigured, match="check DATABASE and KEEP_SENT"):
+        adapter.Backend("default", {"OPTIONS": {"DATABASE": sql.source.alias, "KEEP_SENT": -1}})
 
 
 async def test_settings_that_would_send_rows_to_the_wrong_mesh_are_rejected(sql, adapter, mesh, monkeypatch):

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterator
 
 from streammesh.inspection.doctor.server_checks import Finding
-from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
+from streammesh.inspection.outbox_reports import STALE_S, OutboxReport, OutboxStatus, read_outboxes
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.sent_rows import SENT_TABLE
@@ -48,11 +48,16 @@ def _problems(outbox: OutboxStatus) -> Iterator[Finding]:
         yield Finding("outbox", "fault", text, f"if the backlog is not shrinking, {_READ_LOGS}")
     if report.undeliverable:
         text = f"{name}: {report.undeliverable} undeliverable; the newest: {report.last_error}"
-        fix = "retry a row with UPDATE streammesh_outbox SET error = NULL WHERE seq = N, or DELETE it"
+        fix = f"retry a row with {_path(report)}UPDATE streammesh_outbox SET error = NULL WHERE seq = N, or DELETE it"
         yield Finding("outbox", "fault", text, fix)
     if report.held:
         text = f"{name}: {report.held} signals wait for a failed run, or behind lost rows"
         yield Finding("outbox", "note", text, "retry those runs; the column streammesh_outbox.error names each one")
+    if report.unread_schemas:
+        text = f"{name}: rows wait in the outboxes of other schemas, which its relay does not read"
+        fix = "move the rows, or run a relay for each schema: see docs/reference/sql.md#tenant-schemas-and-roles"
+        # With a fixed schema, no new row of this application goes there, so they may belong to another one.
+        yield Finding("outbox", "note" if report.schema else "fault", f"{text}: {report.unread_schemas}", fix)
 
 
 def _losses(outbox: OutboxStatus) -> Iterator[Finding]:
@@ -65,7 +70,14 @@ def _losses(outbox: OutboxStatus) -> Iterator[Finding]:
         yield Finding("outbox", "note", text, "work that bypassed the outbox may be lost: see docs/guarantees.md")
     unprotected = f"{name}: sent rows are not kept, so their work is lost if Redis loses its recent writes"
     if report.sent_table == "missing":
-        yield Finding("outbox", "note", unprotected, f"call db.create_tables(), or run: {'; '.join(SENT_TABLE)};")
+        create = f"{_path(report)}{'; '.join(SENT_TABLE)};"
+        yield Finding("outbox", "note", unprotected, f"call db.create_tables(), or run: {create}")
     elif report.sent_table == "forbidden":
         grant = "GRANT SELECT, INSERT, UPDATE, DELETE ON streammesh_sent TO <the agents' role>;"
-        yield Finding("outbox", "note", unprotected, f"run: {grant}")
+        yield Finding("outbox", "note", unprotected, f"run: {_path(report)}{grant}")
+
+
+def _path(report: OutboxReport) -> str:
+    """Return the SQL that makes the following statements find the outbox's tables."""
+    quoted = report.schema.replace('"', '""')
+    return f'SET search_path TO "{quoted}"; ' if quoted else ""
