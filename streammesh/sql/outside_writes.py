@@ -12,7 +12,8 @@ from typing import Any
 _COMMENT_OR_QUOTED = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*["]""", re.DOTALL)
 #: A statement starts the text, follows a semicolon, or is inside or after a common table expression.
 _WRITE = re.compile(
-    r"(?:^|[;()])\s*(?:(?:INSERT|MERGE|REPLACE)\s+(?:INTO|OR)|DELETE\s+FROM|UPDATE\s[^;()]*?\bSET|TRUNCATE)\b",
+    r"(?:^|[;()])\s*(?:(?:INSERT|MERGE|REPLACE)\s+(?:INTO|OR)|DELETE\s+FROM|UPDATE\s[^;()]*?\bSET|TRUNCATE"
+    r"|COPY\s[^;]*?\bFROM\s+STDIN)\b",
     re.IGNORECASE,
 )
 

@@ -76,7 +76,8 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "uvicorn": "web.server",
         "jinja2": "web.console",
         "rq": "rq",
-        **{name: f"sql.drivers.{name}" for name in ("sqlalchemy", "psycopg")},
+        "sqlalchemy": "sql.drivers.sqlalchemy",
+        "psycopg": "sql.drivers.psycopg sql.drivers.psycopg_writes",
         "django": "isolation.django_test_databases sql.drivers.django testing.django_transaction",
         "opentelemetry": "client.otel_spans runtime.trace_context",
     }.items()

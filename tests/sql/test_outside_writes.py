@@ -7,6 +7,7 @@ import psycopg
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
+from psycopg.sql import SQL, Identifier
 from sqlalchemy import create_engine, select
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
@@ -91,6 +92,56 @@ async def test_a_write_on_another_connection_works_and_warns_once(sql, kind, cap
     assert (caplog.text.count(WARNING), len(sql.ledger())) == (1, 2)
 
 
+async def copy_into_ledger(cursor):
+    statement = "COPY ledger (kind, id) FROM STDIN"
+    if isinstance(cursor, psycopg.AsyncCursor):
+        async with cursor.copy(statement) as copy:
+            await copy.write_row(("audit", 1))
+    else:
+        with cursor.copy(statement) as copy:
+            copy.write_row(("audit", 1))
+
+
+INSERT = "INSERT INTO {} VALUES ('audit', 1)"
+POOL_WRITES = {
+    "text": lambda cursor: cursor.connection.execute(INSERT.format("ledger")),
+    "bytes": lambda cursor: cursor.execute(query=INSERT.format("ledger").encode()),
+    "composed": lambda cursor: cursor.execute(SQL(INSERT).format(Identifier("ledger"))),
+    "many": lambda cursor: cursor.executemany("INSERT INTO ledger VALUES (%s, %s)", [("audit", 1)]),
+    "copy": copy_into_ledger,
+}
+
+
+@pytest.mark.parametrize("kind", ["pool", "pool-async"])
+@pytest.mark.parametrize("write", POOL_WRITES.values(), ids=POOL_WRITES)
+async def test_a_write_on_a_second_connection_of_a_psycopg_pool_works_and_warns_once(sql, write, caplog):
+    cursor_class = psycopg.AsyncClientCursor if sql.is_async else psycopg.ClientCursor
+
+    async def on_second_connection(use):
+        async def body(side):
+            cursor = side.cursor()
+            assert isinstance(cursor, cursor_class)
+            await resolved(use(cursor))
+
+        await resolved((sql._commit_async if sql.is_async else sql._commit_blocking)(body))
+
+    @sql.transaction
+    async def audit(tx, use) -> None:
+        await sql.execute(tx, "DELETE FROM orders")
+        await on_second_connection(use)
+
+    sql.source.kwargs["cursor_factory"] = cursor_class
+    await resolved(sql.source.drain())
+    # The pool's connections take turns, so each becomes the second one and then the function's own.
+    for _ in range(4):
+        await sql.call(audit, lambda cursor: cursor.execute("SELECT * FROM ledger FOR UPDATE"))
+    await sql.commit(lambda tx: sql.execute(tx, "DELETE FROM orders"))
+    assert WARNING not in caplog.text
+    for _ in range(2):
+        await sql.call(audit, write)
+    assert (caplog.text.count(WARNING), len(sql.ledger())) == (1, 2)
+
+
 @pytest.mark.parametrize("kind", ["psycopg"])
 async def test_the_outbox_of_another_psycopg_connection_warns(sql, caplog):
     sql.db.transaction(lambda own: sql.db.outbox(own).enqueue("ping"))()
@@ -137,6 +188,8 @@ async def test_a_change_that_is_left_in_the_flask_session_warns(sql, action, inn
 def test_writes_are_told_from_reads():
     writes = "INSERT INTO t VALUES (1)", 'update "t" set a = 1', "DELETE\nFROM t", "TRUNCATE t", "MERGE INTO t USING u"
     reads = "SELECT 1 FOR UPDATE", "SELECT (replace(a, b, c))", "SELECT ';DELETE FROM t'", "SELECT (update_at) FROM t"
+    writes += ("COPY t (a, b) FROM STDIN",)
+    reads += ("COPY (SELECT a FROM t) TO STDOUT",)
     places = (
         "{}",
         "/* it's */ {}",

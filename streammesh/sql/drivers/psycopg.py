@@ -18,6 +18,7 @@ from psycopg.rows import tuple_row
 from streammesh.errors import ConfigError
 from streammesh.sql.database_errors import is_read_only
 from streammesh.sql.drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, Unpooled, pyformat
+from streammesh.sql.drivers.psycopg_writes import watch_pool
 from streammesh.sql.outside_writes import note_statement
 
 
@@ -80,6 +81,13 @@ class PoolDriver(_PsycopgDriver):
         self.supports_blocking = not self.supports_async
         self.execute = execute
         self._pool = pool
+
+    @contextmanager
+    def session(self, connection: Any) -> Iterator[Any]:
+        # A process that only uses the outbox keeps its pool unchanged.
+        watch_pool(self._pool)
+        with super().session(connection):
+            yield connection
 
     @contextmanager
     def begin(self) -> Iterator[Any]:
