@@ -113,8 +113,8 @@ class Saga:
           function or a method of an object that outlives the run, if the arguments are data or such objects.
         - Any other function, such as a lambda, is workflow code. It is called and awaited in every replay.
 
-        Tasks and local steps receive their arguments as they were when you called `undo`. If the block has already
-        failed, the compensation runs immediately.
+        A compensation receives its arguments as they were when you called `undo`, but workflow code and the
+        ``run.step`` form use the latest values. If the block has already failed, the compensation runs immediately.
 
         Raises ConfigError if the block has already succeeded, and ConfigError or InvalidPayload for invalid arguments.
         """
