@@ -63,7 +63,7 @@ class Supervised:
             self._process.wait()
 
 
-def run(folder, *, seed, orders, faults, pgbouncer, libraries=POSTGRES):
+def run(folder, *, seed, orders, faults, pgbouncer, tenant=False, libraries=POSTGRES):
     """Return the counts of orders, rows and faults. Raises AssertionError if the ledger is wrong."""
     chance = random.Random(seed)
     with ExitStack() as stack:
@@ -73,10 +73,15 @@ def run(folder, *, seed, orders, faults, pgbouncer, libraries=POSTGRES):
         redis = Server("valkey", folder, {"appendfsync": "always"})
         redis.start()
         stack.callback(redis.stop)
-        Database(url).create_tables()
-        query(url, ";".join(TABLES))
+        # PgBouncer must not connect yet, because its connections would keep the earlier search_path.
+        Database(postgres.url()).create_tables()
+        query(postgres.url(), ";".join(TABLES))
+        if tenant:
+            query(postgres.url(), "CREATE SCHEMA acme; ALTER ROLE CURRENT_USER SET search_path TO acme, public")
+            Database(url, schema="acme").create_tables()
         replica = stack.enter_context(Postgres(replica_of=postgres))
         settings = {"url": url, "pgbouncer": pgbouncer, "folder": str(folder), "crash_every": 3 * orders // faults}
+        settings["schema"] = "public" if tenant else None
         kinds = [itertools.cycle(chance.sample(libraries, len(libraries))) for _ in range(2)]
         proxied = settings | {"url": endpoint.url()}
         agents = [Supervised(AGENT, kinds[0], proxied, STREAMMESH_REDIS_URL=redis.url) for _ in range(2)]
@@ -124,8 +129,8 @@ def run(folder, *, seed, orders, faults, pgbouncer, libraries=POSTGRES):
             else:
                 word = chance.choice([b"INSERT INTO streammesh_sent", b"DELETE FROM streammesh_outbox"])
                 wait_for_relays("the database has not answered", 1, lambda: endpoint.silence_after(word))
-            ((newest,),) = query(postgres.url(), "SELECT last_value FROM streammesh_outbox_seq_seq")
-            wait_for(lambda: not count(f"streammesh_outbox WHERE seq <= {newest}"))
+            ((newest,),) = query(postgres.url(), "SELECT last_value FROM public.streammesh_outbox_seq_seq")
+            wait_for(lambda: not count(f"public.streammesh_outbox WHERE seq <= {newest}"))
             (folder / "recovering").unlink()
 
         plan = chance.sample(list(itertools.islice(itertools.cycle(FAULTS), faults)), faults)
@@ -157,11 +162,14 @@ def run(folder, *, seed, orders, faults, pgbouncer, libraries=POSTGRES):
                     mesh.dead.replay(letter)
                     plan.append("poison-replay")
                 booked = count("ledger WHERE kind <> 'plain'") >= 3 * count("orders")
-                return booked and not (count("streammesh_outbox") or mesh.tasks(["open", "dead"]) or mesh.runs("open"))
+                waiting = count("public.streammesh_outbox")
+                return booked and not (waiting or mesh.tasks(["open", "dead"]) or mesh.runs("open"))
 
             wait_for(finished)
             assert not mesh.tasks(["failed", "dead"])
             assert not mesh.runs("failed")
+        if tenant:
+            assert [count(f"acme.streammesh_{table}") for table in ("outbox", "sent", "done")] == [0, 0, 0]
         crashes = Counter(path.name.rpartition("-")[0] for path in folder.glob("crash-*"))
         return _checked_ledger(postgres.url()) | {"faults": Counter(plan) + crashes}
 
@@ -179,6 +187,7 @@ if __name__ == "__main__":
     parser.add_argument("--orders", type=int, default=2000, help="how many orders must commit, at least")
     parser.add_argument("--faults", type=int, default=40, help="about as many crashes at chosen lines are added")
     parser.add_argument("--pgbouncer", action="store_true", help="connect through PgBouncer in transaction mode")
+    parser.add_argument("--tenant", action="store_true", help="let search_path lead to a tenant's copy of the tables")
     parser.add_argument("--libraries", nargs="+", choices=POSTGRES + POOLS, default=POSTGRES)
     options = vars(parser.parse_args())
     logs = Path(tempfile.mkdtemp(prefix="sql-kill-"))

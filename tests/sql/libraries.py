@@ -51,7 +51,7 @@ def _run_blocking(coroutine):
 class Library:
     """``kind`` is one of the names above. ``url`` is a PostgreSQL URL or the path of a SQLite file."""
 
-    def __init__(self, kind, url, *, pgbouncer=False):
+    def __init__(self, kind, url, *, pgbouncer=False, schema=None):
         self.kind, self.url = kind, url
         self.package, self.is_async = kind.partition("-")[0], "async" in kind
         self.query = functools.partial(query, url)
@@ -64,7 +64,7 @@ class Library:
             self.source = pool(url, min_size=1, max_size=8, open=False, kwargs={"row_factory": dict_row})
         else:
             self.source = url
-        self.db = Database(self.source)
+        self.db = Database(self.source, schema=schema)
         # Without a pool, a test's own Django queries open a connection in every thread.
         self._threads = threading.Semaphore(10) if self.package == "django" else nullcontext()
 

@@ -24,7 +24,9 @@ if "django" in SETTINGS["kind"]:
 
     settings.configure()
 
-sql = Library(SETTINGS["kind"], SETTINGS["url"], pgbouncer=SETTINGS.get("pgbouncer", False))
+sql = Library(
+    SETTINGS["kind"], SETTINGS["url"], pgbouncer=SETTINGS.get("pgbouncer", False), schema=SETTINGS.get("schema")
+)
 agent = Agent("shop", slots=4, lease=2)
 relay_connection.QUIET_S = relay_connection.CONFIRM_S = 1.5
 

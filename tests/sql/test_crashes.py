@@ -41,5 +41,5 @@ async def test_a_crash_after_the_commit_writes_once_in_a_task_a_step_and_a_worke
 def test_each_committed_order_is_booked_once_through_pgbouncer_and_outages(tmp_path, pytestconfig):
     if not (find_program("postgres") and find_program("pgbouncer")):
         pytest.skip("needs PostgreSQL and PgBouncer")
-    counts = kill.run(tmp_path, seed=pytestconfig.option.chaos_seed, orders=150, faults=6, pgbouncer=True)
+    counts = kill.run(tmp_path, seed=pytestconfig.option.chaos_seed, orders=150, faults=6, pgbouncer=True, tenant=True)
     assert counts["rows"]["task"] == counts["orders"] >= 150
