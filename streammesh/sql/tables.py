@@ -102,8 +102,9 @@ class Table:
         if self._warns and found.schema and found.elsewhere and found.schema != self._default:
             self._warns = False
             _log.warning(
-                "search_path leads to the %s in schema %r, which this Database's relay may not read; choose one "
-                "outbox with Database(…, schema=…), or run a relay for each schema that has this table",
+                "search_path leads to the %s in schema %r, which this Database's relay may not read; run a relay for "
+                "each schema that has this table, or retire the copies and pass schema=: see "
+                "docs/reference/sql.md#tenant-schemas-and-roles",
                 self._name,
                 found.schema,
             )
