@@ -36,7 +36,7 @@ def watch_pool(pool: Any) -> None:
 def _watched(connection: Any) -> Any:
     factory = connection.cursor_factory
     if current_watch() and isinstance(factory, type) and not issubclass(factory, _Reporting):
-        connection.cursor_factory = _reporting(factory)
+        connection.cursor_factory = _reporting(connection.cursor_factory)
     return connection
 
 
