@@ -19,10 +19,16 @@ from streammesh import Agent, Mesh
 from streammesh.errors import TaskDead
 agent, file = Agent("a", grace=0.2), open(sys.argv[1], "w")
 file.write("kept")
+hanging = []
 
 async def leave(): {leave}
 
+def hang(action=lambda: time.sleep(600)):
+    hanging.append(1)
+    while True: action()
+
 async def swallow(kind):
+    hanging.append(1)
     while True:
         try: await asyncio.sleep(600)
         except kind: pass
@@ -31,16 +37,19 @@ async def in_a_group():
     async with asyncio.TaskGroup() as group:
         group.create_task(leave())
 
-@agent.capability("it", timeout=0.3)
+@agent.capability("it", timeout={timeout})
 {handler}
 
 async def main():
     async with Mesh.connect({url!r}, namespace={namespace!r}) as mesh:
         serving = asyncio.create_task(agent.serve(mesh))
-        try:
-            await mesh.call("it", timeout=20)
-        except TaskDead as error:
-            print(error)
+        while True:
+            try:
+                await mesh.call("it", timeout=20)
+            except TaskDead as error:
+                print(error)
+            # On a busy machine, the timeout can cancel a call before its thread starts. That abandons nothing.
+            if len(hanging) >= {hangs}: break
         agent.stop()
         await serving
 
@@ -54,10 +63,10 @@ EXITS = {
     "group": "in_a_group()",
 }
 HANGS = {
-    "def": "def it(): time.sleep(600)",
-    "prints": "def it():\n    while True: print(end='.', flush=True)",
-    "to_thread": "async def it(): await asyncio.to_thread(time.sleep, 600)",
-    "anyio": "async def it(): await anyio.to_thread.run_sync(time.sleep, 600)",
+    "def": "def it(): hang()",
+    "prints": "def it(): hang(lambda: print(end='.', flush=True))",
+    "to_thread": "async def it(): await asyncio.to_thread(hang)",
+    "anyio": "async def it(): await anyio.to_thread.run_sync(hang)",
     "swallows": "async def it(): await swallow(asyncio.CancelledError)",
     "swallows all": "async def it(): await swallow(BaseException)",
     "its task swallows": "async def it(): asyncio.create_task(swallow(BaseException)); await asyncio.sleep(600)",
@@ -65,8 +74,9 @@ HANGS = {
 Script = Callable[..., subprocess.Popen[str]]
 
 
-def run(script: Script, url: str, namespace: str, **parts: str) -> tuple[int, str, str]:
-    code = SCRIPT.format(url=url, namespace=namespace, **parts)
+def run(script: Script, url: str, namespace: str, hangs: int = 0, **parts: str) -> tuple[int, str, str]:
+    """Run SCRIPT, which calls the handler until ``hangs`` calls hang. Only a handler that hangs has a timeout."""
+    code = SCRIPT.format(url=url, namespace=namespace, hangs=hangs, timeout=0.3 if hangs else None, **parts)
     # An interpreter of its own: a fork of a prepared one ends in another way.
     # With a buffer for its output: Python aborts at its end where a thread holds the lock of that.
     start = "import os, sys\nos.environ.pop('PYTHONUNBUFFERED', None)\n"
@@ -91,7 +101,7 @@ def test_system_exit_in_an_asyncio_task_of_a_handler_fails_only_that_handler(
 def test_abandoned_handler_does_not_block_application_exit(
     script: Script, url: str, namespace: str, runner: str, way: str, tmp_path: Path
 ) -> None:
-    code, out, err = run(script, url, namespace, leave="pass", handler=HANGS[way], runner=runner)
+    code, out, err = run(script, url, namespace, hangs=1, leave="pass", handler=HANGS[way], runner=runner)
     assert code == 7, err
     assert "took longer than" in out
     assert "still running at exit and abandoned" in err
@@ -214,8 +224,8 @@ async def test_agent_cannot_start_after_the_main_thread_ends(script: Script, mes
 
 
 def test_abandoned_to_thread_calls_are_counted_in_the_log(script: Script, url: str, namespace: str) -> None:
-    handler = "async def it(): await asyncio.gather(*(asyncio.to_thread(time.sleep, 600) for _ in range(4)))"
-    code, _, err = run(script, url, namespace, leave="pass", handler=handler, runner="asyncio")
+    handler = "async def it(): await asyncio.gather(*(asyncio.to_thread(hang) for _ in range(4)))"
+    code, _, err = run(script, url, namespace, hangs=4, leave="pass", handler=handler, runner="asyncio")
     assert code == 7, err
     assert "4 cancelled asyncio.to_thread calls" in err
 
