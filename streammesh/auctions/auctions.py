@@ -225,8 +225,9 @@ class Auctions:
     async def cancel(self, id: str, *, by: str = "client") -> str:
         """Cancel an auction like `Auction.cancel`. Returns 'missing' for an unknown ID."""
         status = str(await self._store.run("auction_cancel", self._prefix(id), [known_id(id, "auction id"), by]))
-        # Ordinary task cancellation notifies the agent that is running the work.
-        return (await self._tasks.cancel([f"{id}/work"], by=by))[0] if status.startswith("running ") else status
+        if status.startswith("running "):
+            await self._tasks._notify_cancelled(f"{id}/work", status.partition(" ")[2], by)
+        return status
 
     async def unfinished(self, limit: int = 1000) -> list[AuctionRecord]:
         """Return the auctions that have not ended, oldest first and without their bids."""

@@ -148,6 +148,30 @@ async def test_auction_can_be_cancelled_while_its_task_is_queued_or_running(mesh
         assert (await auction.cancel()) == "closed cancelled"
 
 
+async def test_cancel_reports_success_if_the_agent_stops_before_the_reply_arrives(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, started, run = Agent("prompt", lease=2.0), asyncio.Event(), mesh.store.run
+
+    @agent.capability("hold")
+    async def hold() -> None:
+        started.set()
+        await asyncio.Event().wait()
+
+    async def reply_late(script: str, *args: Any, **options: Any) -> Any:
+        reply = await run(script, *args, **options)
+        if script == "auction_cancel":
+            with pytest.raises(errors.AuctionCancelled):
+                await auction.result(timeout=30)
+        return reply
+
+    winner = await serve(agent)
+    auction = await mesh.auction("hold")
+    await eventually(started.is_set)
+    monkeypatch.setattr(mesh.store, "run", reply_late)
+    assert await auction.cancel() == f"running {winner}"
+
+
 async def state(auction: Auction, wanted: str) -> bool:
     return (await auction.record()).state == wanted
 
