@@ -15,7 +15,8 @@ from streammesh.agent.liveness.sweep import Sweep
 from streammesh.errors import MeshError, ResultTimeout, StoreUnavailable
 from streammesh.store import link
 from streammesh.store.confirmations import Confirmations
-from streammesh.store.link import Link
+from streammesh.store.link import Link, ServerLinks
+from streammesh.store.store import Store
 from streammesh.store.stream_tail import Tail
 from streammesh.store.thread_link import ThreadLink
 from tests.store import test_durability, test_failovers, test_stream_tail, test_topology
@@ -48,6 +49,27 @@ async def test_failover_tests_fail_if_one_unavailable_server_stops_all_lease_ren
     monkeypatch.setattr(ThreadLink, "run_all", one_by_one)
     with pytest.raises(AssertionError, match=r"assert \d+ < \(1000 \* 1.0\)"):
         await test_failovers.test_leases_in_other_shards_are_renewed_while_one_server_is_down(own, namespace)
+
+
+async def test_failover_tests_fail_if_calls_stay_with_the_old_primary(
+    own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stay(_: Store) -> None: ...
+
+    monkeypatch.setattr(Store, "_follow_switch", stay)
+    with pytest.raises(AssertionError, match="served <= "):
+        await test_failovers.test_no_served_shard_waits_for_a_call_to_a_frozen_server(own, namespace, monkeypatch, True)
+
+
+async def test_failover_tests_fail_if_all_servers_share_a_connection(
+    own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    link = ServerLinks._link
+    monkeypatch.setattr(ServerLinks, "_link", lambda self, _: link(self, ("PING",)))
+    with pytest.raises(AssertionError, match="served <= "):
+        await test_failovers.test_no_served_shard_waits_for_a_call_to_a_frozen_server(
+            own, namespace, monkeypatch, False
+        )
 
 
 async def test_failover_tests_fail_if_a_stream_reader_keeps_its_cursor_from_the_old_primary(

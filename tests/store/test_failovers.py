@@ -1,6 +1,7 @@
 """Server faults under load, checked for lost tasks, duplicate results and the pause in each shard.
 
-A few cases always run. With --slow, all cases run with three seeds, which choose the shard and the time of the fault.
+A few faults always run. With --slow, all faults run with three seeds, which choose the shard and the time of the fault.
+Only those runs measure the pause, because a busy machine lengthens it without bound.
 """
 
 from __future__ import annotations
@@ -11,12 +12,15 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 
 from streammesh import Agent, Mesh, Task, testing
 from streammesh.errors import StoreUnavailable
+from streammesh.store.connections import CALL_TIMEOUT
+from streammesh.store.link import Link
 from streammesh.store.store import Store
 from streammesh.tasks.limited_capabilities import REFRESH_TIMEOUT_S
 from streammesh.wire.hash_slots import SLOTS, slot_of
@@ -42,14 +46,6 @@ async def rest():
 agent.run(sys.argv[1], namespace=sys.argv[2])
 """
 
-#: Those that run always.
-FEW = ("killed", "frozen", "half moved")
-CASES = [
-    pytest.param(name, seed, id=f"{name}-{seed}", marks=[] if seed == 1 and name in FEW else pytest.mark.slow)
-    for name in FAULTS
-    for seed in (1, 2, 3)
-]
-
 
 async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[float, float]:
     """Inject a fault under load; returns the seconds without work of the shards that were hit, once they were served
@@ -71,7 +67,48 @@ async def _played(cluster: Cluster, work: Work, name: str, seed: int) -> tuple[f
     return max(work.after(one, back) for one in hit), max(work.gap(one) for one in set(slots) - hit) - lookup
 
 
-@pytest.mark.parametrize(("name", "seed"), CASES)
+@pytest.mark.parametrize("name", ["killed", "frozen", "half moved"])
+@pytest.mark.full
+async def test_cluster_node_failure_loses_no_task(cluster: Cluster, namespace: str, name: str) -> None:
+    cluster.settled()
+    async with working(cluster.url, namespace, "replica") as work:
+        await _played(cluster, work, name, 1)
+        assert await work.judged() == (0, 0)
+
+
+@pytest.mark.parametrize("fails_over", [True, False])
+@pytest.mark.full
+async def test_no_served_shard_waits_for_a_call_to_a_frozen_server(
+    cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch, fails_over: bool
+) -> None:
+    """Calls never time out here, so a shard that waited for the frozen server would never continue."""
+    exchange = Link._exchange
+
+    async def without_timeout(link: Link, commands: Any, timeout: float, raises: Any) -> Any:
+        return await exchange(link, commands, timeout if timeout < CALL_TIMEOUT else 3600, raises)
+
+    monkeypatch.setattr(Link, "_exchange", without_timeout)
+    cluster.settled()
+    async with working(cluster.url, namespace, "replica") as work:
+        await work.go_on(0.5)
+        await work.finished()
+        owners = [cluster.owner(slot_of(work.mesh.keys.prefix(shard))) for shard in work.at]
+        # The first shard holds the registry and the limits, which the others need.
+        server = next(owner for owner in owners if owner is not owners[0])
+        heals = [frozen(node) for node in ([server] if fails_over else [cluster.replica(server), server])]
+        try:
+            await work.go_on(1.0)
+            served = {id for id, shard in work.sent.items() if fails_over or owners[shard] is not server}
+            await eventually(lambda: served <= work.done.keys(), timeout=60)
+        finally:
+            for heal in heals:
+                heal()
+        assert await work.judged() == (0, 0)
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.slow
 @pytest.mark.full
 async def test_cluster_node_failure_loses_no_task_and_does_not_pause_other_shards(
     cluster: Cluster, namespace: str, name: str, seed: int
