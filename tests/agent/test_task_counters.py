@@ -19,8 +19,13 @@ def claim(capability: str = "read", attempt: int = 1, **fields: str) -> TaskClai
     return one
 
 
+class StoppedClock(ServerClock):
+    def now(self) -> float:
+        return NOW + 1
+
+
 def counted() -> CountedTasks:
-    return CountedTasks(ServerClock(NOW))
+    return CountedTasks(StoppedClock(NOW))
 
 
 def read(text: str) -> dict[str, dict[str, int]]:
@@ -40,7 +45,7 @@ def test_attempt_is_counted_with_its_wait_and_run_times() -> None:
     counts.ended(claim(), Dead("boom", "failed"), counts=True)
     counts.ended(claim(), Release(), counts=True)
     found = read(counts.report()[1])["read"]
-    assert 2250 <= found.pop("wait_ms") < 2300
+    assert found.pop("wait_ms") == 2001 + 251
     assert found == {
         "started": 2,
         "succeeded": 1,

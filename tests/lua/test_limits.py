@@ -72,8 +72,9 @@ def test_rate_limit_allows_a_burst_and_then_one_task_at_a_time(shard: Shard) -> 
 def test_task_whose_cost_exceeds_the_rate_limit_burst_starts_when_the_token_bucket_is_full(shard: Shard) -> None:
     declare(shard, Limit.make("api", rate=(10, 10), burst=2))
     shard.enqueue(New("big", extra={"cost": "5"}), New("small"))
+    before = shard.now()
     assert ids(shard.claim("ann.1")) == ["big"]
-    assert 3900 < int(shard.opens) <= 4000
+    assert before + 3999 - shard.now() <= int(shard.opens) <= 4000
 
 
 def test_task_blocked_by_one_concurrency_limit_holds_no_slot_of_its_other_limits(shard: Shard) -> None:
@@ -185,12 +186,13 @@ def test_limit_changed_by_an_operator_overrides_the_declared_limit_until_it_is_r
 
 def test_paused_limit_reopens_automatically(shard: Shard) -> None:
     declare(shard, Limit.make("host", concurrency=5, each="key"))
-    assert shard.run("limit_act", "close", "host", "a", 3000) == "ok"
+    before = shard.now()
+    assert shard.run("limit_act", "close", "host", "a", 60_000) == "ok"
     shard.enqueue(New("a", extra={"key": "a"}), New("b", extra={"key": "b"}))
     assert ids(shard.claim("ann.1")) == ["b"]
-    assert 2900 < int(shard.opens) <= 3000
+    assert before + 59_999 - shard.now() <= int(shard.opens) <= 60_000
     shard.redis.delete(shard.key("rate:host:a"), shard.key("rate:~state:host:a"))
-    shard.fire(ahead=3000)
+    shard.fire(ahead=60_000)
     assert ids(shard.claim("ann.1")) == ["a"]
 
 
