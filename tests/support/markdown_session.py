@@ -172,8 +172,9 @@ class Shell:
             output += more
         return output.decode(errors="replace")
 
-    def serve(self, command: str, timeout: float = 30.0) -> str:
+    def serve(self, command: str, timeout: float = 120.0) -> str:
         """Start a server command, and return its log when its agents are ready."""
+        # `dev` and its agent each import the application, and an LLM library takes many seconds on a busy machine.
         log = self._folder / f".serving-{len(self._serving)}.log"
         log.touch()  # the shell may create the file too late for the first read
         # `exec` makes the reported PID that of the server itself, so that `close` can signal it.
