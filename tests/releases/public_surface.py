@@ -148,7 +148,7 @@ def python() -> dict[str, Any]:
     found = {}
     for path in paths:
         value = resolve(path)
-        is_called = inspect.isroutine(value) or path.partition(":")[2] in CONSTRUCTED
+        is_called = (inspect.isroutine(value) and callable(value)) or path.partition(":")[2] in CONSTRUCTED
         is_ours = is_called and getattr(value, "__module__", "").startswith("streammesh")
         found[path] = signature(value) if is_ours else None
     return found

@@ -99,6 +99,15 @@ class Recorder:
             recording["finished"] = json.loads(self.python(HERE / "keys_app.py", "finish", url))
         return gzip.compress(self.as_json(recording), mtime=0)
 
+    def derived(self) -> bytes:
+        """A mesh, the results with which the release finished its work, and the outbox rows that it had kept by then."""
+        database = self.folder / "billing.db"
+        with self.server() as url, closing(sqlite3.connect(database)) as connection:
+            self.python(HERE / "derived_app.py", "start", url, database)
+            recording = self.snapshot(url)
+            recording["finished"] = json.loads(self.python(HERE / "derived_app.py", "finish", url, database))
+            return self.as_json(recording | {"sql": list(connection.iterdump())})
+
     def sqlite_tables(self) -> bytes:
         database = self.folder / "shop.db"
         with self.server() as url, closing(sqlite3.connect(database)) as connection:
@@ -131,6 +140,7 @@ class Recorder:
             HERE / "llm_runs" / f"{self.commit}.json": lambda: self.mesh("llm_runs_writer.py"),
             HERE / "archives" / f"{self.commit}.json.gz": self.archive,
             HERE / "keys" / f"{self.commit}.json.gz": self.keys,
+            HERE / "derived" / f"{self.commit}.json": self.derived,
             HERE / "tables" / f"{self.commit}-sqlite.json": self.sqlite_tables,
             HERE / "tables" / f"{self.commit}-postgres.json": self.postgres_tables,
         }.items():

@@ -184,6 +184,4 @@ async def test_the_previous_release_derives_the_same_keys_for_a_run_with_a_cause
     command = release_python(causes_app.__file__, url, mesh.namespace)
     environment = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
     await asyncio.to_thread(subprocess.run, command, env=environment, check=True)
-    old = await mesh.run("order").result(0)
-    # Each generation has six values of its own. Release 0.4 gives no cause to the two children that follow them.
-    assert (old[:6], old[18:24]) == (new[:6], new[18:24])
+    assert await mesh.run("order").result(0) == new
