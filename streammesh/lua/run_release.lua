@@ -9,14 +9,17 @@ local now = clock()
 -- The other half of the budget is for the descendants of these children.
 local entries = redis.call('LRANGE', releases_key(), '0', text(RELEASES.left / 2 - 1))
 RELEASES.left = RELEASES.left - #entries
+-- The holders of slots return to the end of the list until a piece has nothing else.
+local count, only_holders = 0, true
 for n, entry in ipairs(entries) do
-  if string.sub(entry, 1, 6) == 'retry ' then
-    redis.call('LTRIM', releases_key(), text(n - 1), '-1')
-    return -1
-  end
-  local kind, id, subject, first, second = unpack(split_words(entry))
+  if string.sub(entry, 1, 6) == 'retry ' then break end
+  count, only_holders = n, only_holders and string.sub(entry, -6) == ' ~last'
+end
+if not only_holders then collect_holders() end
+for n = 1, count do
+  local kind, id, subject, first, second = unpack(split_words(entries[n]))
   if kind == 'task' then
-    cancel_own_task(subject, now)
+    cancel_in_turn(id, kind, subject, '', now)
   elseif kind == 'auction' then
     cancel_auction(subject, 'its run', now)
   elseif kind == 'ask' then
@@ -35,5 +38,9 @@ for n, entry in ipairs(entries) do
     end
   end
 end
-redis.call('LTRIM', releases_key(), text(#entries), '-1')
-return redis.call('LLEN', releases_key())
+redis.call('LTRIM', releases_key(), text(count), '-1')
+if not only_holders then
+  RELEASES.deferred = redis.call('EXISTS', releases_key()) == 1
+  release_holders(now)
+end
+return count < #entries and -1 or redis.call('LLEN', releases_key())

@@ -274,6 +274,22 @@ class Journal:
             await self.try_to_finish_releases(id)
         return await self._closed_if_archived(id, reply)
 
+    async def started_among(self, targets: Sequence[str]) -> set[str]:
+        """Return the running tasks and claimed children among targets such as 'task <id>' and 'child <id> <close>'."""
+        started: set[str] = set()
+        for first in range(0, len(targets), 1000):
+            part = targets[first : first + 1000]
+            keys = [
+                (self._keys.task if kind == "task" else self._keys.run)(id) for kind, id, *_ in map(str.split, part)
+            ]
+            records = await self._store.commands([("HMGET", key, "state", "agent") for key in keys])
+            for target, record in zip(part, records, strict=True):
+                # A key of the wrong type is no running work.
+                state, agent = record if isinstance(record, list) else (None, None)
+                if state == "running" or (agent and target.startswith("child ")):
+                    started.add(target)
+        return started
+
     async def has_releases(self, id: str) -> bool:
         """Return whether ended runs in the shard of the run ``id`` have tasks or children left to cancel."""
         return bool(await self._store.command("EXISTS", self._keys.releases(self._keys.shard_of(id))))

@@ -237,9 +237,9 @@ async def test_a_retry_reuses_the_results_that_arrive_before_their_deferred_canc
             await run.signal("go")
             with pytest.raises(RunFailed):
                 await run.result(60)
-            await eventually(partial(are_in, mesh, tasks, cancelled=400, running=WIDTH - 400))
+            assert await states(mesh, tasks) == {"running": WIDTH}
             gate.set()
-            await eventually(partial(are_in, mesh, tasks, cancelled=400, succeeded=WIDTH - 400))
+            await eventually(partial(are_in, mesh, tasks, succeeded=WIDTH))
         # The records of tasks expire long before the failed run does.
         await mesh.store.command("DEL", *(mesh.keys.task(task.split()[1]) for task in tasks))
         await run.retry()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from streammesh import Agent, Mesh
+from streammesh.errors import UnknownAgent
 from tests.support.eventually import eventually
 
 #: The `serve` fixture: starts an agent and returns its ID when it is ready.
@@ -51,3 +52,12 @@ async def at_work(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
     async with serving(mesh, *agents):
         await eventually(lambda: all(agent.serving and agent.serving.parts.counters.sweeps for agent in agents))
         yield
+
+
+async def evict(mesh: Mesh, name: str) -> None:
+    """Declare the killed agents with this name dead, instead of waiting for their leases to expire."""
+    for peer in await mesh.agents():
+        if peer.name == name:
+            # Another agent may have noticed the missing connections first.
+            with suppress(UnknownAgent):
+                await mesh.registry.evict(peer.id)

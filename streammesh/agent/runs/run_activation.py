@@ -247,7 +247,7 @@ class RunActivation:
             if (error.error if isinstance(error, Raised) else error) is not committed:
                 raise
 
-    async def _run_until_idle(self) -> None:
+    async def _run_until_idle(self) -> None:  # noqa: C901 (a hot path, whose conditions avoid calls)
         """Replay the journal, then commit the workflow's commands and feed it the answers until the run is idle."""
         # The workflow copies its context variables in the replay, so that must happen inside the middleware.
         await self._load()
@@ -260,6 +260,8 @@ class RunActivation:
             if fully_committed and self._must_release():
                 await self._release()
                 return
+            if outbox.effects:
+                await self._order_cancellations()
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
@@ -286,6 +288,12 @@ class RunActivation:
             if (action := await self._wait_or_park()) == "stop":
                 return
             peek = action == "peek"
+
+    async def _order_cancellations(self) -> None:
+        outbox = self._execution.outbox
+        if cancellations := outbox.unordered_cancellations():
+            started = await self._mesh.journal.started_among([effect.args[0] for effect in cancellations])
+            outbox.order_cancellations(cancellations, started, self._execution.cursor.issued)
 
     async def _start_deferred(self, starts: list[StepStart], *, committed: bool) -> None:
         """Start the steps that waited for a commit, except at-most-once steps that may have run before a loss."""

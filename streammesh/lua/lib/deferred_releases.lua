@@ -4,8 +4,12 @@
 --
 -- An entry is `<kind> <run> <arguments>`. The run's `releasing` field keeps a later generation, life or retry of the
 -- run from reusing the IDs of its tasks and children until the list is empty.
+--
+-- Work that holds a slot is cancelled last, because its slot would go to work that is not cancelled yet. Its entry ends
+-- with `~last`.
 
 -- How many more commands and children this script may release or update, and whether it has deferred any.
+-- `holders` collects the work to cancel last.
 local RELEASES = {left = 400, deferred = false}
 
 local function releases_key() return TAG .. 'started:~releases' end
@@ -23,6 +27,14 @@ end
 local function defer_releases(id, entries)
   if #entries == 0 then return end
   in_batches(entries, function(...) soft('RPUSH', releases_key(), ...) end)
-  redis.call('HSET', TAG .. 'run:' .. id, 'releasing', '1')
+  local key = TAG .. 'run:' .. id
+  if redis.call('EXISTS', key) == 1 then redis.call('HSET', key, 'releasing', '1') end
   RELEASES.deferred = true
+end
+
+-- Starts to collect the holders of slots. Returns true if the caller is the outermost, and must call `release_holders`.
+local function collect_holders()
+  if RELEASES.holders then return false end
+  RELEASES.holders = {}
+  return true
 end

@@ -213,6 +213,49 @@ local function cancel_own_task(task, now)
   end
 end
 
+-- Cancels a run's task, or applies the policy `close` to its child.
+local function cancel_work(kind, subject, close, now)
+  if kind == 'task' then return cancel_own_task(subject, now) end
+  if close == 'terminate' then
+    local child_run = soft('HMGET', TAG .. 'run:' .. subject, 'state', 'capability', 'version', 'entry') or {}
+    if child_run[1] and child_run[1] ~= 'succeeded' and child_run[1] ~= 'failed' and child_run[1] ~= 'cancelled' then
+      ack_and_delete(runs_of(child_run[2], child_run[3]), {child_run[4] or nil})
+      finish_run(subject, 'cancelled', 'terminated with its parent', '604800000', now)
+    end
+  else
+    if is_before_its_turn(subject) then return cancel_run(subject, 'its parent', now) end
+    tell_run(subject, '', '{"what":"cancel","by":"its parent","at":"' .. iso(now) .. '"}', now)
+  end
+end
+
+-- Returns whether a task or child occupies a slot of an agent or of a limit.
+local function holds_slot(kind, subject)
+  local record = soft('HMGET', TAG .. (kind == 'task' and 'task:' or 'run:') .. subject, 'state', 'lines') or {}
+  return record[1] == 'running' or kind == 'child' and record[2] and not is_before_its_turn(subject)
+end
+
+local function cancel_in_turn(id, kind, subject, close, now)
+  if RELEASES.holders and holds_slot(kind, subject) then
+    table.insert(RELEASES.holders, {kind, id, subject, close})
+  else
+    cancel_work(kind, subject, close, now)
+  end
+end
+
+-- Cancels the collected holders of slots, or defers them behind the work that is already deferred.
+local function release_holders(now)
+  -- A terminated child appends its own holders.
+  for _, holder in ipairs(RELEASES.holders) do
+    local kind, id, subject, close = unpack(holder)
+    if RELEASES.deferred then
+      defer_releases(id, {table.concat(holder, ' ') .. ' ~last'})
+    else
+      cancel_work(kind, subject, close, now)
+    end
+  end
+  RELEASES.holders = nil
+end
+
 -- Cancels the work that an open command started.
 local function release_command(id, path, target, now)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
@@ -222,7 +265,7 @@ local function release_command(id, path, target, now)
   elseif kind == 'ask' then
     close_question(id, path, 'withdrawn', '', now)
   elseif kind == 'task' then
-    cancel_own_task(rest, now)
+    cancel_in_turn(id, 'task', rest, '', now)
   elseif kind == 'auction' then
     cancel_auction(rest, 'its run', now)
   elseif kind == 'vote' then
@@ -239,22 +282,14 @@ local function release_command(id, path, target, now)
       local open = other ~= path and redis.call('HGET', TAG .. 'run:' .. id, 'open ' .. other)
       if open and string.sub(open, 1, #child + 7) == 'child ' .. child .. ' ' then return end
     end
-    if close == 'terminate' then
-      local child_run = soft('HMGET', TAG .. 'run:' .. child, 'state', 'capability', 'version', 'entry') or {}
-      if child_run[1] and child_run[1] ~= 'succeeded' and child_run[1] ~= 'failed' and child_run[1] ~= 'cancelled' then
-        ack_and_delete(runs_of(child_run[2], child_run[3]), {child_run[4] or nil})
-        finish_run(child, 'cancelled', 'terminated with its parent', '604800000', now)
-      end
-    elseif close ~= 'abandon' then
-      if is_before_its_turn(child) then return cancel_run(child, 'its parent', now) end
-      tell_run(child, '', '{"what":"cancel","by":"its parent","at":"' .. iso(now) .. '"}', now)
-    end
+    if close ~= 'abandon' then cancel_in_turn(id, 'child', child, close, now) end
   end
 end
 
 -- Releases every open command in the run's `head`. The work beyond the script's budget is deferred.
 local function release_all(id, head, now)
   local key, closed, timers, late, later = TAG .. 'run:' .. id, {}, {}, {}, {}
+  local outermost = false
   for name, target in pairs(head) do
     local path = string.match(name, '^open (.+)$')
     local kind, rest = string.match(path and target or '', '^(%a+) ?(.*)$')
@@ -265,6 +300,7 @@ local function release_all(id, head, now)
       -- The work may succeed before it is cancelled.
       if kind == 'task' or kind == 'auction' then late[#late + 1], late[#late + 2] = 'late ' .. path, target end
     elseif path then
+      outermost = outermost or collect_holders()
       redis.call('HDEL', key, name)
       release_command(id, path, target, now)
     end
@@ -273,6 +309,7 @@ local function release_all(id, head, now)
   in_batches(timers, function(...) soft('ZREM', TAG .. 'due', ...) end)
   in_batches(late, function(...) soft('HSET', TAG .. 'large:' .. id, ...) end)
   defer_releases(id, later)
+  if outermost then release_holders(now) end
 end
 
 -- Replaces one of the paths under which a child's parent waits for it.

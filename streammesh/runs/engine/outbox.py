@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, field
 from itertools import chain
@@ -105,7 +105,7 @@ class StepStart:
 class Outbox:
     """Collects new work until the caller takes it."""
 
-    __slots__ = ("_is_fenced", "effects", "given_up", "records", "starts")
+    __slots__ = ("_is_fenced", "_ordered_after", "effects", "given_up", "records", "starts")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -114,6 +114,7 @@ class Outbox:
         #: The paths of commands that nothing awaits any more. The caller stops the local steps among them.
         self.given_up: set[str] = set()
         self._is_fenced = False
+        self._ordered_after = -1
 
     def add_effect(self, effect: Effect) -> None:
         """Append an effect. A status replaces the previous one, and consecutive chunks share one stream entry."""
@@ -159,6 +160,39 @@ class Outbox:
         """Remove and return the paths that nothing awaits any more."""
         given_up, self.given_up = self.given_up, set()
         return given_up
+
+    def unordered_cancellations(self) -> list[Effect]:
+        """Return the new cancellations of existing tasks and children, if the effects may need several commits."""
+        if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
+            return []
+        starts = [effect for effect in self.effects if effect.verb in ("task", "child")]
+        paths, children = {start.path for start in starts}, {start.args[0] for start in starts if start.verb == "child"}
+        return [
+            effect
+            for effect in self.effects
+            if effect.verb in ("drop", "stop")
+            and effect.after is not None
+            and effect.after > self._ordered_after
+            and effect.args[0].startswith(("task ", "child "))
+            and effect.path not in paths
+            and effect.args[0].split()[1] not in children
+        ]
+
+    def order_cancellations(self, cancellations: list[Effect], started: Container[str], issued: Iterable[str]) -> None:
+        """Cancel the ``started`` targets last, because their slots would go to work that is not cancelled yet.
+
+        Otherwise the newest of the ``issued`` paths goes first, as the oldest children tend to have the running tasks.
+        An effect moves only among those of its own notification, which a replay repeats together.
+        """
+        age = {path: -number for number, path in enumerate(issued)}
+        by_notification: dict[int | None, list[Effect]] = {}
+        for effect in sorted(cancellations, key=lambda effect: (effect.args[0] in started, age.get(effect.path, 0))):
+            by_notification.setdefault(effect.after, []).append(effect)
+        self._ordered_after = max(after or 0 for after in by_notification)
+        moved, effects = set(map(id, cancellations)), list[Effect]()
+        for effect in self.effects:
+            effects += by_notification.pop(effect.after, ()) if id(effect) in moved else (effect,)
+        self.effects = effects
 
     def take_commit(self, max_bytes: int, *, ended: bool = False) -> tuple[list[Record], list[bytes], list[Effect]]:
         """Remove and return the oldest records, their JSON and their effects, as many as fit in one commit.
