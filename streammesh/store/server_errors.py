@@ -121,8 +121,8 @@ def _temporary_refusal(where: str, message: str) -> StoreUnavailable:
         slot = message.split()[1]
         # `streammesh doctor` matches on "half moved".
         return StoreUnavailable(
-            f"slot {slot} of the cluster at {where} is half moved; finish the migration, or abort it with "
-            f"CLUSTER SETSLOT {slot} STABLE on both servers ({message})"
+            f"slot {slot} of the cluster at {where} is half moved; wait for the migration to end, or finish an "
+            f"interrupted one with `redis-cli --cluster fix`. Aborting it loses the keys that have moved ({message})"
         )
     return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}")
 
