@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
-
-import pytest
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 if TYPE_CHECKING:
     # Avoid importing the client in pytest sessions that never use these fixtures.
@@ -37,7 +36,7 @@ def assert_replays(
     if isinstance(workflow, Agent):
         stream = name if version == 1 else f"{name}@{version}"
         if stream not in workflow.workflows:
-            pytest.fail(
+            _fail(
                 f"agent {workflow.name} has no workflow {stream}; its workflows are: "
                 f"{', '.join(workflow.workflows) or 'none'}"
             )
@@ -50,4 +49,11 @@ def assert_replays(
     except NonDeterminism as error:
         remark = str(error)
     if remark:
-        pytest.fail(f"{prefix}{remark}", pytrace=False)
+        _fail(f"{prefix}{remark}")
+
+
+def _fail(message: str) -> NoReturn:
+    # unittest does not count pytest's exception as a failure, even if pytest is installed.
+    if pytest := sys.modules.get("pytest"):
+        pytest.fail(message, pytrace=False)
+    raise AssertionError(message)
