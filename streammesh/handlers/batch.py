@@ -15,7 +15,6 @@ import re
 import typing
 from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -32,6 +31,7 @@ from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function
+from streammesh.runtime.handler_threads import thread_pool
 from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
 from streammesh.runtime.task_control_exceptions import Refuse, Reject
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members, name_of
@@ -191,7 +191,7 @@ class _Gatherer:
         #: Allows one suspected poison task to run at a time.
         self._alone = asyncio.Lock()
         #: Runs plain functions. The extra threads replace those abandoned after a timeout.
-        self._threads = ThreadPoolExecutor(batch.at_once + MAX_ABANDONED_THREADS, thread_name_prefix=batch.capability)
+        self._threads = thread_pool(batch.at_once + MAX_ABANDONED_THREADS, batch.capability)
         self._abandoned: list[_Call] = []
         self._held, self._held_since = 0, 0.0
 

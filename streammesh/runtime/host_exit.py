@@ -19,6 +19,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from streammesh.errors import ConfigError
+from streammesh.runtime import handler_threads
 from streammesh.runtime.forced_exit import EXIT_WAIT_S, IDLE_EXIT_S, UNRESPONSIVE_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import abandoned
 from streammesh.runtime.protected_tasks import agent_loop
@@ -124,7 +125,9 @@ def _anyio_threads() -> list[threading.Thread]:
 
 
 def _abandoned_threads() -> list[threading.Thread]:
-    threads = [*(call.thread for call in [*abandoned]), *_anyio_threads()]
+    threads = [call.thread for call in [*abandoned]]
+    if not handler_threads.NEEDS_DAEMONS:
+        threads += _anyio_threads()
     return [thread for thread in threads if thread is not None and thread not in _detached]
 
 
@@ -133,18 +136,23 @@ def detach_abandoned() -> None:
     deadline = time.monotonic() + EXIT_WAIT_S
     while _abandoned_threads() and time.monotonic() < deadline:
         time.sleep(0.01)
-    threads: list[Any] = _abandoned_threads()
+    threads = _abandoned_threads()
     _detached.update(threads)
     if threads:
         warn_abandoned_at_exit(sorted(thread.name for thread in threads))
         # These threads keep the application's modules alive, so Python does not flush their files.
         atexit.register(flush_files)
         atexit.register(_interrupt, threads)
-        if hasattr(threading, "_thread_shutdown"):
-            # Since 3.13, Python joins threads from a separate list, even if they are marked as done.
-            threading._thread_shutdown = _join_the_rest
+        if not handler_threads.NEEDS_DAEMONS:
+            _mark_as_done(threads)
+
+
+def _mark_as_done(threads: list[Any]) -> None:
+    """Keep Python 3.11 to 3.14 from joining ``threads``. There is no public way to make a running thread a daemon."""
+    if hasattr(threading, "_thread_shutdown"):
+        # Since 3.13, Python joins threads from a separate list, even if they are marked as done.
+        threading._thread_shutdown = _join_the_rest
     for thread in threads:
-        # There is no public way to make a running thread a daemon. These work on 3.14, 3.13 and older versions.
         with suppress(AttributeError, RuntimeError):
             handle = getattr(thread, "_os_thread_handle", None) or getattr(thread, "_handle", None)
             (handle._set_done if handle is not None else thread._tstate_lock.release)()

@@ -19,11 +19,12 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from streammesh.runtime import handler_threads
 from streammesh.runtime.forced_exit import EXIT_WAIT_S, IDLE_EXIT_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import Raised, ThreadCall, abandoned
 from streammesh.runtime.host_exit import detach_abandoned, serves
 from streammesh.runtime.protected_tasks import AgentCoroutine, agent_loop, in_workflow, unlist
-from streammesh.runtime.to_thread_executor import warn_abandoned_calls
+from streammesh.runtime.to_thread_executor import THREADS, warn_abandoned_calls
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -34,6 +35,8 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         return
     create, run, shut_down = loop.create_task, loop.run_in_executor, loop.shutdown_default_executor
     run_until = loop.run_until_complete
+    daemons = handler_threads.DaemonPool(THREADS, "asyncio") if handler_threads.NEEDS_DAEMONS else None
+    calls: set[asyncio.Future[Any]] = set()
 
     def create_task(coro: Any, **options: Any) -> asyncio.Task[Any]:
         if agent_loop.get() is not loop or not asyncio.iscoroutine(coro):
@@ -49,12 +52,14 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         if executor is not None or agent_loop.get() is not loop:
             return run(executor, func, *args)
         call = ThreadCall(partial(func, *args))
-        future = run(None, call)
+        calls.add(future := run(daemons, call))
+        future.add_done_callback(calls.discard)
         future.add_done_callback(lambda _: _abandon(call))
         return future
 
     async def shutdown_default_executor(*args: Any, **options: Any) -> None:
         if agent_loop.get() is not loop:
+            await _close(daemons, calls)
             detach_abandoned()
         await shut_down(*args, **options)
 
@@ -70,6 +75,14 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
         for wrapper in (create_task, run_in_executor, shutdown_default_executor, run_until_complete):
             setattr(loop, wrapper.__name__, wrapper)
         loop.hosts_agents = True  # type: ignore[attr-defined]
+
+
+async def _close(daemons: Executor | None, calls: set[asyncio.Future[Any]]) -> None:
+    """Wait for the calls that were not cancelled, as the default executor would."""
+    if daemons is not None:
+        daemons.shutdown(wait=False)
+        if calls:
+            await asyncio.wait(calls)
 
 
 def _abandon(call: ThreadCall) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
+from streammesh.runtime.handler_threads import NEEDS_DAEMONS
 from tests.conftest import ended
 
 pytestmark = pytest.mark.full
@@ -62,6 +63,7 @@ EXITS = {
     "task": "asyncio.create_task(leave())",
     "group": "in_a_group()",
 }
+AS_ON_3_15 = "\nfrom streammesh.runtime import handler_threads; handler_threads.NEEDS_DAEMONS = True"
 HANGS = {
     "def": "def it(): hang()",
     "prints": "def it(): hang(lambda: print(end='.', flush=True))",
@@ -71,6 +73,7 @@ HANGS = {
     "swallows all": "async def it(): await swallow(BaseException)",
     "its task swallows": "async def it(): asyncio.create_task(swallow(BaseException)); await asyncio.sleep(600)",
 }
+HANGS |= {f"{way} in a daemon": HANGS[way] + AS_ON_3_15 for way in ("prints", "to_thread")}
 Script = Callable[..., subprocess.Popen[str]]
 
 
@@ -101,11 +104,24 @@ def test_system_exit_in_an_asyncio_task_of_a_handler_fails_only_that_handler(
 def test_abandoned_handler_does_not_block_application_exit(
     script: Script, url: str, namespace: str, runner: str, way: str, tmp_path: Path
 ) -> None:
+    if way == "anyio" and NEEDS_DAEMONS:
+        pytest.skip("not applicable: anyio's threads are not daemons")
     code, out, err = run(script, url, namespace, hangs=1, leave="pass", handler=HANGS[way], runner=runner)
     assert code == 7, err
     assert "took longer than" in out
     assert "still running at exit and abandoned" in err
     assert (tmp_path / "program0.py.out").read_text() == "kept"
+
+
+def test_call_in_a_daemon_thread_finishes_before_the_exit_unless_it_is_cancelled(script, url, namespace) -> None:
+    handler = """async def it():
+    def late():
+        while agent.serving: time.sleep(0.01)
+        time.sleep(0.3)
+        print("sent")
+    asyncio.get_running_loop().run_in_executor(None, late)"""
+    found = run(script, url, namespace, leave="pass", handler=handler + AS_ON_3_15, runner="asyncio")
+    assert found == (7, "sent\n", "")
 
 
 def test_leftover_asyncio_task_cleans_up_when_the_loop_closes(script: Script, url: str, namespace: str) -> None:

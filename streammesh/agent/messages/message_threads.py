@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from streammesh.runtime.guarded_call import call_function
+from streammesh.runtime.handler_threads import thread_pool
 
 #: The number of messages that an agent handles concurrently, independent of its task slots.
 MAIL_SLOTS = 64
@@ -20,7 +20,7 @@ class MessageThreads:
     """Runs message functions in threads. A thread cannot be stopped, so a cancelled call's thread is abandoned."""
 
     def __init__(self, me: str) -> None:
-        self._threads = ThreadPoolExecutor(MAIL_SLOTS + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me} messages")
+        self._threads = thread_pool(MAIL_SLOTS + MAX_ABANDONED_THREADS, f"{me} messages")
         self._running: set[object] = set()
         self._abandoned: set[object] = set()
 

@@ -8,7 +8,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property, partial
 from types import FrameType
 from typing import Any
@@ -30,6 +29,7 @@ from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
+from streammesh.runtime.handler_threads import thread_pool
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.runtime.thread_queue import ThreadQueue
@@ -64,7 +64,7 @@ class Threads:
     def __init__(self, me: str, slots: int) -> None:
         # Abandoned threads must not use up the pool.
         threads = max(slots, THREADS)
-        self._pool = ThreadPoolExecutor(threads + MAX_ABANDONED_THREADS, thread_name_prefix=f"{me}-step")
+        self._pool = thread_pool(threads + MAX_ABANDONED_THREADS, f"{me}-step")
         self._slot_permits, self._thread_permits = _FairSemaphore(slots), _FairSemaphore(threads, one_per_run=True)
 
     @cached_property

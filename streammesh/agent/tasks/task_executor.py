@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,6 +28,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Resources
 from streammesh.isolation.process_pool import Workers
 from streammesh.rq.worker_pool import RqWorkers
+from streammesh.runtime.handler_threads import thread_pool
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.tasks.queue import Turn
 from streammesh.wire.error_text import error_text
@@ -58,7 +58,7 @@ class TaskExecutor:
         self._mesh = mesh
         self._me = me
         self._slots = settler.slots
-        self._threads = ThreadPoolExecutor(self._slots.count, thread_name_prefix=me)
+        self._threads = thread_pool(self._slots.count, me)
         self.workers = workers
         #: RQ's workers, for handlers with isolation="rq".
         self.horses = RqWorkers(mesh, me, self._slots.count)
