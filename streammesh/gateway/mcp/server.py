@@ -9,8 +9,9 @@ from contextlib import suppress
 from typing import Any
 
 import anyio
+import mcp
 import mcp_types as types
-from mcp import MCPError, Method
+from mcp import MCPError
 from mcp.server import Server
 from mcp.server.context import CallNext, HandlerResult
 from mcp.server.mcpserver import require_client_extension
@@ -29,10 +30,14 @@ from streammesh.gateway.mcp.stdio_forms import StdioForms
 from streammesh.gateway.mcp.waiting import Context, WaitingRequest, has_forms, stream_of
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota
 from streammesh.gateway.views import CallView
+from streammesh.runtime.library_api import require_api
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.option_checks import seconds
 
+TESTED_VERSION = "2.4.1"
+#: Any release of the SDK may remove these.
+PROVISIONAL_NAMES = {"mcp": "Method", "mcp.server:Server": "add_method"}
 TASKS = "io.modelcontextprotocol/tasks"
 IDEMPOTENCY_KEY = "streammesh/idempotency-key"
 #: How long a call may take before a client with tasks gets a task.
@@ -66,6 +71,7 @@ class ToolServer:
         key: bytes | None = None,
         pending_after: float | None = None,
     ) -> None:
+        require_api("mcp", TESTED_VERSION, PROVISIONAL_NAMES)
         self._calls, self._caller, self._sealed = calls, caller, key is not None
         self._pending_after = None if pending_after is None else seconds(pending_after, "pending_after", least=0.001)
         self._stdio_session = new_session_id()
@@ -83,7 +89,7 @@ class ToolServer:
             ("tasks/cancel", TaskParams, self._cancel_task),
         ]
         for name, params, handler in methods:
-            self.server.add_method(Method(name, params, types.Result, name_param="taskId"), handler)
+            self.server.add_method(mcp.Method(name, params, types.Result, name_param="taskId"), handler)
         if key is not None:
             sealing = RequestStateSecurity(
                 keys=[key], ttl=REQUEST_STATE_TTL_S, bind_principal=lambda ctx: caller(ctx).name

@@ -1,6 +1,6 @@
 """Everything that the adapter reads or replaces in Pydantic AI for lack of a public hook.
 
-The adapter's tests cover each use, so a release of the framework that changes one fails them.
+Any release of the framework may remove one of these names, so the import of this module checks them.
 """
 
 from __future__ import annotations
@@ -10,10 +10,43 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
-from pydantic_ai import RunContext, _utils
+from pydantic_ai import Agent, ConcurrencyLimiter, RunContext
 from pydantic_ai.capabilities import ModelFallback, RetryOnModelErrors
-from pydantic_ai.durable_exec import _model_error_codec
 from pydantic_ai.models import Model
+
+from streammesh.runtime.library_api import require_api
+
+TESTED_VERSION = "2.85.0"
+#: By module or class: the private attributes that this module uses.
+PRIVATE_NAMES = {
+    "pydantic_ai._utils": "override_now_utc",
+    "pydantic_ai.durable_exec._model_error_codec": "decode_model_error encode_model_error",
+    "pydantic_ai:Agent": "_concurrency_limiter _max_tool_concurrency _prepare_output_schema",
+    "pydantic_ai:RunContext": "_tool_call",
+    "pydantic_ai.models:Model": "_unsupported_settings",
+    "pydantic_ai.capabilities:ModelFallback": "_already_attempted _predicates _remaining",
+    "pydantic_ai.capabilities:RetryOnModelErrors": "_predicates",
+    "pydantic_ai._output:ObjectOutputProcessor": "_function_schema",
+    "pydantic_ai._output:TextFunctionOutputProcessor": "_function_schema",
+    "pydantic_ai._output:UnionOutputProcessor": "_processors",
+}
+
+
+def check_private_names() -> None:
+    """Raise ConfigError if the installed framework lacks a private name."""
+    # Only instances have these two attributes.
+    missing = [
+        f"pydantic_ai.{type(instance).__name__}.{name}"
+        for instance, name in ((Agent(), "_override_model"), (ConcurrencyLimiter(1), "_max_queued"))
+        if not hasattr(instance, name)
+    ]
+    require_api("pydantic-ai-slim", TESTED_VERSION, PRIVATE_NAMES, missing)
+
+
+check_private_names()
+
+from pydantic_ai import _utils  # noqa: E402 (after the check)
+from pydantic_ai.durable_exec import _model_error_codec  # noqa: E402
 
 decode_model_error = _model_error_codec.decode_model_error
 encode_model_error = _model_error_codec.encode_model_error
