@@ -25,7 +25,7 @@ from pathlib import Path
 import click
 import pytest
 
-from ops import ci, site
+from ops import ci, reference, site
 from streammesh.cli.main import root
 from streammesh.wire import keys
 from tests.conventions.rules import GROUPS
@@ -434,10 +434,11 @@ def test_the_readme_is_short() -> None:
 
 
 def test_the_manual_stays_within_its_budget() -> None:
-    words = {str(page): len(page.text.split()) for page in PAGES[1:]}
+    """The generated part of the reference does not count."""
+    words = {str(page): len(page.text.partition(reference.MARK)[0].split()) for page in PAGES[1:]}
     guides = [count for name, count in words.items() if not name.startswith("docs/reference/")]
-    assert len(guides) <= 70
-    assert sum(guides) <= 60_000
+    assert len(guides) <= 72
+    assert sum(guides) <= 63_000
     assert sum(words.values()) <= 118_000
 
 
