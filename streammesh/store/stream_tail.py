@@ -54,7 +54,10 @@ class Tail:
             # If the link reconnected during the read, it may have reached another server, so rewind and read again.
             if self._checked == self.link.since or not self._store.is_real_server:
                 for stream, entries in reply or ():
-                    self._seen.setdefault(stream, deque(maxlen=REMEMBERED_IDS)).extend(entry for entry, _ in entries)
+                    if not self._seen.get(stream):
+                        # A failover may lose every entry that follows the first cursor.
+                        self._seen[stream] = deque([self.cursors[stream]], REMEMBERED_IDS)
+                    self._seen[stream].extend(entry for entry, _ in entries)
                 return [(stream, entry, flat) for stream, entries in reply or () for entry, flat in entries]
 
     async def _rewind(self, names: Iterable[str]) -> None:

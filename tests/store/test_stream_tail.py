@@ -91,7 +91,7 @@ async def test_agent_sees_new_agents_and_drain_commands_after_a_failover_that_lo
         Mesh.connect(pair.line.url, namespace=namespace, patience=None) as own,
         Mesh.connect(pair.line.url, namespace=namespace) as mesh,
     ):
-        agent = Agent("one", lease=2.0)
+        agent = Agent("one")
 
         @agent.capability("nothing")
         async def nothing() -> None: ...
@@ -111,3 +111,23 @@ async def test_agent_sees_new_agents_and_drain_commands_after_a_failover_that_lo
         await eventually(lambda: any(peer.name == "two" for peer in own.roster._peers.values()), timeout=10)
         await mesh.registry.drain(id)
         await asyncio.wait_for(serving, 15)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("start", ["0-0", "100-1"])
+async def test_stream_reader_misses_no_new_entries_if_a_failover_lost_all_that_it_has_read(
+    pair: Pair, start: str
+) -> None:
+    store = Store(pair.line.url, patience=30)
+    tail = Tail(store, "reader", {"news": start})
+    try:
+        if start != "0-0":
+            ask(pair.old, "XADD", "news", start, "number", "earlier")
+        await pair.copied()
+        ask(pair.old, "XADD", "news", "300-1", "number", "lost")
+        [(_, tail.cursors["news"], _)] = await tail.next()
+        ask(pair.new, "XADD", "news", "200-1", "number", "new")
+        pair.switch()
+        assert await tail.next() == [("news", "200-1", ["number", "new"])]
+    finally:
+        await store.close()
