@@ -354,6 +354,8 @@ local function apply_effect(id, key, effect_at, flow)
       tell_run(id, path, outcome(path, 'cancelled', 'cancelled by its run', at), now)
     end
   elseif effect_type == 'drop' then
+    -- Later effects, or the end of the run, may cancel more work than this script can.
+    collect_holders()
     if redis.call('HDEL', key, 'open ' .. path) == 1 then release_command(id, path, ARGV[arg], now) end
   end
   return arg + count
@@ -423,8 +425,6 @@ local function commit_item()
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
         TRACE_HEADERS[2], 'waiters', 'key')
       unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
-      -- The end of the run may cancel more work than these effects do.
-      local collects = effects > 0 and next_state ~= 'continue' and next_state ~= 'park' and collect_holders()
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
       local progressed = records > 0
         or seen + #tail > (tonumber(committed_at) or 0) and (effects > 0 or next_state == 'park')
@@ -479,7 +479,7 @@ local function commit_item()
           finish_run(id, next_state, value, retention_ms, now)
         end
       end
-      if collects then release_holders(now) end
+      if RELEASES.holders then release_holders(now) end
       local status = RELEASES.deferred and 'deferred' or 'ok'
       table.insert(tail, 1, unstarted and status .. ' ' .. unstarted or status)
       reply = tail

@@ -1,7 +1,8 @@
 """Cancelling starts nothing: however a wide run ends, its running work is stopped after its waiting work.
 
-The running tasks never finish, so only the cancellation can free a slot. The rule is checked after every script, because
-a quick cancellation could otherwise outrun the agent's next claim.
+The running tasks never finish, so only the cancellation can free a slot. The rule is checked after every script,
+because a quick cancellation could outrun the agent's next claim. The rule covers the tasks of a child only if the
+child is terminated, because a cancelled child decides for itself.
 """
 
 import asyncio
@@ -73,6 +74,11 @@ def campaigns():
                 async with run.saga() as saga:
                     saga.undo(run.sleep, 0)
                     await everything()
+            case "cleanup":
+                try:
+                    await everything()
+                finally:
+                    await run.sleep(0.01)
             case "timeout":
                 with suppress(TimeoutError):
                     await asyncio.wait_for(everything(), 3600)
@@ -118,7 +124,11 @@ async def wait_for_tasks(mesh, count):
             (ending, "tasks")
             for ending in (*BY_SIGNAL, "cancel", "saga", "timeout", "deadline", "terminate", "replace")
         ),
-        *((ending, work) for ending in ("cancel", "terminate") for work in ("limited children", "grandchildren")),
+        *(
+            (ending, work)
+            for ending in ("cancel", "cleanup", "terminate")
+            for work in ("limited children", "grandchildren")
+        ),
     ],
 )
 async def test_no_ending_of_a_wide_run_starts_its_waiting_work(mesh, monkeypatch, ending, work):
