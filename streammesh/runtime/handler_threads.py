@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-#: Python 3.15 waits for every thread that did not start as a daemon. Earlier versions keep ordinary threads, because
-#: the threads that a handler starts inherit the daemon flag, and released programs may rely on them to finish.
+#: Python 3.15 waits for every thread that did not start as a daemon. On earlier versions, `host_exit` detaches
+#: running threads instead, which also works for those of anyio and of the application's default executor.
 NEEDS_DAEMONS = sys.version_info >= (3, 15)
 
 
@@ -32,16 +33,17 @@ class DaemonPool(Executor):
         self._threads: list[threading.Thread] = []
         self._unfinished: set[Future[Any]] = set()
         self._lock = threading.Lock()
-        self._closed = False
+        #: Lets the threads exit, at the latest when the pool is garbage.
+        self._close = weakref.finalize(self, self._calls.put, None)
 
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Queue a call, and start a thread if none is idle. Raises RuntimeError if the call will not run."""
         future: Future[Any] = Future()
         with self._lock:
-            if self._closed:
+            if not self._close.alive:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             if (count := len(self._threads)) < self._size and count <= len(self._unfinished):
-                thread = threading.Thread(target=self._work, name=f"{self._name}_{count}", daemon=True)
+                thread = threading.Thread(target=_work, args=(self._calls,), name=f"{self._name}_{count}", daemon=True)
                 thread.start()
                 self._threads.append(thread)
             self._unfinished.add(future)
@@ -52,19 +54,21 @@ class DaemonPool(Executor):
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Let each thread exit when no call is left."""
         with self._lock:
-            self._closed = True
+            self._close()
         for future in [*self._unfinished] if cancel_futures else ():
             future.cancel()
-        for _ in self._threads:
-            self._calls.put(None)
         for thread in self._threads if wait else ():
             thread.join()
 
-    def _work(self) -> None:
-        while call := self._calls.get():
-            call()
-            # An idle thread must not keep the last payload alive.
-            del call
+
+def _work(calls: SimpleQueue[Callable[[], None] | None]) -> None:
+    # This thread stays a daemon. A thread that a handler starts copies the attribute, and would be killed at exit.
+    threading.current_thread()._daemonic = False  # type: ignore[attr-defined]
+    while call := calls.get():
+        call()
+        # An idle thread must not keep the last payload alive.
+        del call
+    calls.put(None)
 
 
 def _complete(future: Future[Any], work: Callable[[], Any]) -> None:

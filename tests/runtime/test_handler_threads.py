@@ -32,3 +32,14 @@ def test_shutdown_cancels_only_the_waiting_calls(kind):
     assert (running.result(30), waiting.cancelled()) == (True, True)
     with pytest.raises(RuntimeError, match="after shutdown"):
         pool.submit(int)
+
+
+def test_a_call_starts_threads_that_python_waits_for(kind):
+    with kind(1, "pool") as pool:
+        assert not pool.submit(threading.Thread).result(30).daemon
+
+
+def test_the_threads_of_a_discarded_pool_exit(kind):
+    thread = kind(1, "pool").submit(threading.current_thread).result(30)
+    thread.join(30)
+    assert not thread.is_alive()
