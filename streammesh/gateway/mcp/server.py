@@ -30,7 +30,7 @@ from streammesh.gateway.mcp.stdio_forms import StdioForms
 from streammesh.gateway.mcp.waiting import Context, WaitingRequest, has_forms, stream_of
 from streammesh.gateway.problems import CallError, InvalidInput, NotAsked, OverQuota
 from streammesh.gateway.views import CallView
-from streammesh.runtime.library_api import require_api
+from streammesh.integrations.library_api import require_api
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.wire.option_checks import seconds

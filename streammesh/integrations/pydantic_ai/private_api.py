@@ -14,7 +14,7 @@ from pydantic_ai import Agent, ConcurrencyLimiter, RunContext
 from pydantic_ai.capabilities import ModelFallback, RetryOnModelErrors
 from pydantic_ai.models import Model
 
-from streammesh.runtime.library_api import require_api
+from streammesh.integrations.library_api import require_api
 
 TESTED_VERSION = "2.85.0"
 #: By module or class: the private attributes that this module uses.
