@@ -22,9 +22,10 @@ import pytest
 from redis.asyncio import Redis, RedisCluster
 
 from streammesh import Agent, Mesh
+from streammesh.client import services
 from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
-from tests.support import programs, seeds, selection, skips
+from tests.support import programs, seeds, selection, skips, stall
 from tests.support.eventually import eventually
 from tests.support.external_storage import directory_url, s3_url, seaweedfs, storage_url  # noqa: F401 (fixtures)
 from tests.support.fake_s3 import fake_s3  # noqa: F401 (fixture)
@@ -36,6 +37,7 @@ from tests.support.topologies import Cluster
 
 def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(selection, "selection")
+    pluginmanager.register(stall, "stall")
     parser.addoption(
         "--chaos-seed",
         type=int,
@@ -237,6 +239,15 @@ async def mesh(request: pytest.FixtureRequest, url: str, namespace: str) -> Asyn
         yield mesh
         if shards and not request.node.get_closest_marker("leaves_work"):
             assert await leaked_keys(mesh) == []
+
+
+@pytest.fixture(autouse=True)
+def _quick_heartbeats(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Apply the mark to every client that the test or its fixtures open in this process."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("quick_heartbeats"):
+            patch.setattr(services, "TestingHooks", functools.partial(services.TestingHooks, heartbeat_interval=0.2))
+        yield
 
 
 @pytest.fixture

@@ -16,5 +16,7 @@ class TestingHooks:
     replays_every_step: bool = False
     #: Handlers with ``isolation="process"`` run in the agent's process.
     skips_isolation: bool = False
+    #: Agents send heartbeats and sweep this often, in seconds, instead of at a fraction of their lease.
+    heartbeat_interval: float | None = None
     #: Each function describes work that waits outside Redis, or returns ''.
     outside_backlogs: list[Callable[[], Awaitable[str]]] = field(default_factory=list)

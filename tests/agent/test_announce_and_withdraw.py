@@ -18,7 +18,7 @@ pytestmark = pytest.mark.sharded
 
 
 def plain(name: str, *, slots: int = 4) -> Agent:
-    agent = Agent(name, lease=1.0, slots=slots)
+    agent = Agent(name, slots=slots)
 
     @agent.on("who")
     async def who(_: Message) -> str:

@@ -14,7 +14,7 @@ from tests.support.serving import seen_ready
 
 @pytest.mark.anyio
 async def test_agent_without_message_handlers_answers_ping_info_and_stats(url: str, namespace: str) -> None:
-    agent = Agent("quiet", slots=3, lease=2.0)
+    agent = Agent("quiet", slots=3)
 
     @agent.capability("noop")
     async def noop() -> None: ...

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.sharded
 HOSTILE = """
 import asyncio
 from streammesh import Agent, Message, Run, TaskContext
-agent = Agent("hostile", lease=1, grace=5)
+agent = Agent("hostile", grace=5)
 gate = asyncio.Event()
 
 async def cancel_all():
@@ -76,8 +76,9 @@ def test_handler_that_cancels_all_asyncio_tasks_does_not_stop_other_handlers_or_
 
 
 @pytest.mark.anyio
+@pytest.mark.quick_heartbeats
 async def test_application_can_stop_its_agent_by_cancelling_all_asyncio_tasks(url: str, namespace: str) -> None:
-    agent = Agent("finding", lease=1.0)
+    agent = Agent("finding")
 
     @agent.capability("find")
     async def find() -> list[str]:
@@ -108,7 +109,7 @@ async def test_application_can_stop_its_agent_by_cancelling_all_asyncio_tasks(ur
 ABANDONED = """
 import asyncio, gc
 from streammesh import Agent, Mesh, Run
-agent = Agent("abandoned", lease=1, grace=1)
+agent = Agent("abandoned", grace=1)
 
 @agent.workflow("wait")
 async def wait(run: Run) -> None:
@@ -145,7 +146,7 @@ def test_closing_the_mesh_while_its_agent_runs_leaves_no_pending_asyncio_task(
 UNWILLING = """
 import asyncio
 from streammesh import Agent, Run
-agent = Agent("unwilling", lease=1, grace=5)
+agent = Agent("unwilling", grace=5)
 
 def begin_none(loop, work, **_):
     work.close()

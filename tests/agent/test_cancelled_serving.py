@@ -105,7 +105,6 @@ async def test_task_interrupted_by_closing_the_mesh_succeeds_on_another_agent(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     first, second = Slow("first", takes=30), Slow("second", takes=0)
-    first.agent.lease = 1.0
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(first.agent.serve(mesh))
         task = await mesh.enqueue("slow")
@@ -118,7 +117,7 @@ async def test_task_interrupted_by_closing_the_mesh_succeeds_on_another_agent(
     assert [one.getMessage() for one in caplog.records if one.levelno >= logging.ERROR] == []
     async with Mesh.connect(url, namespace=namespace) as mesh:
         serving = asyncio.create_task(second.agent.serve(mesh))
-        assert await mesh.task(task.id).result(20) == "second"
+        assert await mesh.task(task.id).result(60) == "second"
         second.agent.stop()
         await serving
 

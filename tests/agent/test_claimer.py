@@ -101,10 +101,11 @@ async def test_agent_without_a_free_slot_leaves_tasks_to_other_agents(mesh: Mesh
                     await long.result(30)
 
 
+@pytest.mark.quick_heartbeats
 async def test_agent_does_not_busy_poll_if_a_task_arrives_just_as_its_capability_is_paused(
     mesh: Mesh, url: str
 ) -> None:
-    agent = Agent("patient", lease=0.5)
+    agent = Agent("patient")
     ran = []
 
     @agent.capability("rest")

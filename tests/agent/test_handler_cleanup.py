@@ -13,7 +13,7 @@ from streammesh.testing.until_idle import working
 
 
 async def test_a_handler_cannot_close_the_client_of_its_agent(url: str, namespace: str) -> None:
-    agent = Agent("tidy", lease=2.0)
+    agent = Agent("tidy")
 
     @agent.capability("closes")
     async def closes(ctx: TaskContext) -> None:
@@ -47,7 +47,7 @@ async def test_a_handler_cannot_close_the_client_of_its_agent(url: str, namespac
 
 
 async def test_handler_cannot_shut_down_the_default_executor(url: str, namespace: str) -> None:
-    agent = Agent("tidy", lease=2.0)
+    agent = Agent("tidy")
 
     @agent.capability("ends")
     async def ends() -> None:

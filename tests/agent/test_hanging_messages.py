@@ -21,7 +21,7 @@ class Hanging:
     """An agent whose handlers hang until ``ended`` is set, but for that of ``ok``."""
 
     def __init__(self, mode: str) -> None:
-        self.agent, self.ended, self.begun = Agent("hanging", lease=2.0, grace=0.1), threading.Event(), 0
+        self.agent, self.ended, self.begun = Agent("hanging", grace=0.1), threading.Event(), 0
 
         async def hangs(_: Message | Ballot) -> None:
             self.begun += 1

@@ -37,7 +37,7 @@ class Stubborn:
 
     def __init__(self, mode: str, **options: float) -> None:
         self.gate, self.begun = threading.Event(), 0
-        self.agent = Agent("stubborn", slots=1, lease=1.0, grace=0.1)
+        self.agent = Agent("stubborn", slots=1, grace=0.1)
 
         async def inline() -> str:
             self.begun += 1
@@ -463,7 +463,7 @@ QUIET = """
 import time
 from streammesh import Agent
 
-agent = Agent("quiet", lease=1.0, grace=0.1)
+agent = Agent("quiet", grace=0.1)
 
 
 @agent.capability("hold", timeout=0.05)

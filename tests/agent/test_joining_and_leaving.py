@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import UTC, datetime
 
 import pytest
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.sharded
 
 
 def clerk(begun: list[int] | None = None, go_on: asyncio.Event | None = None, **options: float) -> Agent:
-    agent = Agent("clerk", slots=int(options.get("slots", 4)), lease=1.0, grace=options.get("grace", 30.0))
+    agent = Agent("clerk", slots=int(options.get("slots", 4)), grace=options.get("grace", 30.0))
 
     @agent.capability("file")
     async def file(n: int = 0) -> int:
@@ -29,11 +30,12 @@ def clerk(begun: list[int] | None = None, go_on: asyncio.Event | None = None, **
 
 
 async def test_agent_appears_in_the_registry(mesh: Mesh, serve: Serve) -> None:
+    before = datetime.now(UTC)
     id = await serve(clerk())
     (info,) = await mesh.agents()
     assert (info.id, info.name, info.state, info.slots, info.busy) == (id, "clerk", "ready", 4, 0)
     assert info.capabilities == ("file",)
-    assert info.age < 1
+    assert 0 <= info.age <= (datetime.now(UTC) - before).total_seconds()
 
 
 async def test_two_agents_with_the_same_name_get_different_ids(mesh: Mesh, serve: Serve) -> None:
@@ -132,7 +134,7 @@ async def _state(mesh: Mesh, id: str, expected: str) -> bool:
 
 
 async def test_handler_context_has_the_agent_id(mesh: Mesh, serve: Serve) -> None:
-    agent, called = Agent("clerk", lease=2.0), []
+    agent, called = Agent("clerk"), []
 
     @agent.capability("sign")
     def sign(ctx: TaskContext | None = None) -> str:

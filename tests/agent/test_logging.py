@@ -31,7 +31,7 @@ LIBRARY = """
 import asyncio, logging, sys, threading
 from streammesh import Agent, Mesh
 {setup}
-agent = Agent("library", lease=1.0, grace=0.5)
+agent = Agent("library", grace=0.5)
 
 
 async def leave(): sys.exit(7)
@@ -149,7 +149,7 @@ async def test_dead_task_is_logged_as_error_and_a_retry_as_info(
 async def test_dead_letter_not_caused_by_a_handler_is_logged_as_error(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
-    agent = Agent("shop", lease=0.5)
+    agent = Agent("shop")
 
     @agent.capability("shy")
     async def shy() -> None:
@@ -229,7 +229,7 @@ async def test_logging_config_does_not_disable_the_agent_loggers(
     """By default it switches off all loggers that are there and that it does not name; migrations of a database do so
     in a handler.
     """
-    agent, own = Agent("spoken", lease=1.0), logging.getLogger("the.application.s.own")
+    agent, own = Agent("spoken"), logging.getLogger("the.application.s.own")
     others = [one for one in logging.Logger.manager.loggerDict.values() if isinstance(one, logging.Logger)]
     on = [one for one in others if not one.disabled]
 
@@ -253,7 +253,7 @@ async def test_logging_config_does_not_disable_the_agent_loggers(
 async def test_failing_log_record_factory_does_not_affect_tasks(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
 ) -> None:
-    agent = Agent("chats", lease=2.0)
+    agent = Agent("chats")
     usual = logging.getLogRecordFactory()
 
     def outside(*_: object, **__: object) -> logging.LogRecord:
@@ -277,7 +277,7 @@ async def test_failing_log_record_factory_does_not_affect_tasks(
 async def test_failing_log_handler_does_not_affect_tasks(
     mesh: Mesh, serve: Serve, capsys: pytest.CaptureFixture[str], kind: type[BaseException]
 ) -> None:
-    agent = Agent("chats", lease=2.0)
+    agent = Agent("chats")
 
     class Chat(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:

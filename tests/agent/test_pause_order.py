@@ -50,10 +50,11 @@ async def test_stale_heartbeat_reply_does_not_undo_a_capability_pause_or_resume(
     assert parts.tasks.lanes.paused == expected
 
 
+@pytest.mark.quick_heartbeats
 async def test_agent_that_missed_a_pause_command_pauses_the_capability_after_a_heartbeat(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("clerk", lease=1)
+    agent = Agent("clerk")
     agent.capability("file")(file)
     await serve(agent)
     assert agent.serving is not None

@@ -86,7 +86,7 @@ async def test_a_full_agent_leaves_the_task_of_a_quiet_stream_to_others(mesh):
 
 async def test_an_entry_of_a_dead_agent_in_a_quiet_stream_is_taken_over(mesh):
     seen = []
-    agent, stream = large(seen, lease=1), mesh.keys.tasks("task-1")
+    agent, stream = large(seen), mesh.keys.tasks("task-1")
     async with working(mesh, agent):
         await all_quiet(mesh, agent)
         steal = "redis.call('XADD', KEYS[1], '*', 'payload', '{}') "

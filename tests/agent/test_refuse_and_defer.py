@@ -110,7 +110,7 @@ async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mes
 async def test_payload_with_a_new_field_goes_to_the_upgraded_agent_during_a_rollout(
     mesh: Mesh, serve: Serve, isolation: Literal["inline", "process"]
 ) -> None:
-    old, new = Agent("old", lease=2.0), Agent("new", lease=2.0)
+    old, new = Agent("old"), Agent("new")
     options: dict[str, Any] = {"isolation": isolation} if isolation == "process" else {}
     old.capability("greet", **options)(greet)
     await serve(old)
@@ -118,7 +118,7 @@ async def test_payload_with_a_new_field_goes_to_the_upgraded_agent_during_a_roll
         await mesh.call("greet", name="ada", language="fr", timeout=30)
     new.capability("greet", **options)(greet_in)
     # One of the old release that offers something else as well is no help.
-    also = Agent("also", lease=2.0)
+    also = Agent("also")
     also.capability("greet", **options)(greet)
     also.capability("part")(greet)
     await serve(also)

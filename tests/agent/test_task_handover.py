@@ -14,7 +14,7 @@ pytestmark = pytest.mark.sharded
 
 
 def digger(name: str, go: asyncio.Event) -> Agent:
-    agent = Agent(name, lease=1.0, slots=1)
+    agent = Agent(name, slots=1)
 
     @agent.capability("dig")
     async def dig(deep: bool = False) -> str:
@@ -49,6 +49,7 @@ async def test_task_addressed_to_a_full_agent_goes_to_an_agent_with_a_free_slot(
     assert await strict.result(timeout=10) == "ann"
 
 
+@pytest.mark.realtime
 async def test_task_returns_to_the_queue_if_no_agent_has_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     go, free = asyncio.Event(), asyncio.Event()
     ann = await serve(digger("ann", go))

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.sharded
 
 
 def summarizer(name: str, eta: float, cost: float = 1.0, *, slots: int = 4) -> Agent:
-    agent = Agent(name, slots=slots, lease=2.0)
+    agent = Agent(name, slots=slots)
 
     @agent.capability("summarize")
     async def summarize(text: str) -> str:
@@ -46,7 +46,9 @@ async def test_the_best_bid_wins_and_its_agent_does_the_work(mesh: Mesh, serve: 
 async def test_initiator_can_supply_a_scoring_function(mesh: Mesh, serve: Serve, several: Any) -> None:
     await serve(summarizer("fast", eta=1, cost=9))
     await serve(summarizer("cheap", eta=9, cost=1))
-    auction = await mesh.auction("summarize", text="a", score=lambda bids: several(-(one.cost or 0) for one in bids))
+    auction = await mesh.auction(
+        "summarize", text="a", window=30, confirm=30, score=lambda bids: several(-(one.cost or 0) for one in bids)
+    )
     assert await auction.result(timeout=10) == "cheap: a"
 
 
@@ -58,7 +60,7 @@ async def test_failing_scorer_does_not_block_the_auction(mesh: Mesh, serve: Serv
 
 async def test_agent_without_a_bid_function_bids_its_free_slots(mesh: Mesh, serve: Serve) -> None:
     for name, slots in (("small", 1), ("large", 8)):
-        agent = Agent(name, slots=slots, lease=2.0)
+        agent = Agent(name, slots=slots)
         agent.capability("whoami")(answering(name))
         await serve(agent)
     assert await (await mesh.auction("whoami")).result(timeout=10) == "large"
@@ -127,7 +129,7 @@ async def test_only_the_named_bidders_are_asked(mesh: Mesh, serve: Serve) -> Non
 
 async def test_auction_can_be_cancelled_while_its_task_is_queued_or_running(mesh: Mesh, serve: Serve) -> None:
     begun, never = asyncio.Event(), asyncio.Event()
-    agent = Agent("slow", slots=1, lease=2.0)
+    agent = Agent("slow", slots=1)
 
     @agent.capability("wait")
     async def wait() -> None:
@@ -151,7 +153,7 @@ async def test_auction_can_be_cancelled_while_its_task_is_queued_or_running(mesh
 async def test_cancel_reports_success_if_the_agent_stops_before_the_reply_arrives(
     mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    agent, started, run = Agent("prompt", lease=2.0), asyncio.Event(), mesh.store.run
+    agent, started, run = Agent("prompt"), asyncio.Event(), mesh.store.run
 
     @agent.capability("hold")
     async def hold() -> None:
@@ -177,7 +179,7 @@ async def state(auction: Auction, wanted: str) -> bool:
 
 
 async def test_work_that_fails_ends_the_auction_with_its_error(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("grumpy", lease=2.0)
+    agent = Agent("grumpy")
 
     @agent.capability("sulk")
     async def sulk() -> None:

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.sharded
 
 
 def editor(name: str, eta: float) -> Agent:
-    agent = Agent(name, lease=2.0)
+    agent = Agent(name)
 
     @agent.capability("edit")
     async def edit(text: str) -> str:
@@ -30,7 +30,7 @@ def editor(name: str, eta: float) -> Agent:
 
 
 def publisher() -> Agent:
-    agent = Agent("publisher", lease=2.0)
+    agent = Agent("publisher")
 
     @agent.workflow("publish")
     async def publish(run: Run, text: str) -> list[str]:
@@ -81,7 +81,7 @@ async def test_auction_is_cancelled_if_the_workflow_times_out_waiting_for_its_re
 
 
 async def test_cancelling_a_run_cancels_its_auctions(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("patient", lease=2.0)
+    agent = Agent("patient")
 
     @agent.workflow("wait")
     async def wait(run: Run) -> None:

@@ -38,7 +38,7 @@ class Setting:
     faults: int = 40
     flavour: str = "valkey"
     fsync: str = "everysec"
-    lease: float = 1.2
+    lease: float = 1.2  # no race: any lease may expire
     slots: int = 8
     agents: int = 4
     shards: int = 1

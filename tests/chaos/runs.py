@@ -59,7 +59,7 @@ class Setting:
     runs: int = 500
     faults: int = 40
     steps: int = 10
-    lease: float = 1.2
+    lease: float = 1.2  # no race: any lease may expire
     agents: int = 4
     #: The server's appendfsync. With everysec a killed server may have lost what it had acknowledged a moment before:
     #: then clients say everything again at the end, as they would after a restore.

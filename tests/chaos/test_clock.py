@@ -111,6 +111,7 @@ CASES = [
 
 @pytest.mark.parametrize(("jump", "dies"), CASES)
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_clock_jump_delays_takeover_only_by_a_few_leases(
     server: Server, clock: Clock, jump: int, dies: str
 ) -> None:
@@ -183,6 +184,7 @@ async def kinds_due(mesh: Mesh) -> list[str]:
     ],
 )
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_timers_set_during_a_clock_jump_are_late_only_by_a_few_leases(
     server: Server, clock: Clock, jumps: tuple[int, ...]
 ) -> None:

@@ -12,9 +12,8 @@ TASKS = 100
 
 
 @pytest.mark.timeout(90)
-@pytest.mark.parametrize("lease", [2.0, pytest.param(10.0, marks=pytest.mark.slow)])
-async def test_a_hundred_running_tasks_of_a_killed_agent_run_again(tmp_path, lease):
-    async with Stage(tmp_path, seats=1, slots=TASKS, lease=lease) as stage:
+async def test_a_hundred_running_tasks_of_a_killed_agent_run_again(tmp_path):
+    async with Stage(tmp_path, seats=1, slots=TASKS, lease=10.0) as stage:
         mesh = stage.inspector
         ids = [f"t{n}" for n in range(TASKS)]
         await mesh.enqueue_many("slow", ({"n": n, "ms": 60_000} for n in range(TASKS)), ids=ids)
@@ -36,4 +35,4 @@ async def test_a_hundred_running_tasks_of_a_killed_agent_run_again(tmp_path, lea
 
         await eventually(both_here, timeout=20)
         first.kill()
-        await eventually(lambda: all_with(second, "2"), timeout=lease + 20, what="the second agent runs them all")
+        await eventually(lambda: all_with(second, "2"), what="the second agent runs them all")

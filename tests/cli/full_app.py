@@ -4,7 +4,7 @@ import asyncio
 
 from streammesh import Agent, Ballot
 
-agent = Agent("latecomer", lease=2.0, gossip=True)
+agent = Agent("latecomer", gossip=True)
 voter = Agent("voter", grace=0.0)
 agent.limit("api", concurrency=1, each="key", strict=True, on_dead="stop")
 

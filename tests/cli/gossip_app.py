@@ -8,10 +8,10 @@ from streammesh.agent.collaboration import gossip
 # Shorter intervals than in production keep the tests fast.
 gossip.GOSSIP_INTERVAL_S = float(os.environ.get("CHAT_INTERVAL", "0.1"))
 
-north = Agent("north", lease=2.0, grace=2.0, gossip=True)
-south = Agent("south", lease=2.0, grace=2.0, gossip=True)
-west = Agent("west", lease=2.0, grace=2.0, gossip=True)
-mute = Agent("mute", lease=2.0, grace=2.0, gossip=False)
+north = Agent("north", grace=2.0, gossip=True)
+south = Agent("south", grace=2.0, gossip=True)
+west = Agent("west", grace=2.0, gossip=True)
+mute = Agent("mute", grace=2.0, gossip=False)
 
 
 @west.on("greet")

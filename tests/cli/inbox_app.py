@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from streammesh import Agent, Run
 
-agent = Agent("till", lease=1.0, grace=2.0)
+agent = Agent("till", grace=2.0)
 
 
 @dataclass

@@ -4,7 +4,7 @@ import asyncio
 
 from streammesh import Agent, Run, TaskContext
 
-agent = Agent("shop", lease=2)
+agent = Agent("shop")
 agent.limit("database", concurrency=1)
 
 

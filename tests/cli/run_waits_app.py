@@ -4,7 +4,7 @@ import asyncio
 
 from streammesh import Agent, Run
 
-agent = Agent("desk", slots=8, lease=1.0, grace=2.0)
+agent = Agent("desk", slots=8, grace=2.0)
 
 
 @agent.workflow("order")

@@ -5,8 +5,8 @@ import os
 
 from streammesh import Agent, Ballot, Reject, TaskContext
 
-agent = Agent("shop", slots=2, lease=2.0, grace=5.0)
-other = Agent("other", lease=2.0)
+agent = Agent("shop", slots=2, grace=5.0)
+other = Agent("other")
 silent = Agent("silent")
 number = 7
 

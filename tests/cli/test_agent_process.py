@@ -92,12 +92,12 @@ def test_import_error_in_the_app_is_reported_with_its_line(
 
 
 def test_command_line_options_override_agent_settings(cli: Cli, spawn: Spawner) -> None:
-    spawn("agent", "--app", APP, "--name", "clerk", "--slots", "7", "--lease", "1s", "--grace", "2s").says(" ready ")
+    spawn("agent", "--app", APP, "--name", "clerk", "--slots", "7", "--lease", "25s", "--grace", "2s").says(" ready ")
     (item,) = cli.ok("agents", "ls", "--json").objects
-    assert (item["name"], item["slots"], item["lease"]) == ("clerk", 7, 1.0)
-    bad = cli("agent", "--app", APP, "--lease", "0.01")
+    assert (item["name"], item["slots"], item["lease"]) == ("clerk", 7, 25.0)
+    bad = cli("agent", "--app", APP, "--lease", "3601")
     assert bad.code == 2
-    assert "invalid lease=0.01: expected 0.2 to 3600 seconds" in bad.err
+    assert "invalid lease=3601.0: expected 0.2 to 3600 seconds" in bad.err
     assert "invalid agent name 'No!'" in cli("agent", "--app", APP, "--name", "No!").err
 
 
@@ -169,7 +169,7 @@ def test_agent_process_is_restarted_after_a_handler_calls_os_exit(cli: Cli, spaw
     """A crashed child can exit with 0, like one that has finished."""
     (tmp_path / "ending.py").write_text("""from streammesh import Agent, TaskContext
 import os
-agent = Agent("ending", lease=1.0)
+agent = Agent("ending")
 @agent.capability("convert")
 def convert(ctx: TaskContext) -> int:
     return ctx.attempt if ctx.attempt > 1 else os._exit(0)
@@ -242,7 +242,7 @@ def test_signal_to_the_whole_process_group_drains_gracefully(cli: Cli, spawn: Sp
 
 
 APP_SOURCE = """from streammesh import Agent
-agent = Agent("fresh", lease=1.0)
+agent = Agent("fresh")
 @agent.capability("version")
 async def version() -> int:
     return {}

@@ -12,7 +12,7 @@ from tests.support.eventually import eventually_sync
 
 def test_ls_show_and_ping_report_a_live_agent(shop: Cli) -> None:
     (agent,) = shop.ok("agents", "ls", "--json").objects
-    assert (agent["id"], agent["state"], agent["slots"], agent["lease"]) == ("shop.1", "ready", 2, 2.0)
+    assert (agent["id"], agent["state"], agent["slots"], agent["lease"]) == ("shop.1", "ready", 2, 10.0)
     assert {"greet", "hold"} <= set(agent["capabilities"])
     assert agent["types"] == ["gossip", "info", "ping", "stats"]
     heads, row = shop.ok("agents", "ls").lines

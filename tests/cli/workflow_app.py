@@ -5,9 +5,9 @@ import os
 
 from streammesh import Agent, Reject, Run
 
-agent = Agent("press", slots=8, lease=1.0, grace=2.0)
-later = Agent("later", lease=1.0)
-changed = Agent("press", slots=8, lease=1.0)
+agent = Agent("press", slots=8, grace=2.0)
+later = Agent("later")
+changed = Agent("press", slots=8)
 
 
 @agent.capability("set-type")

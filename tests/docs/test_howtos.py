@@ -40,6 +40,8 @@ from tests.support import markdown_session as markdown
 from tests.support.eventually import eventually_sync
 from tests.support.programs import UNUSED_PLUGINS
 
+pytestmark = pytest.mark.quick_heartbeats
+
 SMALLER = {"20000": "200", "19999": "199"}
 DJANGO_GUIDE = ROOT / "docs" / "howto" / "django.md"
 #: This heading separates the two projects of that guide, which have different settings.
@@ -78,8 +80,6 @@ class OneProcess:
         options.add_argument("--agents", type=int, default=2 if words[0] == "dev" else 1)
         told = options.parse_args(words)
         agents = [copy(find_agent(told.app)) for _ in range(told.agents)]
-        for agent in agents:
-            agent.lease = 2.0
         self._serving.enter_context(sync_working(self._mesh, *agents))
 
     def _serve_asgi(self, app: Any) -> None:

@@ -23,9 +23,9 @@ async def traces_of(name: str, mesh: Mesh) -> list[Place]:
     return [place for place in await places_with(name, mesh) if not place[1].startswith("erased ")]
 
 
-def shop_agent(gate: asyncio.Event, lease: float = 2.0) -> Agent:
+def shop_agent(gate: asyncio.Event) -> Agent:
     """Handlers named `hold` keep running until ``gate`` is set."""
-    agent = Agent("shop", slots=200, lease=lease, grace=0)
+    agent = Agent("shop", slots=200, grace=0)
     agent.limit("each", concurrency=1, rate=(1000, 3600), burst=1000, each="key")
     agent.limit("ordered", concurrency=1, each="key", strict=True, on_dead="stop")
 

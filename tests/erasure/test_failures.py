@@ -167,7 +167,7 @@ async def test_enqueue_uploads_a_large_payload_again_if_erase_deleted_the_upload
 
 
 async def test_erased_task_stores_no_data_even_if_its_handler_ignores_cancellation(mesh: Mesh, ada: Customer) -> None:
-    agent, started, erased, ended = Agent("stubborn", lease=1.0), list[str](), asyncio.Event(), list[str]()
+    agent, started, erased, ended = Agent("stubborn"), list[str](), asyncio.Event(), list[str]()
 
     @agent.capability("work", retries=3)
     async def work(context: TaskContext, fail: bool) -> str:

@@ -41,7 +41,7 @@ async def redis(url: str) -> AsyncIterator[Redis]:
 
 
 def taker() -> Agent:
-    agent = Agent("taker", slots=4, lease=1.0)
+    agent = Agent("taker", slots=4)
 
     @agent.capability("take", retries=3)
     async def take(n: Any, ctx: TaskContext) -> str:
@@ -286,7 +286,7 @@ async def test_enqueue_many_raises_invalid_payload_if_one_payload_is_not_a_dict(
     [
         (lambda: Agent("Bad Name"), "agent name 'Bad Name'"),
         (lambda: Agent("a", slots=0), "slots=0"),
-        (lambda: Agent("a", lease=0.1), "lease=0.1"),
+        (lambda: Agent("a", lease=3601), "lease=3601"),
         (lambda: Agent("a").capability("Bad Name")(lambda: None), "capability 'Bad Name'"),
         (lambda: Agent("a").on("two words")(lambda m: None), "message type 'two words'"),
         (lambda: Agent("a").capability("x", retries=-1)(lambda: None), "retries=-1"),

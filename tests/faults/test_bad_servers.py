@@ -361,7 +361,7 @@ async def test_password_never_appears_in_errors_or_logs_when_the_server_dies(
     async with Redis.from_url(server.url) as redis:
         await redis.config_set("requirepass", CANARY)
     url = f"redis://:{CANARY}@127.0.0.1:{server.port}/0"
-    agent = Agent("witness", lease=0.4)
+    agent = Agent("witness")
     agent.capability("take")(lambda: None)
     said = []
     async with Mesh.connect(url, namespace=namespace, patience=0.2) as mesh:

@@ -53,8 +53,8 @@ async def client(line: Line, mesh: Mesh, patience: float | None = 10.0) -> Async
         yield other
 
 
-def counter(ran: Counter[int], name: str = "counter", slots: int = 32) -> Agent:
-    agent = Agent(name, slots=slots, lease=LEASE, grace=5)
+def counter(ran: Counter[int], name: str = "counter", slots: int = 32, lease: float = 10) -> Agent:
+    agent = Agent(name, slots=slots, lease=lease, grace=5)
 
     @agent.capability("count")
     async def count(n: int) -> int:
@@ -152,6 +152,7 @@ SCRIPTS = [
 
 
 @pytest.mark.parametrize("word", SCRIPTS)
+@pytest.mark.quick_heartbeats
 async def test_agent_runs_each_task_once_despite_lost_replies(mesh: Mesh, line: Line, word: str) -> None:
     """The tasks of a lost claim are found as strays after half a lease; a repeated settlement changes nothing."""
     ran: Counter[int] = Counter()
@@ -181,7 +182,7 @@ async def _done(mesh: Mesh) -> bool:
 
 
 async def test_each_task_outcome_is_recorded_once_even_if_the_redis_reply_is_lost(mesh: Mesh, line: Line) -> None:
-    agent = Agent("settler", lease=LEASE)
+    agent = Agent("settler")
     again = tenacity.Retrying(wait=tenacity.wait_fixed(0.01), stop=tenacity.stop_after_attempt(3))
 
     @agent.capability("end", retry=again)
@@ -217,6 +218,7 @@ async def test_each_task_outcome_is_recorded_once_even_if_the_redis_reply_is_los
     assert await leaked_keys(mesh) == []
 
 
+@pytest.mark.realtime
 async def test_partitioned_agent_loses_its_task_and_cannot_settle_it(mesh: Mesh, line: Line) -> None:
     begun: list[str] = []
     go_on = asyncio.Event()
@@ -249,6 +251,7 @@ async def test_partitioned_agent_loses_its_task_and_cannot_settle_it(mesh: Mesh,
 
 
 @pytest.mark.full
+@pytest.mark.quick_heartbeats
 async def test_repeatedly_killed_connections_lose_no_tasks(mesh: Mesh, own: Server) -> None:
     """A storm of a hundred blows: each comes with the next results, so that a slow machine gets through as well."""
     ran: Counter[int] = Counter()
@@ -280,6 +283,7 @@ async def test_scripts_are_reloaded_after_script_flush(mesh: Mesh, own: Server) 
 
 
 @pytest.mark.full
+@pytest.mark.quick_heartbeats
 async def test_work_resumes_after_a_server_restart(mesh: Mesh, own: Server) -> None:
     ran: Counter[int] = Counter()
     agents = [counter(ran, "one"), counter(ran, "two")]
@@ -301,6 +305,7 @@ async def test_work_resumes_after_a_server_restart(mesh: Mesh, own: Server) -> N
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_agents_keep_their_tasks_if_redis_freezes_for_three_lease_periods(mesh: Mesh, own: Server) -> None:
     """Nobody could beat, so nobody counts as dead: what ran goes on where it is."""
     ran: Counter[int] = Counter()
@@ -335,12 +340,13 @@ async def test_agents_keep_their_tasks_if_redis_freezes_for_three_lease_periods(
     assert {"deaths" in record.fields for record in records} == {False}
 
 
+@pytest.mark.realtime
 async def test_call_made_during_a_server_freeze_succeeds_promptly_afterwards(
     mesh: Mesh, own: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The result must arrive without the periodic poll.
     monkeypatch.setattr("streammesh.store.reply_listener.FIRST_POLL_DELAY_S", 600)
-    async with at_work(mesh, counter(Counter())):
+    async with at_work(mesh, counter(Counter(), lease=LEASE)):
         os.kill(own.pid, signal.SIGSTOP)
         try:
             calling = asyncio.create_task(mesh.call("count", {"n": 1}, timeout=30))

@@ -15,7 +15,7 @@ from tests.support.eventually import eventually
 async def test_agent_restores_schedules_limits_and_shard_count_after_a_flush(
     url: str, namespace: str, shards: int
 ) -> None:
-    agent, running, most = Agent("library", lease=1.0), 0, 0
+    agent, running, most = Agent("library"), 0, 0
     agent.limit("one", concurrency=1)
 
     @agent.every(hours=1)
@@ -45,7 +45,7 @@ async def test_agent_restores_schedules_limits_and_shard_count_after_a_flush(
 
 
 async def test_reregistered_agent_does_not_restore_a_removed_schedule(url: str, namespace: str) -> None:
-    agent = Agent("library", lease=1.0)
+    agent = Agent("library")
 
     @agent.every(hours=1)
     @agent.capability("film")

@@ -16,7 +16,7 @@ from tests.support.eventually import eventually_sync
 COMPUTING = """
 import signal, sys, threading, time
 from streammesh import Agent, Run
-agent = Agent("computing", lease=1, grace=5)
+agent = Agent("computing", grace=5)
 def begin_a_thread(*_): threading.Thread(target=print, args=("reloaded",)).start()
 @agent.workflow("compute")
 async def compute(run: Run) -> str:
@@ -61,7 +61,8 @@ def test_signal_during_workflow_code_does_not_fail_the_run(
 def test_workflow_blocked_in_c_code_is_interrupted_and_its_agent_keeps_serving(
     script: Callable[..., subprocess.Popen[str]], url: str, namespace: str, blocks: str
 ) -> None:
-    program = script(COMPUTING.format(blocks=blocks))
+    limit = "from streammesh.agent.liveness import heartbeat; heartbeat.MAX_WORKFLOW_BLOCK_S = 3"
+    program = script(limit + COMPUTING.format(blocks=blocks))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
         run = mesh.start("block")
         eventually_sync(lambda: run.head().state == "stuck", PATIENCE)
@@ -89,7 +90,7 @@ def test_signal_handled_by_a_forked_child_does_not_reach_the_agent(
         """
 import os, signal, sys
 from streammesh import Agent
-agent = Agent("forking", lease=1, grace=5)
+agent = Agent("forking", grace=5)
 @agent.capability("fork")
 def fork() -> int:
     child = os.fork()

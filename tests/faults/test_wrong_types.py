@@ -13,6 +13,8 @@ from streammesh import Agent, Mesh, Run
 from streammesh.errors import MeshError, TaskDead
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.quick_heartbeats
+
 
 @pytest.fixture
 async def redis(url: str) -> AsyncIterator[Redis]:
@@ -21,7 +23,7 @@ async def redis(url: str) -> AsyncIterator[Redis]:
 
 
 def worker(name: str = "worker") -> Agent:
-    agent = Agent(name, lease=0.5, slots=8)
+    agent = Agent(name, slots=8)
 
     @agent.capability("sound")
     async def sound(n: int) -> int:

@@ -8,7 +8,7 @@ from tests.gateway.gateways import ADA
 
 
 def calling_agent(protocol: str, url: str, *names: str, **options) -> Agent:
-    agent = Agent("calling", slots=1, lease=1)
+    agent = Agent("calling", slots=1)
     options = {"headers": {"Authorization": f"Bearer {ADA}"}, "to": "operators", **options}
     for name in names:
         if protocol == "mcp":

@@ -13,7 +13,7 @@ from typing import Any
 
 from streammesh import Agent, TaskContext
 
-agent = Agent("storyteller", slots=4, lease=2.0)
+agent = Agent("storyteller", slots=4)
 
 WORDS = ["Once ", "upon ", "a ", "time."]
 

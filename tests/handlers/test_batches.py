@@ -266,7 +266,7 @@ import os, signal, sys
 from streammesh import Agent
 
 url, namespace, ledger = sys.argv[1:]
-agent = Agent("ann", lease=1.0)
+agent = Agent("ann")
 book = os.open(ledger, os.O_WRONLY | os.O_APPEND)
 
 @agent.batch("embed", size=10, wait=0.2)

@@ -18,7 +18,7 @@ from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
 
-heavy = Agent("heavy", lease=1.0)  # on the module, because another process must be able to import its functions
+heavy = Agent("heavy")  # on the module, because another process must be able to import its functions
 
 
 @heavy.capability("square", isolation="process")
@@ -126,6 +126,7 @@ async def test_timed_out_task_can_be_retried(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_blocked_event_loop_does_not_make_an_agent_look_dead(mesh: Mesh, serve: Serve) -> None:
     """The heart beats in a thread of its own, also while a careless handler blocks the loop for five leases."""
     agent, sweeper, attempts = Agent("careless", lease=0.5), Agent("sweeper", lease=0.5), []

@@ -97,7 +97,7 @@ def test_released_rules_lack_only_the_permissions_that_the_upgrading_page_names(
 
 def crew() -> Agent:
     """An agent with something of everything."""
-    agent = Agent("crew", lease=2.0)
+    agent = Agent("crew")
     agent.limit("scarce", concurrency=2)
 
     @agent.capability("count", limits=["scarce"])

@@ -28,7 +28,7 @@ DAY = 86400
 
 
 def shop() -> Agent:
-    agent = Agent("shop", lease=2)
+    agent = Agent("shop")
 
     @agent.capability("send", retention=2 * DAY)
     async def send(text: str = "") -> int:

@@ -26,7 +26,7 @@ TASKS, HELD = 10_000, 20
 VICTIM = """
 import asyncio
 from streammesh import Agent
-agent = Agent("victim", lease=2, slots=20)
+agent = Agent("victim", slots=20)
 
 @agent.capability("work")
 async def work(n: int) -> None:

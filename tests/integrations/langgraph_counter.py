@@ -44,7 +44,7 @@ def route(state: State) -> Any:
 
 builder = StateGraph(State).add_node(model).add_node(square)
 builder.add_edge(START, "model").add_edge("square", "model").add_conditional_edges("model", route)
-agent = Agent("counter", lease=2)
+agent = Agent("counter")
 
 
 @agent.workflow("count")

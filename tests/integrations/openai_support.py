@@ -149,7 +149,7 @@ async def square(name: str, n: int) -> int:
     return n * n
 
 
-agent = Agent("counter", lease=2)
+agent = Agent("counter")
 
 
 @agent.workflow("count")

@@ -210,7 +210,7 @@ def test_task_of_a_killed_worker_finishes_on_another_worker(shop: SimpleNamespac
     result = shop.tasks.kill_first_worker.enqueue(str(tmp_path / "killed"))
     command = [sys.executable, "-m", "streammesh", "agent", "--app", "streammesh.integrations.django:agent"]
     root = Path(__file__).parents[2]
-    assert subprocess.run([*command, "--lease", "2s"], cwd=root, timeout=60).returncode == -signal.SIGKILL
+    assert subprocess.run([*command], cwd=root, timeout=60).returncode == -signal.SIGKILL
     with subprocess.Popen(command, cwd=root) as second:
         eventually_sync(lambda: result.refresh() or result.is_finished, 60, "the task finishes")
         second.terminate()
@@ -288,7 +288,7 @@ async def test_task_finished_reports_the_stored_outcome(shop: SimpleNamespace, s
 async def test_task_finished_does_not_report_a_discarded_return_value(
     shop: SimpleNamespace, mesh: Mesh, serve: Serve, cause: str, status: str
 ) -> None:
-    agent, exited = shop.adapter.create_agent(grace=0, lease=2), []
+    agent, exited = shop.adapter.create_agent(grace=0), []
 
     @agent.around_thread
     def note_exit(work: Any) -> Iterator[None]:

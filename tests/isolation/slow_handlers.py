@@ -91,7 +91,7 @@ def unsettles() -> list[object]:
     return before
 
 
-app = Agent("slow", slots=3, lease=2.0, grace=8.0)
+app = Agent("slow", slots=3, grace=8.0)
 app.capability("slow", isolation="process")(slow)
 app.capability("late", isolation="process", timeout=0.5)(slow)
 app.capability("where", isolation="process")(where)

@@ -16,7 +16,7 @@ from tests.isolation.slow_handlers import where
 SCRIPT = """
 import functools
 from streammesh import Agent
-agent = Agent("script", lease=2.0, grace=2.0)
+agent = Agent("script", grace=2.0)
 
 def guarded(function):
     return functools.wraps(function)(lambda: "refused")

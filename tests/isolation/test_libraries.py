@@ -22,7 +22,7 @@ from tests.support.eventually import eventually_sync
 SCRIPT = """
 import asyncio, atexit, concurrent.futures, ctypes, dataclasses, multiprocessing, subprocess, sys, time
 from streammesh import Agent
-agent = Agent("script", lease=2.0, grace=2.0)
+agent = Agent("script", grace=2.0)
 POOL = concurrent.futures.ProcessPoolExecutor(1)
 
 @dataclasses.dataclass
@@ -108,6 +108,7 @@ def test_isolated_handler_can_use_multiprocessing_and_its_c_stdout_reaches_the_a
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 def test_task_cancelled_before_rq_forks_its_job_process_does_not_complete(url: str, tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text(f"ISOLATION = 'rq'{SCRIPT}")
     with at_work(url, tmp_path, "library.py") as agent:
@@ -155,7 +156,7 @@ def test_timeout_kills_an_orphaned_subprocess(url: str, tmp_path: Path, isolatio
 
 REGIONS = """
 from streammesh import Agent
-agents = {region: Agent(region, lease=2.0) for region in ("eu", "us")}
+agents = {region: Agent(region) for region in ("eu", "us")}
 for region, agent in agents.items():
     @agent.capability("export", isolation="process")
     def export(bucket=region): return bucket

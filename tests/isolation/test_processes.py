@@ -120,7 +120,7 @@ import tenacity
 
 from streammesh import Agent
 
-agent = Agent("script", lease=2.0, grace=2.0)
+agent = Agent("script", grace=2.0)
 
 @dataclass
 class Order:
@@ -168,7 +168,7 @@ def test_worker_processes_start_if_the_agent_is_a_multiprocessing_child_or_has_n
         dedent(f"""
         import multiprocessing, os, subprocess
         from streammesh import Agent
-        agent = Agent("script", lease=2.0, grace=2.0)
+        agent = Agent("script", grace=2.0)
 
         @agent.capability("speak", isolation="process")
         def speak() -> int:
@@ -195,7 +195,7 @@ def test_handler_import_error_in_a_worker_is_reported_in_the_task_error(url: str
     (tmp_path / "library.py").write_text(
         dedent("""
         from streammesh import Agent
-        agent = Agent("script", lease=2.0, grace=2.0)
+        agent = Agent("script", grace=2.0)
 
         @agent.capability("hidden", isolation="process")
         def hidden() -> None: ...
@@ -221,7 +221,7 @@ async def test_tasks_go_to_the_new_agent_when_the_old_agent_cannot_import_its_co
     code.write_text(
         dedent(f"""
         from streammesh import Agent
-        agent = Agent("old", lease=2.0, grace=2.0)
+        agent = Agent("old", grace=2.0)
 
         @agent.capability("shelve", isolation="{isolation}")
         def shelve(n: int) -> str:
@@ -250,7 +250,7 @@ def test_subprocesses_of_earlier_tasks_die_with_a_killed_agent(url: str, tmp_pat
         dedent("""
         import subprocess
         from streammesh import Agent
-        agent = Agent("forgetful", lease=2.0, grace=2.0)
+        agent = Agent("forgetful", grace=2.0)
 
         @agent.capability("browse", isolation="process")
         def browse() -> int:
@@ -273,7 +273,7 @@ def test_worker_blocked_in_c_code_dies_with_a_killed_agent(url: str, tmp_path: P
         dedent("""
         import ctypes, os, pathlib, subprocess
         from streammesh import Agent
-        agent = Agent("stubborn", lease=2.0, grace=2.0)
+        agent = Agent("stubborn", grace=2.0)
 
         @agent.capability("hold", isolation="process")
         def hold() -> None:
@@ -313,7 +313,7 @@ async def test_worker_startup_does_not_count_toward_the_task_timeout(mesh: Mesh)
 
 @pytest.mark.full
 async def test_dead_idle_worker_is_not_given_a_task(mesh: Mesh) -> None:
-    agent = Agent("warm", slots=1, lease=2.0)
+    agent = Agent("warm", slots=1)
     agent.capability("where", isolation="process")(where)
     async with serving(mesh, agent):
         for _ in range(3):

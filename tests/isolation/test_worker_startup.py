@@ -24,7 +24,7 @@ from tests.support.eventually import eventually
 SCRIPT = """
 import atexit, time
 from streammesh import Agent
-agent = Agent("script", lease=2.0, grace=2.0)
+agent = Agent("script", grace=2.0)
 if __name__ != "__main__":
     time.sleep(3)
     file = open("lines", "a")

@@ -13,7 +13,7 @@ class Chats:
     """An agent whose workflows `turn` and `note` share the limits. ``begun`` has the names of the runs that began."""
 
     def __init__(self, *, total: int | None = None, per_key: int | None = 1) -> None:
-        self.agent, self.begun, self.broken = Agent("chats", lease=2.0, grace=2.0), list[str](), True
+        self.agent, self.begun, self.broken = Agent("chats", grace=2.0), list[str](), True
         if total:
             self.agent.limit("all", concurrency=total)
         if per_key:

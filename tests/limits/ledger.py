@@ -15,7 +15,7 @@ import asyncio, os, sys, time
 from streammesh import Agent, Run, TaskContext
 
 url, namespace, ledger = sys.argv[1:]
-agent = Agent("caller", slots=4, lease=1.0, grace=1.0)
+agent = Agent("caller", slots=4, lease=1.0, grace=1.0)  # no race: any lease may expire
 agent.limit("api", concurrency=3)
 agent.limit("chat", each="key", strict=True)
 book = os.open(ledger, os.O_WRONLY | os.O_APPEND)

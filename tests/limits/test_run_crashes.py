@@ -18,7 +18,7 @@ VICTIM = """
 import asyncio
 from streammesh import Agent
 
-agent = Agent("victim", lease=1.0)
+agent = Agent("victim")
 agent.limit("chat", each="key", strict=True)
 
 async def hang():
@@ -46,7 +46,7 @@ async def test_holder_keeps_its_slot_and_its_key_keeps_its_order_after_a_kill(
         await reaches(run, "running")
     victim.kill()
     assert all(await waits_for(*runs[3:]))
-    declare(heir := Agent("heir", lease=1.0), total=None)
+    declare(heir := Agent("heir"), total=None)
     await serve(heir)
     for run in runs:
         await run.result(40)

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.sharded
 
 
 def clerk(name: str, go: asyncio.Event) -> Agent:
-    agent = Agent(name, lease=1.0)
+    agent = Agent(name)
 
     @agent.on("note")
     async def note(_: Message) -> str:

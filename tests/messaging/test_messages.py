@@ -29,7 +29,7 @@ pytestmark = pytest.mark.sharded
 
 
 def gossip(heard: list[Message], **options: float) -> Agent:
-    agent = Agent("gossip", lease=options.get("lease", 1.0))
+    agent = Agent("gossip")
 
     @agent.on("news")
     async def news(message: Message) -> None:
@@ -147,7 +147,7 @@ async def test_slow_handler_raises_request_timeout(mesh: Mesh, serve: Serve) -> 
 VICTIM = """
 import asyncio
 from streammesh import Agent
-agent = Agent("victim", lease=1)
+agent = Agent("victim")
 
 @agent.on("ponder")
 async def ponder(message):
@@ -177,7 +177,7 @@ async def victim(mesh: Mesh) -> AsyncIterator[Process]:
 
 
 async def test_agent_death_during_a_request_raises_agent_died(mesh: Mesh, serve: Serve, victim: Process) -> None:
-    await serve(gossip([], lease=1))
+    await serve(gossip([]))
 
     async def joined() -> bool:
         return any(one.name == "victim" and one.state == "ready" for one in await mesh.agents())

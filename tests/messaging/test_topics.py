@@ -46,7 +46,7 @@ async def read(
     start: str = "tail",
     begun: asyncio.Event | None = None,
 ) -> None:
-    async with mesh.subscribe("news", group, start, lease=1.0) as messages:
+    async with mesh.subscribe("news", group, start) as messages:
         if begun:
             begun.set()
         if count:
@@ -141,6 +141,7 @@ async def test_prefetched_messages_return_to_the_group_when_the_subscriber_exits
     assert sorted(message.id for message in found) == sorted(sent[1:])
 
 
+@pytest.mark.realtime
 async def test_message_is_redelivered_if_the_subscriber_that_holds_it_stops_renewing_its_lease(mesh: Mesh) -> None:
     sent = await mesh.publish("news", 1)
     silent = mesh.subscribe("news", "desk", "head", lease=0.3)

@@ -110,6 +110,7 @@ IN_CACHE = [
     "python3.11/bin/python3.11",
     "redis8/bin/redis-server",
     "uv/bin/uv",
+    "actionlint/bin/actionlint",
 ]
 
 

@@ -10,11 +10,11 @@ from streammesh import Agent, Membership, Mesh
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
-pytestmark = pytest.mark.sharded
+pytestmark = [pytest.mark.sharded, pytest.mark.quick_heartbeats]
 
 
 def reader(name: str = "reader", **options: float) -> Agent:
-    agent = Agent(name, lease=options.get("lease", 1.0))
+    agent = Agent(name)
 
     @agent.capability("read")
     async def read() -> str:

@@ -1,7 +1,7 @@
 """Work whose keys follow from a cause, and runs that wait for other agents. Every release since 0.5 can run it.
 
 `python derived_app.py start URL DATABASE` leaves open work, and exits like a killed process. `finish` then sends more
-outbox rows, finishes everything and prints the results. The recording has the mesh after `start` and the SQLite database
+outbox rows, finishes everything and prints the results. The recording has the mesh after `start` and the database
 after `finish`, as if Redis had lost those rows. Add new workflows freely, but do not change the existing ones.
 """
 

@@ -10,7 +10,7 @@ async def key() -> str:
 
 
 def make_agent(deployment: str) -> Agent:
-    agent = Agent(deployment, lease=2.0)
+    agent = Agent(deployment)
     agent.limit("customer", concurrency=1, each="key")
 
     async def subscription_2(run: Run, log: list[tuple[int, str]]) -> list[tuple[int, str]]:

@@ -100,7 +100,7 @@ class Recorder:
         return gzip.compress(self.as_json(recording), mtime=0)
 
     def derived(self) -> bytes:
-        """A mesh, the results with which the release finished its work, and the outbox rows that it had kept by then."""
+        """A mesh, the results with which the release finished its work, and the outbox rows that it kept."""
         database = self.folder / "billing.db"
         with self.server() as url, closing(sqlite3.connect(database)) as connection:
             self.python(HERE / "derived_app.py", "start", url, database)

@@ -28,7 +28,7 @@ def engine_for(database: str) -> sqlalchemy.Engine:
 
 def make_agent(engine: sqlalchemy.Engine, name: str, after_commit=lambda entry: None) -> tuple[Agent, Database]:
     # The recorded markers must not expire.
-    agent, db = Agent(name, lease=2.0, gossip=False), Database(engine, retention=timedelta(days=11_000), name="shop")
+    agent, db = Agent(name, gossip=False), Database(engine, retention=timedelta(days=11_000), name="shop")
 
     @db.transaction(name="book")
     def book(session, entry: str, details: dict) -> str:

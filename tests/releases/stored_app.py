@@ -21,7 +21,7 @@ async def release_seat(run: Run, seat: str) -> None:
 
 def make_agent(name: str, *, stalled: bool = False, slots: int = 64) -> Agent:
     """A ``stalled`` agent never finishes `slow` work and does not offer `later`, so it leaves work in every state."""
-    agent = Agent(name, slots=slots, lease=2.0, gossip=False)
+    agent = Agent(name, slots=slots, gossip=False)
 
     async def stall() -> None:
         if stalled:

@@ -12,11 +12,11 @@ from streammesh.errors import ConfigError, NoCapableAgent, Refused, RemoteError
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
-pytestmark = pytest.mark.sharded
+pytestmark = [pytest.mark.sharded, pytest.mark.quick_heartbeats]
 
 
 def oracle(name: str, asked: list[str], *, refuses: bool = False, slots: int = 8) -> Agent:
-    agent = Agent(name, lease=1.0, slots=slots)
+    agent = Agent(name, slots=slots)
 
     @agent.on("ask")
     async def ask(message: Message) -> str:

@@ -67,7 +67,7 @@ def away(path: str) -> str:
     return note(path, "printed")
 
 
-heavy = Agent("heavy", slots=2, lease=2.0)
+heavy = Agent("heavy", slots=2)
 
 
 @heavy.capability("square", isolation="rq")

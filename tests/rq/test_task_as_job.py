@@ -61,7 +61,7 @@ async def serving_agent(mesh: Mesh, agent: Agent) -> AsyncIterator[Agent]:
 
 
 def bridge(queue: str, *functions: str, retries: int = 0, timeout: float = 30.0, callbacks: bool = True) -> Agent:
-    agent = Agent("bridge", lease=1.0)
+    agent = Agent("bridge")
     for name in functions:
         agent.rq(
             f"tests.rq.reports.{name}",
@@ -231,7 +231,7 @@ async def test_an_agent_that_takes_over_waits_for_the_same_job(
     workers(namespace)
     (tmp_path / "app.py").write_text(
         "from streammesh import Agent\n"
-        "agent = Agent('bridge', lease=1.0)\n"
+        "agent = Agent('bridge')\n"
         f"agent.rq('tests.rq.reports.slow_note', queue={namespace!r}, capability='slow-note')\n"
     )
     first = subprocess.Popen(

@@ -18,7 +18,8 @@ from streammesh import Agent, Mesh, Run
 from streammesh.store.link import Link, ServerLinks
 from streammesh.store.store import Store
 
-LEASE = 1.0
+#: A claim whose reply is lost returns after half a lease, and one test loses a dozen in turn.
+LEASE = 5.0
 RESULT = [2, "done", "told", {"kid": 4}]
 
 

@@ -90,12 +90,16 @@ def _installed(version: str, folder: Path) -> str:
     making = FOLDER / f"{folder.name}.{os.getpid()}"
     try:
         subprocess.run([base, "-m", "venv", "--without-pip", str(making)], check=True, capture_output=True, timeout=120)
+        target = "--python", str(making / "bin" / "python")
+        # uv takes a fraction of pip's time.
+        install = (
+            ("uv", "pip", "install", *target)
+            if shutil.which("uv")
+            else (sys.executable, "-m", "pip", *target, "install")
+        )
         subprocess.run(
             # Most of these modules are never imported here: those that are, are compiled then.
-            [
-                *(sys.executable, "-m", "pip", "--python", str(making / "bin" / "python")),
-                *("install", "-q", "--no-compile", "--constraint", str(CONSTRAINTS), *NEEDED, *TOOLS),
-            ],
+            [*install, "-q", "--no-compile", "--constraint", str(CONSTRAINTS), *NEEDED, *TOOLS],
             check=True,
             capture_output=True,
             timeout=300,

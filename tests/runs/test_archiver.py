@@ -38,7 +38,7 @@ APP = """
 import sys
 from streammesh import Agent
 
-agent = Agent("doubler", lease=2)
+agent = Agent("doubler")
 
 def twice(n):
     return 2 * n

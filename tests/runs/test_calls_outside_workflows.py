@@ -100,7 +100,7 @@ async def test_asyncio_callback_in_a_workflow_gets_different_uuids_and_random_nu
 
 
 async def test_steps_see_the_context_variables_of_their_workflow(mesh: Mesh, serve: Serve) -> None:
-    agent, tenant = Agent("sums", lease=2.0), ContextVar("tenant", default="public")
+    agent, tenant = Agent("sums"), ContextVar("tenant", default="public")
 
     def third() -> str:
         return f"{tenant.get()} {Decimal(1) / 3}"

@@ -356,7 +356,7 @@ APP = """
 import os
 from streammesh import Agent, Run
 
-agent = Agent("mortal", lease=1.0)
+agent = Agent("mortal")
 
 @agent.workflow("travel")
 async def travel(run: Run) -> list:
@@ -378,9 +378,9 @@ async def test_another_agent_continues_the_run_when_the_executing_agent_is_kille
     mesh: Mesh, tmp_path: Path, parked: bool
 ) -> None:
     app = tmp_path / "mortal.py"
-    app.write_text(
-        APP if parked else APP.replace('await run.signal("go")', "await run.step(__import__('time').sleep, 0.5)")
-    )
+    # The step hangs only in the process that began the run.
+    step = "await run.step(lambda pid: pid == os.getpid() and __import__('time').sleep(600), seen[0])"
+    app.write_text(APP if parked else APP.replace('await run.signal("go")', step))
     processes = []
 
     def agent() -> subprocess.Popen[bytes]:
@@ -400,8 +400,8 @@ async def test_another_agent_continues_the_run_when_the_executing_agent_is_kille
             await reaches(run, "parked")
         first.send_signal(signal.SIGKILL)
         first.wait()
-        second = agent()
         await run.signal("go")
+        second = agent()
         here, doubled, there = await run.result(30)
         assert (here, doubled, there) == (first.pid, 2, second.pid)
         steps = [record["path"] for record in await run.history() if record["what"] == "step"]
@@ -435,7 +435,7 @@ async def _buried(mesh: Mesh, agent: str) -> bool:
 
 
 async def test_detached_child_outlives_its_parent(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("mailer", lease=2.0)
+    agent = Agent("mailer")
 
     @agent.workflow("mail")
     async def mail(run: Run) -> str:

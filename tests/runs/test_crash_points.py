@@ -16,7 +16,7 @@ pytestmark = pytest.mark.anyio
 
 
 def make_agent() -> Agent:
-    agent = Agent("clerk", lease=1.0)
+    agent = Agent("clerk")
 
     @agent.workflow("count")
     async def count(run: Run, steps: int) -> list[int]:
@@ -47,7 +47,7 @@ async def test_redis_writes_of_a_workflow_are_rejected_if_the_agent_no_longer_ow
     url: str, namespace: str
 ) -> None:
     """An operator takes the run away during a step. The commit is fenced together with its Redis writes."""
-    clerk = Clerk("clerk", lease=5.0)
+    clerk = Clerk("clerk")
     async with Mesh.connect(url, namespace=namespace) as mesh, clerk.serving(mesh):
         run = await mesh.start("held", id="r")
         await asyncio.wait_for(clerk.going.wait(), 30)

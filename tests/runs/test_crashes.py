@@ -22,9 +22,9 @@ from streammesh.store.link import Link
 from tests.runs.crash_workflow import RESULT, make_agent
 from tests.support.eventually import eventually
 from tests.support.run_ids import made
-from tests.support.serving import serving
+from tests.support.serving import evict, serving
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.quick_heartbeats]
 ROOT = Path(__file__).parents[2]
 SCRIPTS = ("run_start", "task_claim", "run_commit", "run_deliver", "task_settle", "due_fire", "task_find_orphans")
 
@@ -137,6 +137,7 @@ async def _killed(url: str, namespace: str, when: str, commit: int) -> bool:
             # Its last commit may have ended the run: then both are there.
             killed = victim.returncode is not None or (when == "after" and await _dies(dying))
             if killed:
+                await evict(mesh, "teller")
                 heir = await asyncio.create_subprocess_exec(*words, "never", "0", cwd=ROOT, stderr=subprocess.DEVNULL)
             assert await playing == RESULT
             await judge(mesh, url, namespace, steps=1 + (when == "before"))

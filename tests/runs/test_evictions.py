@@ -21,7 +21,7 @@ class Clerk:
     """An agent whose workflow waits in a `try`, and has all sorts of things to do in its `finally`."""
 
     def __init__(self, name: str = "clerk", grace: float = 30.0) -> None:
-        self.agent = Agent(name, lease=1.0, grace=grace)
+        self.agent = Agent(name, grace=grace)
         self.deeds: Counter[str] = Counter()
         self.going, self.gate = asyncio.Event(), asyncio.Event()
 

@@ -128,7 +128,7 @@ async def test_steps_that_the_promoted_replica_never_received_run_again_after_a_
     pair: Pair, line: Line, namespace: str
 ) -> None:
     """The executor has committed a step that the replica never saw, and is running the next step."""
-    agent = Agent("clerk", lease=2.0)
+    agent = Agent("clerk")
     ran: list[str] = []
     first, second, go, held = asyncio.Event(), asyncio.Event(), asyncio.Event(), asyncio.Event()
 

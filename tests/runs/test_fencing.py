@@ -21,7 +21,7 @@ pytestmark = pytest.mark.anyio
 class Clerk:
     """An agent whose one workflow is in the middle of a local step until it is let go, and writes then."""
 
-    def __init__(self, name: str, lease: float = 1.0) -> None:
+    def __init__(self, name: str, lease: float = 10.0) -> None:
         self.agent = Agent(name, lease=lease)
         self.going, self.gate = asyncio.Event(), asyncio.Event()
         #: How often its step began.
@@ -43,12 +43,13 @@ class Clerk:
 
 
 @pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.realtime
 async def test_agent_whose_lease_expired_cannot_write_to_a_run_that_another_agent_took_over(
     url: str, namespace: str, shards: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the heartbeats are lost, not the connections. Both executors have journals of the same length."""
     async with Mesh.connect(url, namespace=namespace, shards=shards) as mesh:
-        late, other = Clerk("late"), Clerk("other")
+        late, other = Clerk("late", lease=1.0), Clerk("other", lease=1.0)
         async with late.serving(mesh):
             run = await mesh.start("held", id="r")
             await asyncio.wait_for(late.going.wait(), 30)
@@ -93,7 +94,7 @@ async def test_journal_write_from_the_wrong_agent_or_an_earlier_attempt_is_rejec
 ) -> None:
     """It knows the journal to its end, and has never said this before."""
     async with Mesh.connect(url, namespace=namespace) as mesh:
-        clerk = Clerk("clerk", lease=10.0)
+        clerk = Clerk("clerk")
         async with clerk.serving(mesh):
             run = await mesh.start("held", id="r")
             await asyncio.wait_for(clerk.going.wait(), 30)

@@ -11,6 +11,7 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidPayload, RunCancelled, RunConflict, RunFailed, RunNotFound, StepNotFound
 from streammesh.inspection.run_explain import RunExplainer
+from streammesh.testing import MeshClock
 from streammesh.testing.replay import assert_replays
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
@@ -243,7 +244,7 @@ async def test_redis_write_concurrent_with_a_timer_replays(mesh: Mesh) -> None:
 
 
 async def test_run_start_can_be_delayed(mesh: Mesh, serve: Serve) -> None:
-    agent, begun = Agent("later", lease=2.0), list[str]()
+    agent, begun = Agent("later"), list[str]()
 
     @agent.workflow("remind")
     async def remind(run: Run) -> str:
@@ -272,7 +273,7 @@ async def test_run_start_can_be_delayed(mesh: Mesh, serve: Serve) -> None:
 async def test_start_with_on_conflict_again_reuses_an_unfinished_run_and_restarts_a_finished_run(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("import", lease=2.0)
+    agent = Agent("import")
 
     @agent.workflow("import")
     async def load(run: Run, supplier: str) -> str:
@@ -294,8 +295,8 @@ async def test_start_with_on_conflict_again_reuses_an_unfinished_run_and_restart
             assert await second.result(30) == said
 
 
-async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> None:
-    agent, undone = Agent("bounded", lease=2.0), list[str]()
+async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve, mesh_clock: MeshClock) -> None:
+    agent, undone = Agent("bounded"), list[str]()
 
     @agent.workflow("wait")
     async def wait(run: Run) -> str:
@@ -305,8 +306,8 @@ async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> N
             undone.append(run.id)
 
     await serve(agent)
-    late = await mesh.start("wait", id="late", deadline=1.0)
-    again = await mesh.start("wait", id="again", deadline=0.4)
+    late = await mesh.start("wait", id="late", deadline=1000)
+    again = await mesh.start("wait", id="again", deadline=400)
     again = await mesh.start("wait", id="again", on_conflict="replace")
     soon = await mesh.start("wait", id="soon", deadline=timedelta(hours=1))
     never = await mesh.start("wait", id="never", deadline=datetime.now(UTC) - timedelta(hours=1))
@@ -315,6 +316,8 @@ async def test_a_run_is_cancelled_at_its_deadline(mesh: Mesh, serve: Serve) -> N
         await mesh.start("wait", deadline=0.2, delay=3600)
     await soon.signal("text", "tea")
     assert await soon.result(10) == "tea"
+    await reaches(late, "parked")
+    await mesh_clock.jump(seconds=1000)
     with pytest.raises(RunCancelled, match="cancelled by its deadline"):
         await late.result(10)
     for unbegun in (never, nobody):

@@ -92,7 +92,7 @@ async def test_agent_with_a_newer_workflow_version_leaves_old_runs_queued(url: s
     """The run waits for an agent that has its version, and continues there."""
 
     def make(name: str, version: int) -> Agent:
-        agent = Agent(name, lease=1.0)
+        agent = Agent(name)
 
         @agent.workflow("order", version=version)
         async def order(run: Run) -> list[int]:

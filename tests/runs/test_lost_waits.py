@@ -18,7 +18,7 @@ pytestmark = pytest.mark.anyio
 
 
 def waiter() -> Agent:
-    agent = Agent("waiter", lease=2.0)
+    agent = Agent("waiter")
 
     @agent.workflow("kid")
     async def kid(run: Run) -> None:
@@ -157,7 +157,7 @@ async def test_agent_automatically_resumes_a_run_that_waits_for_a_deleted_task(
 async def test_deadlocked_run_with_a_deadline_stays_parked_and_is_reported_with_its_source_line(
     url: str, namespace: str
 ) -> None:
-    agent = Agent("waiter", lease=2.0)
+    agent = Agent("waiter")
 
     @agent.workflow("waits")
     async def waits(run: Run, what: str) -> None:

@@ -61,7 +61,7 @@ WORST: dict[str, Callable[[], BaseException]] = {
 
 
 def worst_agent() -> Agent:
-    agent = Agent("worst", lease=2.0)
+    agent = Agent("worst")
 
     @agent.workflow("step")
     async def step(run: Run, name: str, kind: str, retries: int = 0) -> str:
@@ -173,7 +173,7 @@ async def test_uncaught_cancelled_error_fails_a_run_that_was_never_cancelled(
 
 
 async def test_timed_out_step_is_cancelled_and_its_run_can_park(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("late", lease=2.0)
+    agent = Agent("late")
     stopped = asyncio.Event()
 
     async def endless() -> None:
@@ -246,7 +246,7 @@ async def _under_a_timeout() -> None:
 async def test_step_that_cancels_its_own_asyncio_task_returns_or_fails_instead_of_hanging(
     mesh: Mesh, serve: Serve, worst: Callable[[], Any], retries: int
 ) -> None:
-    agent = Agent("selfish", lease=2.0)
+    agent = Agent("selfish")
 
     @agent.workflow("selfish")
     async def selfish(run: Run) -> Any:
@@ -264,7 +264,7 @@ async def test_step_that_cancels_its_own_asyncio_task_returns_or_fails_instead_o
 
 
 async def test_step_fails_if_other_code_cancels_its_asyncio_task_before_it_starts(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("hostile", lease=2.0)
+    agent = Agent("hostile")
 
     async def cancels_the_next() -> None:
         known = asyncio.all_tasks()
@@ -284,7 +284,7 @@ async def test_step_fails_if_other_code_cancels_its_asyncio_task_before_it_start
 
 
 async def test_cancelled_step_is_not_retried(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("late", lease=2.0)
+    agent = Agent("late")
     begun: list[int] = []
 
     async def stubborn() -> None:
@@ -310,7 +310,7 @@ async def test_cancelled_step_is_not_retried(mesh: Mesh, serve: Serve) -> None:
 
 @pytest.mark.parametrize("method", ["close", "stop", "run_forever"])
 async def test_workflow_cannot_run_stop_or_close_its_loop(mesh: Mesh, serve: Serve, method: str) -> None:
-    agent = Agent("closer", lease=2.0)
+    agent = Agent("closer")
 
     @agent.workflow("closer")
     async def closer(run: Run) -> str:
@@ -328,7 +328,7 @@ async def test_workflow_cannot_run_stop_or_close_its_loop(mesh: Mesh, serve: Ser
 @pytest.mark.full
 async def test_step_survives_over_a_thousand_retries(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streammesh.agent.runs.local_steps.MAX_RETRY_DELAY_S", 0.0)
-    agent = Agent("stubborn", lease=2.0)
+    agent = Agent("stubborn")
     tries: list[int] = []
 
     async def flaky() -> int:
@@ -348,7 +348,7 @@ async def test_step_survives_over_a_thousand_retries(mesh: Mesh, serve: Serve, m
 async def test_failed_run_records_the_error_location_and_traceback(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture
 ) -> None:
-    agent = Agent("buggy", lease=2.0)
+    agent = Agent("buggy")
 
     async def deeper() -> None:
         raise KeyError("missing")

@@ -32,7 +32,7 @@ def surroundings() -> list[Any]:
 async def test_stdout_and_warning_redirection_in_a_parked_run_does_not_affect_other_handlers(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("library", lease=2.0)
+    agent = Agent("library")
 
     @agent.workflow("quiet")
     async def quiet(run: Run) -> str:
@@ -66,7 +66,7 @@ async def test_stdout_and_warning_redirection_in_a_parked_run_does_not_affect_ot
 
 
 async def test_changing_the_working_directory_fails_the_run(mesh: Mesh, serve: Serve) -> None:
-    agent, here = Agent("library", lease=2.0), os.getcwd()
+    agent, here = Agent("library"), os.getcwd()
 
     @agent.workflow("moves")
     async def moves(run: Run) -> None:
@@ -99,7 +99,7 @@ class Lazy(logging.Handler):
 
 
 async def test_workflow_can_log_through_a_handler_that_uses_forbidden_operations(mesh: Mesh, serve: Serve) -> None:
-    agent, log, handler = Agent("library", lease=2.0), logging.getLogger("tests.lazy"), Lazy()
+    agent, log, handler = Agent("library"), logging.getLogger("tests.lazy"), Lazy()
     log.addHandler(handler)
 
     @agent.workflow("logs")
@@ -119,7 +119,7 @@ async def test_runs_that_share_an_asyncio_semaphore_fail_or_get_stuck_instead_of
     mesh: Mesh, serve: Serve
 ) -> None:
     """Each parked run would keep its place, and the last ones would wait for ever."""
-    agent, limit = Agent("limits", lease=2.0), asyncio.Semaphore(3)
+    agent, limit = Agent("limits"), asyncio.Semaphore(3)
 
     @agent.workflow("limited")
     async def limited(run: Run) -> None:

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.sharded
 @asynccontextmanager
 async def release(mesh: Mesh, workflow: Callable[..., Any]) -> AsyncIterator[None]:
     """An agent that has this code, and is gone afterwards."""
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
     agent.workflow("order")(workflow)
     working = asyncio.create_task(agent.serve(mesh))
     yield

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.sharded]
 
 
 def shop() -> Agent:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("sale")
     async def sale(run: Run, name: str) -> Any:
@@ -116,7 +116,7 @@ async def test_unawaited_write_is_still_applied(mesh: Mesh, serve: Serve, redis:
 
 @pytest.mark.leaves_work
 async def test_a_loop_of_writes_can_be_cancelled(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("till", lease=2.0)
+    agent = Agent("till")
 
     @agent.workflow("timed")
     async def timed(run: Run) -> str:

@@ -307,7 +307,7 @@ import asyncio
 from redis.asyncio import Redis, RedisCluster
 from streammesh import Agent, Run
 
-agent = Agent("readers", slots=64, lease=1.0)
+agent = Agent("readers", slots=64)
 redis = (RedisCluster if "+cluster" in URL else Redis).from_url(URL.replace("+cluster", "").partition(",")[0])
 
 @agent.capability("read", retries=0)

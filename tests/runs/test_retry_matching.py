@@ -464,7 +464,7 @@ from streammesh import Agent, Run, TaskContext
 from streammesh.errors import StepFailed
 from redis import Redis, RedisCluster
 
-agent = Agent("payroll", lease=1.0)
+agent = Agent("payroll")
 client = (RedisCluster if "+cluster" in URL else Redis).from_url(URL.replace("+cluster", "").partition(",")[0])
 
 @dataclass

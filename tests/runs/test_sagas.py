@@ -25,7 +25,7 @@ def shop(undone: Steps, held: asyncio.Event | None = None) -> Agent:
     """An agent with the capability ``refund``, which notes what it refunds and fails for 2; the first one waits for
     ``held``.
     """
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.capability("refund")
     async def refund(payment: int) -> int:
@@ -72,7 +72,7 @@ async def test_compensation_can_be_a_capability_name(mesh: Mesh, serve: Serve) -
 
 async def test_capability_handler_used_as_a_compensation_runs_as_a_task(mesh: Mesh, serve: Serve) -> None:
     """As by its name: its code does not run in the workflow. Arguments that do not fit are refused at once."""
-    agent, where = Agent("bank", lease=2.0), []
+    agent, where = Agent("bank"), []
 
     @agent.capability("refund")
     async def refund(ctx: TaskContext, payment: int) -> None:
@@ -168,7 +168,7 @@ async def test_continue_as_new_runs_no_compensation(mesh: Mesh, serve: Serve) ->
 
 @pytest.mark.parametrize("wrong", [None, 5, "not a name!", "coroutine", ("refund", {}, {})])
 async def test_invalid_compensation_is_rejected_when_registered(mesh: Mesh, serve: Serve, wrong: Any) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("odd")
     async def odd(run: Run) -> str:
@@ -224,7 +224,7 @@ async def test_failed_compensation_with_stuck_true_makes_the_run_stuck_until_an_
 async def test_timeout_is_still_raised_when_a_compensation_fails(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, function: bool
 ) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     async def fails() -> None:
         raise OSError("cannot refund")
@@ -261,7 +261,7 @@ async def test_cancelled_run_reports_its_failed_compensation(mesh: Mesh, serve: 
 
 
 async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, serve: Serve) -> None:
-    agent, booked, ever, go_on = Agent("trips", lease=2.0), set[str](), set[str](), asyncio.Event()
+    agent, booked, ever, go_on = Agent("trips"), set[str](), set[str](), asyncio.Event()
 
     @agent.capability("book")
     async def book(what: str) -> None:
@@ -386,7 +386,7 @@ async def test_a_loop_of_sagas_can_be_cancelled(mesh: Mesh, serve: Serve) -> Non
 
 @pytest.mark.parametrize("end", ["stops", "succeeds all the same", "waits in the queue", "has others that wait"])
 async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, serve: Serve, end: str) -> None:
-    agent, done = Agent("shop", lease=2.0), list[str]()
+    agent, done = Agent("shop"), list[str]()
     charging = asyncio.Event()
 
     @agent.capability("charge")
@@ -435,7 +435,7 @@ async def test_compensations_wait_for_calls_that_are_cancelled_just_as_the_saga_
     mesh: Mesh, serve: Serve, way: str
 ) -> None:
     """The cancelled task learns of it only when the block has failed."""
-    agent, done = Agent("shop", lease=2.0), list[str]()
+    agent, done = Agent("shop"), list[str]()
     charging = asyncio.Event()
 
     @agent.capability("charge")

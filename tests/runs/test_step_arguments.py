@@ -267,7 +267,7 @@ async def test_clients_and_locks_are_passed_by_reference() -> None:
 
 @pytest.mark.parametrize("retries", [0, 1])
 async def test_mutating_step_arguments_does_not_affect_the_workflow(mesh: Mesh, serve: Serve, retries: int) -> None:
-    agent = Agent("clerk", lease=2.0)
+    agent = Agent("clerk")
     seen: list[Any] = []
 
     def enrich(order: dict[str, Any], *, lines: list[int]) -> None:
@@ -290,7 +290,7 @@ async def test_mutating_step_arguments_does_not_affect_the_workflow(mesh: Mesh, 
 
 
 async def test_retried_step_does_not_see_argument_mutations_from_its_earlier_attempt(mesh: Mesh, serve: Serve) -> None:
-    agent, outside = Agent("clerk", lease=2.0), list[int]()
+    agent, outside = Agent("clerk"), list[int]()
 
     @agent.workflow("order")
     async def order(run: Run) -> list[int]:
@@ -311,7 +311,7 @@ async def test_retried_step_does_not_see_argument_mutations_from_its_earlier_att
 
 
 async def test_step_that_raises_reject_is_not_retried(mesh: Mesh, serve: Serve) -> None:
-    agent, asked = Agent("clerk", lease=2.0), list[str]()
+    agent, asked = Agent("clerk"), list[str]()
 
     def charge(card: str) -> None:
         asked.append(card)
@@ -328,7 +328,7 @@ async def test_step_that_raises_reject_is_not_retried(mesh: Mesh, serve: Serve) 
 
 
 async def test_passing_a_non_callable_to_run_step_raises_config_error_with_a_hint(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("clerk", lease=2.0)
+    agent = Agent("clerk")
 
     async def charge(amount: int) -> int:
         return amount
@@ -352,7 +352,7 @@ async def test_passing_a_non_callable_to_run_step_raises_config_error_with_a_hin
 async def test_run_step_option_with_the_same_name_as_a_function_parameter_raises_config_error(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("clerk", lease=2.0)
+    agent = Agent("clerk")
 
     def download(url: str, retries: int = 1) -> str:
         return f"{url} with {retries}"
@@ -385,7 +385,7 @@ def charge(cart: Cart) -> bool:
 
 
 async def test_step_cannot_mutate_workflow_objects_through_bound_methods_or_arguments(mesh: Mesh, serve: Serve) -> None:
-    agent, outside = Agent("shop", lease=2.0), list[str]()
+    agent, outside = Agent("shop"), list[str]()
 
     @agent.workflow("buy")
     async def buy(run: Run) -> list[Any]:
@@ -402,7 +402,7 @@ async def test_step_cannot_mutate_workflow_objects_through_bound_methods_or_argu
 
 
 async def test_mutable_workflow_defaults_are_not_shared_between_executions(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("collect")
     async def collect(run: Run, done: list[int] = []) -> list[int]:  # noqa: B006
@@ -417,7 +417,7 @@ async def test_mutable_workflow_defaults_are_not_shared_between_executions(mesh:
 
 
 async def test_child_input_keeps_its_field_order(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("kid")
     async def kid(run: Run, row: dict[str, int], n: int = 1) -> list[Any]:
@@ -433,7 +433,7 @@ async def test_child_input_keeps_its_field_order(mesh: Mesh, serve: Serve) -> No
 
 
 async def test_run_with_an_explicit_id_keeps_its_input_field_order(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("order")
     async def order(run: Run, row: dict[str, int], deep: int = 1) -> list[str]:
@@ -470,7 +470,7 @@ def _use(held: dict[str, Any]) -> None:
 
 
 async def test_nested_iterators_events_and_queues_are_rejected_as_arguments(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.workflow("give")
     async def give(run: Run) -> list[str]:
@@ -511,7 +511,7 @@ class Declined:
 
 
 async def test_step_result_that_would_change_class_in_a_replay_is_rejected(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     def account(premium: bool) -> Account:
         return Premium(id=1, limit=500) if premium else Account(id=1)

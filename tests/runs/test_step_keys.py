@@ -208,7 +208,7 @@ class KeyedWorld(World):
 
 async def main():
     async with Mesh.connect(URL, namespace=SPACE) as mesh:
-        await agent_for(KeyedWorld(), lease=2).serve(mesh)
+        await agent_for(KeyedWorld()).serve(mesh)
 
 logging.disable()
 run_executor.LINGER_S = 0.0

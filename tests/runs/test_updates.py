@@ -21,7 +21,7 @@ pytestmark = pytest.mark.sharded
 
 def shop() -> Agent:
     """An agent with the workflow ``cart``, which is filled by updates."""
-    agent = Agent("shop", lease=2.0)
+    agent = Agent("shop")
 
     @agent.capability("price")
     async def price(item: str) -> int:
@@ -272,7 +272,7 @@ async def test_continue_as_new_carries_over_unread_updates(mesh: Mesh, serve: Se
 
 CART = """
 from streammesh import Agent, Run
-agent = Agent("shop", lease=1.0)
+agent = Agent("shop")
 @agent.workflow("cart")
 async def cart(run: Run):
     items = []
@@ -303,7 +303,7 @@ async def test_update_replies_survive_a_killed_agent(
 
 
 async def test_run_gets_stuck_if_a_replay_rejects_an_update_that_was_accepted_earlier(mesh: Mesh, serve: Serve) -> None:
-    agent, most = Agent("shop", lease=2.0), [2]
+    agent, most = Agent("shop"), [2]
 
     @agent.workflow("basket")
     async def basket(run: Run) -> list[str]:

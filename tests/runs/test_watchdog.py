@@ -32,7 +32,7 @@ pytestmark = pytest.mark.anyio
 async def test_cpu_bound_workflow_is_logged_once_with_its_line(
     url: str, namespace: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    agent = Agent("busy", lease=2.0)
+    agent = Agent("busy")
     said = threading.Event()
 
     def told(record: logging.LogRecord) -> bool:
@@ -197,6 +197,7 @@ def test_process_suspension_does_not_count_as_blocking(monkeypatch: pytest.Monke
     assert ended[0].startswith("the workflow blocked the event loop for 30 s")
 
 
+@pytest.mark.realtime
 async def test_source_line_of_an_async_step_that_blocks_the_event_loop_is_stored_in_the_run_record(
     mesh: Mesh, url: str
 ) -> None:

@@ -21,15 +21,15 @@ from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually
 from tests.support.library import library, reaches
 from tests.support.seeds import SEED
-from tests.support.serving import Serve, at_work
+from tests.support.serving import Serve, at_work, evict
 
 #: More than one commit holds, and more than one script releases.
 WIDTH = 450
 
 
-def wide_agent(lease: float = 30) -> Agent:
+def wide_agent() -> Agent:
     """No agent serves `unserved` and `kid`, so they stay queued."""
-    agent = Agent("wide", lease=lease)
+    agent = Agent("wide", lease=30)
 
     @agent.workflow("parent")
     async def parent(run: Run, kind: str, ending: str = "") -> None:
@@ -331,9 +331,9 @@ async def test_a_termination_withdraws_questions_in_pieces(mesh: Mesh, serve: Se
     assert await mesh.store.command("ZCARD", mesh.keys.asks(0)) == 0
 
 
-def failing_agent(lease: float = 30, *, fixed: bool = False) -> Agent:
+def failing_agent(*, fixed: bool = False) -> Agent:
     """The parent starts work that no agent serves, and then a step that fails until it is `fixed`."""
-    agent = Agent("wide", lease=lease)
+    agent = Agent("wide", lease=30)
 
     def check() -> None:
         if not fixed:
@@ -451,7 +451,7 @@ async def once(*arguments):
     await commit(*arguments)
     os.kill(os.getpid(), signal.SIGKILL)
 Journal.commit = once
-agent = failing_agent(lease=1, fixed=True) if sys.argv[3:] else wide_agent(lease=1)
+agent = failing_agent(fixed=True) if sys.argv[3:] else wide_agent()
 agent.run(sys.argv[1], namespace=sys.argv[2])
 """
 
@@ -462,7 +462,8 @@ async def test_a_fan_out_is_completed_after_its_agent_is_killed_between_two_piec
     command = [sys.executable, "-c", KILLED_AFTER_ONE_PIECE, mesh.url, mesh.namespace]
     assert await asyncio.to_thread(subprocess.call, command, timeout=120) == -signal.SIGKILL
     assert 0 < len((await run.head()).open) < WIDTH
-    await serve(wide_agent(lease=1))
+    await evict(mesh, "wide")
+    await serve(wide_agent())
     await reaches(run, "parked")
     assert await states(mesh, list((await run.head()).open.values())) == {"queued": WIDTH}
     assert await mesh.store.command("XLEN", mesh.keys.tasks("unserved")) == WIDTH
@@ -481,8 +482,8 @@ async def test_open_steps_are_sent_again_once_if_the_agent_is_killed_between_two
     command = [sys.executable, "-c", KILLED_AFTER_ONE_PIECE, mesh.url, mesh.namespace, "fixed"]
     assert await asyncio.to_thread(subprocess.call, command, timeout=120) == -signal.SIGKILL
     assert 0 < len((await run.head()).open) < WIDTH - 1
-    # An agent waits for its own lease before it takes work over.
-    await serve(failing_agent(lease=2, fixed=True))
+    await evict(mesh, "wide")
+    await serve(failing_agent(fixed=True))
     await reaches(run, "parked")
     assert len((await run.head()).open) == WIDTH - 1
     assert [record for record in await run.history() if record["what"] == "failed"] == []

@@ -55,7 +55,7 @@ def test_forked_process_does_not_inherit_the_trace_context_and_deadline_of_the_t
 FORKING = """
 import asyncio, os, sys
 from streammesh import Agent
-agent = Agent("forking", lease=1, grace=1)
+agent = Agent("forking", grace=1)
 
 def ended(child): return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 

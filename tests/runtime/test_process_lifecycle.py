@@ -95,7 +95,7 @@ def test_signal_to_a_forked_child_does_not_stop_the_agent(
         """
 import multiprocessing, signal, time
 from streammesh import Agent
-agent = Agent("forking", lease=1)
+agent = Agent("forking")
 @agent.capability("fork")
 def fork() -> int:
     ours, theirs = multiprocessing.Pipe()
@@ -205,7 +205,7 @@ import asyncio, os, sys, threading, time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from streammesh import Agent, TaskContext
 kept = []
-agent = Agent("leaving", lease=1, grace=0.5)
+agent = Agent("leaving", grace=0.5)
 async def for_ever():
     while True:
         try: await asyncio.sleep(0.2)
@@ -315,7 +315,7 @@ except KeyboardInterrupt: print("interrupted")
 
 
 def _idle() -> Agent:
-    agent = Agent("here", lease=1.0)
+    agent = Agent("here")
 
     @agent.capability("echo")
     async def echo() -> str:
@@ -397,7 +397,7 @@ def test_stop_can_be_called_from_another_thread(url: str, namespace: str) -> Non
 
 @pytest.mark.anyio
 async def test_blocking_call_on_the_agent_loop_fails_immediately(url: str, namespace: str) -> None:
-    agent = Agent("blocking", lease=1.0)
+    agent = Agent("blocking")
     blocking = sync.Mesh.connect(url, namespace=namespace).open()
 
     @agent.capability("by-context")

@@ -24,7 +24,7 @@ from streammesh.errors import TaskDead
 from streammesh.sync import Mesh
 signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 socket.setdefaulttimeout(2)
-agent = Agent("odd", slots=1, lease=2)
+agent = Agent("odd", slots=1)
 @agent.capability("die", isolation="process")
 def die() -> None: os._exit(7)
 @agent.capability("live", isolation="process")
@@ -61,7 +61,7 @@ def test_agent_exits_although_a_batch_handler_ignores_cancellation(
 import asyncio, os, signal, sys, threading
 from streammesh import Agent
 from streammesh.sync import Mesh
-agent = Agent("stubborn", lease=2, grace=0.5)
+agent = Agent("stubborn", grace=0.5)
 @agent.batch("embed", size=1)
 async def embed(texts: list[dict]) -> list:
     os.kill(os.getpid(), signal.SIGTERM)
@@ -89,7 +89,7 @@ def test_agent_exits_with_an_error_when_file_descriptors_run_out(
 import resource, sys, threading
 from streammesh import Agent
 from streammesh.sync import Mesh
-agent = Agent("leaky", lease=2, grace=0.5)
+agent = Agent("leaky", grace=0.5)
 kept = []
 @agent.capability("scrape")
 def scrape() -> None:
@@ -116,7 +116,7 @@ def test_system_exit_in_a_lifespan_sets_the_process_exit_code(
 import sys, threading, time
 from collections.abc import AsyncIterator
 from streammesh import Agent
-agent = Agent("server", lease=2, grace=2)
+agent = Agent("server", grace=2)
 agent.capability("serve")(lambda: 1)
 class Db: ...
 @agent.lifespan
@@ -141,7 +141,7 @@ def test_a_handler_cannot_take_over_the_signals_that_drain_the_agent(
 import asyncio, os, signal, sys, threading
 from streammesh import Agent
 from streammesh.sync import Mesh
-agent = Agent("server", lease=2, grace=2)
+agent = Agent("server", grace=2)
 @agent.capability("serve")
 async def serve() -> None:
     loop = asyncio.get_running_loop()
@@ -172,7 +172,7 @@ def test_signal_to_a_just_forked_child_does_not_stop_the_agent(
 import os, signal, sys, threading, time
 from streammesh import Agent
 from streammesh.sync import Mesh
-agent = Agent("forks", lease=2, grace=2)
+agent = Agent("forks", grace=2)
 @agent.capability("fork", isolation="ISOLATION", timeout=30)
 def fork() -> list:
     ends = set()
@@ -202,7 +202,7 @@ async def test_handler_that_uses_the_mesh_in_another_loop_fails_only_its_task(
     url: str, namespace: str, verb: str
 ) -> None:
     """Also where it is the first one that uses the mesh at all."""
-    agent = Agent("looping", lease=1.0, grace=1.0)
+    agent = Agent("looping", grace=1.0)
 
     @agent.capability("elsewhere")
     def elsewhere(ctx: TaskContext) -> None:

@@ -1,6 +1,6 @@
 """Auctions with silent or refusing bidders, under load, and when the winner, initiator or executor is killed.
 
-Agents that get killed run in separate processes. The lease is one second, and the confirmation timeout is 300 ms.
+Agents that get killed run in separate processes. The confirmation timeout is 300 ms.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.support.run_ids import made
 
 pytestmark = pytest.mark.anyio
 
-LEASE, CONFIRM = 1.0, 0.3
+CONFIRM = 0.3
 
 #: The arguments of an agent's process: url, namespace, name, eta, what it does with an award and with the work.
 APP = """
@@ -32,7 +32,7 @@ import asyncio, os, signal, sys
 from streammesh import Agent, Bid, Run
 
 url, namespace, name, eta, award, work = sys.argv[1:]
-agent = Agent(name, slots=1, lease=1.0, grace=1.0)
+agent = Agent(name, slots=1, grace=1.0)
 
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
@@ -126,7 +126,7 @@ async def at(auction: Auction, *kinds: str) -> list[float]:
 
 
 def painter(name: str, answer: Any, slots: int = 1) -> Agent:
-    agent = Agent(name, slots=slots, lease=LEASE)
+    agent = Agent(name, slots=slots)
 
     @agent.capability("paint")
     async def paint(n: int = 0) -> str:

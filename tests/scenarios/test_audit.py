@@ -1,6 +1,6 @@
 """An agent is killed in each phase of brainstorm, critique, vote and implement. The flow stays traceable.
 
-Seven agents run in separate processes with a one-second lease. The flow must finish within 30 seconds.
+Seven agents run in separate processes. The flow must finish within 30 seconds.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.json_schema import broken
 
 pytestmark = [pytest.mark.anyio, pytest.mark.chaos]
 
-LEASE, AGENTS, BOUND = 1.0, 7, 30.0
+AGENTS, BOUND = 7, 30.0
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 #: The arguments of an agent's process: url, namespace, name, the phase in which it dies.
@@ -32,7 +32,7 @@ import asyncio, os, signal, sys
 from streammesh import Agent, TaskContext
 
 url, namespace, name, dies = sys.argv[1:]
-agent = Agent(name, lease=1.0, grace=1.0)
+agent = Agent(name, grace=1.0)
 
 def phase(which):
     if which == dies:

@@ -124,6 +124,7 @@ async def told(mesh: Mesh, kind: str) -> list[str]:
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_agent_that_resumes_after_a_freeze_does_not_declare_its_peers_dead(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4) as processes:
         frozen, *_ = processes
@@ -138,6 +139,7 @@ async def test_agent_that_resumes_after_a_freeze_does_not_declare_its_peers_dead
         assert await _count(mesh, 4)
 
 
+@pytest.mark.realtime
 async def test_no_agent_is_declared_dead_when_most_agents_freeze_briefly(url: str, namespace: str) -> None:
     # They are spared for one more lease after theirs expire, and the test must resume them in that time.
     async with Mesh.connect(url, namespace=namespace) as mesh, workers(mesh, url, 4, lease=4.0) as processes:

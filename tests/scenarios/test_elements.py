@@ -212,7 +212,7 @@ async def test_client_clock_skew_does_not_affect_deadlines_or_membership(
 VICTIM = """
 import asyncio, sys
 from streammesh import Agent
-agent = Agent("victim", lease=1.0)
+agent = Agent("victim")
 @agent.on("ponder")
 async def ponder(message):
     print("pondering", flush=True)
@@ -224,7 +224,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 @on_server
 async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(mesh: Mesh, serve: Serve) -> None:
     """The request raises AgentDied. Waiting for its deadline would raise RequestTimeout."""
-    await serve(listener("witness", [], lease=1.0))
+    await serve(listener("witness", []))
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", VICTIM, mesh.url, mesh.namespace, stdout=PIPE)
     try:
 
@@ -245,6 +245,7 @@ async def test_request_to_a_killed_agent_raises_agent_died_before_its_deadline(m
 
 
 @on_server
+@pytest.mark.realtime
 async def test_task_id_can_be_reused_after_its_record_expires(mesh: Mesh, serve: Serve) -> None:
     agent, ran = Agent("forgetful"), []
 

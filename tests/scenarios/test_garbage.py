@@ -18,7 +18,7 @@ from redis.asyncio import Redis
 from streammesh import Agent, Mesh, Message, Run, TaskContext
 from tests.support.eventually import eventually
 
-pytestmark = pytest.mark.full
+pytestmark = [pytest.mark.full, pytest.mark.quick_heartbeats]
 
 LAST = "18446744073709551615-18446744073709551615"
 BYTES = b"\xff\xfe"
@@ -132,7 +132,7 @@ def lists() -> dict[str, tuple[Callable[[Redis, Callable[[str], str], int], Any]
 
 
 def worker(heard: list[str]) -> Agent:
-    agent = Agent("worker", lease=2, slots=8)
+    agent = Agent("worker", slots=8)
 
     @agent.capability("echo", retries=2)
     async def echo(ctx: TaskContext, n: int = 0, fails: bool = False) -> int:

@@ -30,7 +30,7 @@ async def mesh(request: pytest.FixtureRequest, namespace: str) -> AsyncIterator[
 
 
 def worker(name: str, *, gossip: bool | None = True) -> Agent:
-    agent = Agent(name, lease=1.0, grace=1.0, gossip=gossip)
+    agent = Agent(name, grace=1.0, gossip=gossip)
 
     @agent.on("hello")
     async def hello(_: object) -> str:
@@ -85,8 +85,12 @@ async def test_value_set_by_one_agent_reaches_all_agents(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_report_that_an_agent_is_unresponsive_reaches_other_agents_by_gossip(mesh: Mesh) -> None:
     agents = [worker(f"w{n}") for n in range(3)]
+    for agent in agents:
+        # Suspicions are updated four times per lease, and the circuit breaker stays open for only a few seconds.
+        agent.lease = 1.0
 
     @agents[1].on("never")
     async def never(_: object) -> None:

@@ -68,6 +68,7 @@ async def test_request_without_a_capable_agent_fails_immediately(mesh: Mesh) -> 
         await asyncio.wait_for(mesh.request("sing", timeout=3600), 30)
 
 
+@pytest.mark.realtime
 async def test_late_reply_is_dropped_and_counted_once(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("slow")
     release = asyncio.Event()

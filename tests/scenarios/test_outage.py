@@ -27,7 +27,8 @@ from streammesh.errors import MeshError, TaskNotFound
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
-LEASE, AGENTS, PROCESSES = 1.0, 10, 2
+LEASE = 1.0
+AGENTS, PROCESSES = 10, 2
 BEAT = LEASE / 4
 #: Seconds that an agent may take for its next connection, beyond two beats.
 RECONNECT = 1.0
@@ -151,6 +152,7 @@ TROUBLES: dict[str, Callable[[Server, Mesh], Awaitable[None]]] = {
 @pytest.mark.full
 @pytest.mark.parametrize("fsync", ["always"], indirect=True)
 @pytest.mark.parametrize("outage", [killed, stalled])
+@pytest.mark.realtime
 async def test_no_agent_exits_and_no_task_is_lost_in_an_outage(
     own: Server, namespace: str, outage: Callable[[Server, Mesh], Awaitable[None]]
 ) -> None:

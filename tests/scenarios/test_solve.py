@@ -23,7 +23,7 @@ THINKER = """
 import asyncio, sys
 from streammesh import Agent, TaskContext, solve
 url, namespace, name = sys.argv[1:]
-agent = Agent(name, lease=1.0)
+agent = Agent(name)
 gates = {phase: asyncio.Event() for phase in ("brainstorm", "critique", "vote", "implement")}
 
 @agent.on("go")

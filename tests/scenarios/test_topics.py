@@ -41,7 +41,7 @@ async def member(mesh: Mesh) -> AsyncIterator[Member]:
     """
     begun: list[Process] = []
 
-    async def begin(*, ponders: bool = False, lease: float = 1.0, prefetch: int = 1) -> Process:
+    async def begin(*, ponders: bool = False, lease: float = 5.0, prefetch: int = 1) -> Process:
         text = MEMBER.format(
             url=mesh.url,
             namespace=mesh.namespace,

@@ -16,13 +16,12 @@ from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.chaos]
 ROOT = Path(__file__).parents[2]
-LEASE = 1.0
 
 VOTER = """
 import asyncio, sys
 from streammesh import Agent, Run
 url, namespace, name, choice, held = sys.argv[1:]
-agent = Agent(name, lease=1.0)
+agent = Agent(name)
 gate = asyncio.Event()
 
 @agent.votes()
@@ -50,7 +49,7 @@ BYSTANDER = """
 import sys
 from streammesh import Agent
 url, namespace, name = sys.argv[1:]
-agent = Agent(name, lease=1.0)
+agent = Agent(name)
 
 @agent.capability("idle")
 async def idle() -> None: ...

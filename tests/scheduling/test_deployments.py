@@ -19,7 +19,7 @@ from tests.support.serving import seen_ready, serving
 
 CANARY = """
 from streammesh import Agent
-agent = Agent("billing", lease=2)
+agent = Agent("billing")
 agent.limit("bank", concurrency=50)
 agent.capability("charge", limits=["bank"])(lambda: None)
 agent.run(URL, namespace=SPACE)

@@ -519,7 +519,7 @@ def test_encoding_rejects_a_dataclass_whose_post_init_is_not_idempotent() -> Non
 
 
 async def test_decimal_result_arrives_as_a_float_if_the_return_annotation_is_float(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("sums", lease=2.0)
+    agent = Agent("sums")
 
     def total() -> float:
         return Decimal("1.5")  # type: ignore[return-value]

@@ -15,8 +15,8 @@ from streammesh.sql import Database
 SETTINGS = json.loads(os.environ["SHOP"])
 pool = ConnectionPool(SETTINGS["url"], min_size=1, max_size=6, open=True)
 db = Database(pool)
-agent = Agent("billing", slots=8, lease=2, gossip=False)
-relay = Agent("relay", lease=2, gossip=False)
+agent = Agent("billing", slots=8, lease=2, gossip=False)  # no race: any lease may expire
+relay = Agent("relay", lease=2, gossip=False)  # no race: any lease may expire
 relay.capability("nothing")(lambda: None)
 relay.lifespan(db.relay)
 if SETTINGS["kind"] == "agent with relay":

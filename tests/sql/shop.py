@@ -27,7 +27,7 @@ if "django" in SETTINGS["kind"]:
 sql = Library(
     SETTINGS["kind"], SETTINGS["url"], pgbouncer=SETTINGS.get("pgbouncer", False), schema=SETTINGS.get("schema")
 )
-agent = Agent("shop", slots=4, lease=2)
+agent = Agent("shop", slots=4, lease=2)  # no race: any lease may expire
 relay_connection.QUIET_S = relay_connection.CONFIRM_S = 1.5
 
 

@@ -39,7 +39,7 @@ PAUSE, OTHERS = 1.0, 0.3
 VICTIM = """
 import asyncio, sys
 from streammesh import Agent
-agent = Agent("gone", lease=1.0)
+agent = Agent("gone")
 @agent.capability("rest")
 async def rest():
     await asyncio.sleep(600)
@@ -148,6 +148,7 @@ async def test_failover_downtime_check_fails_if_stale_connections_are_kept(
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_leases_in_other_shards_are_renewed_while_one_server_is_down(cluster: Cluster, namespace: str) -> None:
     cluster.settled()
     agent, lease, over = Agent("one", lease=1.0, slots=8), 1.0, asyncio.Event()
@@ -250,7 +251,7 @@ async def test_tasks_of_a_killed_agent_are_taken_over_despite_clock_skew_between
             finally:
                 victim.kill()
                 await victim.wait()
-            agent = Agent("heir", lease=1.0)
+            agent = Agent("heir")
 
             @agent.capability("rest")
             async def rest() -> str:
@@ -306,6 +307,7 @@ async def test_work_continues_after_a_sentinel_failover(
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_work_continues_when_all_sentinels_are_down(sentinels: Sentinels, namespace: str) -> None:
     async with working(sentinels.url, namespace) as work:
         steady = asyncio.create_task(work.go_on(2.0))

@@ -106,7 +106,7 @@ async def test_agent_is_not_ready_while_every_attempt_to_claim_work_fails(
         return [one.subject for one in await examine_mesh(mesh.store, mesh.keys) if one.verdict == "fault"]
 
     ready = tmp_path / "ready"
-    async with serving(shop(lease=1), mesh, ready):
+    async with serving(shop(), mesh, ready):
         await eventually(ready.exists)
         with monkeypatch.context() as patch:
             patch.setattr(ShardClaimer, "_read", broken)

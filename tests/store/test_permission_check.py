@@ -22,6 +22,8 @@ from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.quick_heartbeats
+
 PACKAGE = Path(permission_check.__file__).parents[1]
 CONTAINERS = ("XGROUP", "XINFO", "CLIENT", "CONFIG")
 
@@ -36,7 +38,7 @@ def users(each_server: Server) -> Iterator[Users]:
 
 
 def worker() -> Agent:
-    agent = Agent("worker", lease=1.0)
+    agent = Agent("worker")
 
     @agent.capability("sound")
     async def sound() -> int:

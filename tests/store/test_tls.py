@@ -101,6 +101,7 @@ async def test_tls_connects_with_a_valid_certificate_and_explains_why_an_invalid
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_certificates_and_passwords_can_be_rotated_under_load(
     secured: Server, certificates: Certificates, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

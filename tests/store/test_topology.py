@@ -101,6 +101,7 @@ def sentinels(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sentinels]:
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_client_switches_to_the_new_primary_even_if_the_demoted_primary_still_answers(
     tmp_path: Path, namespace: str
 ) -> None:

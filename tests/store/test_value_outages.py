@@ -85,7 +85,7 @@ async def mesh(outage: Outage, url: str, namespace: str) -> AsyncIterator[Mesh]:
 
 
 def press(calls: Counter[int], **options: Any) -> Agent:
-    agent = Agent("press", slots=2, lease=2.0, **options)
+    agent = Agent("press", slots=2, **options)
 
     @agent.capability("write", retries=0)
     async def write(number: int = 0) -> str:

@@ -43,10 +43,13 @@ def make_agent() -> Agent:
     return agent
 
 
+LEASE = 0.05  # no race: no other archiver takes the run
+
+
 class Archive:
     """An archiver that the test drives. The mesh's clients and agents have no storage setting."""
 
-    def __init__(self, mesh: Mesh, storage: ExternalStorage, lease: float = 0.05) -> None:
+    def __init__(self, mesh: Mesh, storage: ExternalStorage, lease: float = LEASE) -> None:
         self.mesh, self.storage = mesh, storage
         self.archiver = Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease)
 

@@ -67,7 +67,7 @@ def _wait_for_bucket(server: subprocess.Popen[bytes], address: str, filer_port: 
             return
         except (OSError, StorageUnavailable):
             assert server.poll() is None, log.read_text()[-2000:]
-            assert time.monotonic() < deadline, log.read_text()[-2000:]
+            assert time.monotonic() < deadline, log.read_text()[-2000:]  # no race: hang guard
             time.sleep(0.1)
         finally:
             filer.close()

@@ -11,7 +11,7 @@ from typing import Any
 
 from streammesh import Agent, Run
 
-agent = Agent("press", lease=2.0)
+agent = Agent("press")
 
 
 def text_of(mib: float) -> str:

@@ -10,7 +10,7 @@ __all__ = ["library", "reaches", "whats"]
 
 def library() -> Agent:
     """An agent with the capabilities `double` and `refuse`. Tests add their own workflows."""
-    agent = Agent("librarian", lease=1.0, grace=2.0)
+    agent = Agent("librarian", grace=2.0)
 
     @agent.capability("double")
     async def double(n: int) -> int:

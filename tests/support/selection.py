@@ -11,7 +11,7 @@ import pytest
 from tests.support import seeds
 
 TESTS = Path(__file__).parents[1]
-#: Folders and files below tests/. A set omits the paths that start with "!", and the tests marked `full`.
+#: Folders and files below tests/. A set omits the paths that start with "!", and the tests marked `full` or `realtime`.
 SETS = {
     # The tests of ./ops/test. They need only the `test` extra.
     "core": """
@@ -44,6 +44,7 @@ VARIANT_FIXTURES = ("each_server", "server", "mesh", "mesh_url")
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--set", choices=list(SETS), help="run a set of files from tests/support/selection.py, on Valkey")
     parser.addoption("--except-set", choices=list(SETS), help="omit the tests that this set runs")
+    parser.addoption("--realtime", choices=["only", "omit"], help="run only the tests marked realtime, or omit them")
     for flag, text in {
         "--slow": "also run the tests marked slow, and run every test on every server and shard count",
         "--variants": "run only the tests that have a variant for each server or shard count, in all variants",
@@ -63,11 +64,13 @@ def _is_listed(name: str, path: Path) -> bool:
 
 def _is_in_set(name: str, item: pytest.Item) -> bool:
     on_valkey = _parameters(item).get("each_server", "valkey") == "valkey"
-    return on_valkey and _is_listed(name, item.path) and not item.get_closest_marker("full")
+    return on_valkey and _is_listed(name, item.path) and not any(map(item.get_closest_marker, ("full", "realtime")))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The other files may import packages that are not installed."""
+    """The other files may import packages that are not installed, or take long to import."""
+    if config.option.realtime == "only" and collection_path.match("test_*.py"):
+        return "mark.realtime" not in collection_path.read_text(encoding="utf-8") or None
     name = config.option.set
     return True if name and collection_path.is_relative_to(TESTS) and not _is_listed(name, collection_path) else None
 
@@ -80,6 +83,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = [item for item in kept if _is_in_set(option.set, item)]
     if option.except_set:
         kept = [item for item in kept if not _is_in_set(option.except_set, item)]
+    if option.realtime:
+        kept = [item for item in kept if bool(item.get_closest_marker("realtime")) == (option.realtime == "only")]
     if option.variants:
         kept = [item for item in kept if not _parameters(item).keys().isdisjoint(VARIANT_FIXTURES)]
     elif not (option.slow or option.cluster or option.markexpr):

@@ -112,7 +112,12 @@ class Work:
 
 @asynccontextmanager
 async def working(
-    url: str, namespace: str, durability: str = "primary", second: str = "", patience: float = 30.0, lease: float = 2.0
+    url: str,
+    namespace: str,
+    durability: str = "primary",
+    second: str = "",
+    patience: float = 30.0,
+    lease: float = 2.0,  # no race: any lease may expire
 ) -> AsyncIterator[Work]:
     """Run a client and two agents, each with separate connections. ``second`` is the URL for the second agent."""
 

@@ -76,7 +76,7 @@ def test_sync_attributes_match_the_async_client() -> None:
 
 
 def _librarian() -> Agent:
-    agent = Agent("librarian", slots=8, lease=1.0)
+    agent = Agent("librarian", slots=8)
 
     @agent.capability("double")
     async def double(n: int) -> int:

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.sharded
 
 
 async def test_progress_is_seen_while_the_task_runs(mesh: Mesh, serve: Serve) -> None:
-    agent, go_on = Agent("copyist", lease=1.0), asyncio.Event()
+    agent, go_on = Agent("copyist"), asyncio.Event()
 
     @agent.capability("copy")
     async def copy(pages: int, ctx: TaskContext) -> str:
@@ -37,7 +37,7 @@ async def test_progress_is_seen_while_the_task_runs(mesh: Mesh, serve: Serve) ->
 
 
 async def test_sync_handler_can_report_progress_from_its_thread(mesh: Mesh, serve: Serve) -> None:
-    agent, go_on = Agent("copyist", lease=1.0), threading.Event()
+    agent, go_on = Agent("copyist"), threading.Event()
 
     @agent.capability("copy")
     def copy(ctx: TaskContext) -> None:

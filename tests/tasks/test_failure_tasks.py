@@ -188,7 +188,7 @@ CRASHING = """
 import os, signal
 from streammesh import Agent
 
-agent = Agent("crashing", lease=1)
+agent = Agent("crashing")
 agent.capability("export-failed")(lambda **payload: None)
 
 @agent.capability("export", on_failure="export-failed")

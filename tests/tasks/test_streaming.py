@@ -25,7 +25,7 @@ async def values(parts: AsyncIterator[Chunk | Restarted]) -> list[object]:
 
 
 def writer(go_on: asyncio.Event) -> Agent:
-    agent = Agent("writer", lease=2.0)
+    agent = Agent("writer")
 
     @agent.capability("write", retries=1)
     async def write(ctx: TaskContext, words: list[str], fails: int = 0) -> int:

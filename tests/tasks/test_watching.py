@@ -80,7 +80,7 @@ async def test_watch_shows_a_new_attempt_after_an_agent_dies(
     program = """
 import asyncio
 from streammesh import Agent
-agent = Agent("baker", lease=1.0)
+agent = Agent("baker")
 
 @agent.capability("bake")
 async def bake() -> None:
@@ -100,7 +100,7 @@ if __name__ == "__main__":
                 first = script(program)
             elif seen[-1] == ("running", 1):
                 first.kill()
-                await serve(baker(baked, lease=2.0))
+                await serve(baker(baked))
     assert seen == [("queued", 0), ("running", 1), ("running", 2), ("succeeded", 2)]
 
 

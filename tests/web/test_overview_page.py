@@ -49,7 +49,7 @@ async def test_overview_shows_task_rates_and_the_oldest_task_age_on_the_first_pa
 async def test_capability_chart_counts_a_finished_task_in_every_time_range(
     mesh: Mesh, serve: Serve, browser: Browser
 ) -> None:
-    agent = Agent("docs", lease=1)
+    agent = Agent("docs")
 
     @agent.capability("read")
     async def read() -> None: ...

@@ -51,7 +51,7 @@ async def at_work(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
 
 def several(worker: Agent, count: int) -> list[Agent]:
     """As many processes of a worker would be: the same handlers under ids of their own."""
-    made = [Agent(worker.name, slots=4, lease=2.0) for _ in range(count)]
+    made = [Agent(worker.name, slots=4) for _ in range(count)]
     for one in made:
         one.include(worker)
     return made

@@ -80,6 +80,7 @@ class Heartbeat(threading.Thread):
         self._store = mesh.store
         self._keys = mesh.keys
         self._registry = mesh.registry
+        self._test_interval = mesh.testing_hooks.heartbeat_interval
         self._id = id
         self._card = card
         self._snapshot = snapshot
@@ -134,7 +135,7 @@ class Heartbeat(threading.Thread):
                     self._write_ready("")
             except Exception:
                 _log.exception("agent=%s unexpected error in the heartbeat thread", self._id)
-            self._wait(min(1.0, card.lease / 8) if failing else card.lease / 4)
+            self._wait(self._test_interval or (min(1.0, card.lease / 8) if failing else card.lease / 4))
         if self._link:
             if not failing:
                 self._report_remaining(self._link)

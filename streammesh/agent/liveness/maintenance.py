@@ -127,7 +127,8 @@ class Maintenance:
 
     def _until_next_sweep(self, began: float) -> float:
         """Return the seconds until this agent sweeps again. Its last sweep ``began`` at that monotonic time."""
-        interval, expired = min(1.0, self._lease / 8), self._sweeper.expired
+        interval = self._mesh.testing_hooks.heartbeat_interval or min(1.0, self._lease / 8)
+        expired = self._sweeper.expired
         # In a large mesh, about twenty sweeps per interval across all shards are enough.
         period = min(interval * max(1.0, self._counters.live * self._mesh.keys.shards / 20), self._lease)
         if period == interval or self._me not in expired.live:
