@@ -7,10 +7,12 @@ import shlex
 import shutil
 import sys
 import tomllib
+from collections.abc import Sequence
 
 from ops.lanes import ROOT, TOOLS, Lane, install_in, main, run_tests_in
 
 REDIS_8 = shlex.quote(str(TOOLS / "redis8" / "bin" / "redis-server"))
+ACTIONLINT = shlex.quote(str(TOOLS / "bin" / "actionlint"))
 PYTHON_3_11 = shutil.which("python3.11", path=TOOLS / "bin") or "python3.11"
 PYTHON_3_14 = str(TOOLS / "bin" / "python3.14")
 PINNED = "--constraint ops/constraints.txt"
@@ -35,36 +37,59 @@ LOWEST_TESTS = """
     web/test_server.py
 """.split()  # noqa: SIM905
 LOWEST_TEST_PACKAGES = "httpx numpy opentelemetry-sdk psycopg[binary,pool] sqlalchemy[asyncio]"
+#: By extra: the libraries whose private names we use. The main lane has their pinned versions.
+LIBRARIES = {"pydantic-ai": "pydantic-ai-slim", "mcp": "mcp"}
+LIBRARY_TESTS = (
+    "tests/integrations/test_library_api.py tests/integrations/test_pydantic_ai.py tests/gateway/test_mcp.py"
+    " -k 'not kill and not conformance'"
+)
 #: Many tests wait for servers and child processes, so four processes leave two cores partly idle.
 PARALLEL = "--parallel -n 6"
 # The ID of a test's variant contains the path of its server, so -k selects the variants for Redis 8.
 REDIS_8_TESTS = "--parallel -n 3 -m 'not slow' -k redis8 tests/lua"
 
 
-def lower_bounds() -> list[str]:
-    """Return a pin at the lower bound of each dependency, and of each package in LOWEST_EXTRAS."""
+def lower_bounds(extras: Sequence[str]) -> dict[str, str]:
+    """Return a pin at the lower bound of each dependency, and of each package in ``extras``, by package."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    extras = (requirement for extra in LOWEST_EXTRAS for requirement in project["optional-dependencies"][extra])
-    bounds = (re.match(r"([\w-]+)(?:\[.*\])?>=([\d.]+)", line) for line in (*project["dependencies"], *extras))
-    return [f"{bound[1]}=={bound[2]}" for bound in bounds if bound]
+    optional = (requirement for extra in extras for requirement in project["optional-dependencies"][extra])
+    bounds = (re.match(r"([\w-]+)(?:\[.*\])?>=([\d.]+)", line) for line in (*project["dependencies"], *optional))
+    return {bound[1]: f"{bound[1]}=={bound[2]}" for bound in bounds if bound}
 
 
 INSTALL_LOWEST = install_in(
-    "lowest", PYTHON_3_11, shlex.join([*lower_bounds(), *LOWEST_TEST_PACKAGES.split()]), ["test", *LOWEST_EXTRAS]
+    "lowest",
+    PYTHON_3_11,
+    shlex.join([*lower_bounds(LOWEST_EXTRAS).values(), *LOWEST_TEST_PACKAGES.split()]),
+    ["test", *LOWEST_EXTRAS],
 )
+LOWEST_LIBRARIES = shlex.join(lower_bounds([extra])[package] for extra, package in LIBRARIES.items())
+INSTALL_LIBRARIES = install_in("libraries", PYTHON_3_14, f"{LOWEST_LIBRARIES} httpx", ["test", *LIBRARIES])
 INSTALL_3_14 = install_in("3.14", PYTHON_3_14, PINNED)
 LANES = [
-    Lane("gate", [run_tests_in("3.14", "--gate")], setup=INSTALL_3_14, is_gate=True),
+    Lane(
+        "gate",
+        [f"{ACTIONLINT} .github/workflows/test.yml", run_tests_in("3.14", "--gate")],
+        setup=INSTALL_3_14,
+        is_gate=True,
+    ),
     Lane("bootstrap", [], setup=BOOTSTRAP),
     Lane(
         "lowest",
         [
             run_tests_in("lowest"),
-            run_tests_in("lowest", "--parallel " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
+            run_tests_in("lowest", "--parallel --realtime omit " + " ".join(f"tests/{file}" for file in LOWEST_TESTS)),
         ],
         setup=INSTALL_LOWEST,
     ),
-    Lane("python3.14", [run_tests_in("3.14", f"{PARALLEL} --durations=50 --except-set gate")], setup=INSTALL_3_14),
+    Lane("libraries", [run_tests_in("libraries", f"--parallel -n 2 {LIBRARY_TESTS}")], setup=INSTALL_LIBRARIES),
+    Lane(
+        "python3.14",
+        [run_tests_in("3.14", f"{PARALLEL} --durations=50 --except-set gate --realtime omit")],
+        setup=INSTALL_3_14,
+    ),
+    # One process for each core. The setups of the earlier lanes have ended, so nothing else runs.
+    Lane("realtime", [run_tests_in("3.14", "--parallel -n 2 --durations=10 --realtime only")], setup=INSTALL_3_14),
     Lane(
         "redis8", [f"env STREAMMESH_TEST_SERVERS={REDIS_8} {run_tests_in('3.14', REDIS_8_TESTS)}"], setup=INSTALL_3_14
     ),

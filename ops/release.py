@@ -43,8 +43,15 @@ LANES = [
     Lane("core", [*install_in("core", PYTHON_3_11, PINNED, ["test"]), run_tests_in("core")]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"]),
     Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
-    Lane("newest", [*install_in("newest", sys.executable, "--upgrade"), run_tests_in("newest", "--parallel")]),
-    Lane("variants", ["ops/test --parallel --variants"]),
+    Lane(
+        "newest",
+        [
+            *install_in("newest", sys.executable, "--upgrade"),
+            run_tests_in("newest", "--parallel --realtime omit"),
+            run_tests_in("newest", "-n 2 --realtime only"),
+        ],
+    ),
+    Lane("variants", ["ops/test --parallel --variants --realtime omit", "ops/test -n 2 --variants --realtime only"]),
     *slow_lanes(),
     *soak_lanes(),
 ]
