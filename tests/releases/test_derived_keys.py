@@ -19,7 +19,7 @@ async def test_stored_and_resent_work_ends_as_it_did_on_its_release(release, url
     request.addfinalizer(engine.dispose)
     with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         connection.executescript("\n".join(recorded["sql"]))
-        assert connection.execute("SELECT count(*) FROM streammesh_sent").fetchone() == (6,)
+        assert connection.execute("SELECT count(message) FROM streammesh_sent").fetchone() == (6,)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:
         assert [fields["state"] for _, fields in await mesh.votes.listed()] == ["open", "open"]
         assert await derived_app.finish(mesh, engine) == recorded["finished"]

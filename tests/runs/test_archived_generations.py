@@ -160,7 +160,7 @@ async def test_erase_deletes_archived_and_waiting_generations(
 
 OLD_ARCHIVER = """
 import sys
-from streammesh.runs.archiver import Archiver
+from streammesh.runs.archive.archiver import Archiver
 from streammesh.sync import Mesh
 with Mesh.connect(sys.argv[1], namespace=sys.argv[2], storage=sys.argv[3]) as mesh:
     mesh.wait(lambda inner: Archiver(inner.store, inner.keys, inner.journal, inner.store.external, 30).archive(0))
