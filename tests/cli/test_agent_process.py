@@ -227,6 +227,7 @@ def test_second_signal_stops_the_agent_immediately(cli: Cli, spawn: Spawner) -> 
     assert parent.ends() == 130
 
 
+@pytest.mark.realtime
 def test_signal_to_the_whole_process_group_drains_gracefully(cli: Cli, spawn: Spawner) -> None:
     """systemd signals the whole group, so a child gets the signal directly and from its parent."""
     parent = spawn("agent", "--app", APP, "--processes", "2")

@@ -24,6 +24,7 @@ def teller(url: str, namespace: str) -> AbstractAsyncContextManager[asyncio.subp
 
 
 @pytest.mark.full
+@pytest.mark.realtime
 async def test_agent_frozen_past_its_lease_cannot_change_the_run_when_it_resumes(url: str, namespace: str) -> None:
     """The executor continues where it was frozen, and all its commits are rejected."""
     async with Mesh.connect(url, namespace=namespace) as mesh, teller(url, namespace) as frozen:

@@ -31,6 +31,7 @@ async def fired(schedule: Schedule, count: int = 1) -> str:
     return await eventually(enough, what=f"{schedule.name} was fired")
 
 
+@pytest.mark.realtime
 async def test_a_workflow_is_started_at_set_times(mesh: Mesh, serve: Serve) -> None:
     agent = library()
 
