@@ -26,13 +26,13 @@ pytestmark = pytest.mark.anyio
 
 CONFIRM = 0.3
 
-#: The arguments of an agent's process: url, namespace, name, eta, what it does with an award and with the work.
+#: The arguments of an agent's process: url, namespace, name, eta, what it does with an award and the work, lease.
 APP = """
 import asyncio, os, signal, sys
 from streammesh import Agent, Bid, Run
 
-url, namespace, name, eta, award, work = sys.argv[1:]
-agent = Agent(name, slots=1, grace=1.0)
+url, namespace, name, eta, award, work, lease = sys.argv[1:]
+agent = Agent(name, slots=1, lease=float(lease), grace=1.0)
 
 def die():
     os.kill(os.getpid(), signal.SIGKILL)
@@ -103,11 +103,13 @@ async def ready(mesh: Mesh, names: set[str]) -> None:
 
 @asynccontextmanager
 async def elsewhere(
-    mesh: Mesh, *agents: tuple[str, float, str, str]
+    mesh: Mesh, *agents: tuple[str, float, str, str], lease: float = 10
 ) -> AsyncIterator[dict[str, subprocess.Popen[bytes]]]:
     """Agents (name, eta, award, work) as processes; what is left of them is killed."""
     began = {
-        name: subprocess.Popen([sys.executable, "-c", APP, mesh.url, mesh.namespace, name, str(eta), award, work])
+        name: subprocess.Popen(
+            [sys.executable, "-c", APP, mesh.url, mesh.namespace, name, str(eta), award, work, str(lease)]
+        )
         for name, eta, award, work in agents
     }
     try:
@@ -207,8 +209,10 @@ async def test_concurrent_auctions_never_give_a_single_slot_agent_two_tasks_at_t
         )
 
 
+@pytest.mark.realtime
 async def test_runner_up_wins_if_the_winner_is_killed_before_confirming(mesh: Mesh) -> None:
-    async with elsewhere(mesh, ("best", 1, "die", ""), ("second", 2, "", ""), ("third", 3, "", "")):
+    # If only the winner knows of the timeout, a sweep must find it. Agents sweep eight times per lease.
+    async with elsewhere(mesh, ("best", 1, "die", ""), ("second", 2, "", ""), ("third", 3, "", ""), lease=1):
         auction = await mesh.auction("paint", confirm=CONFIRM)
         assert await auction.result(10) == "second"
         awards = [
