@@ -22,6 +22,7 @@ import redis
 from streammesh import Agent, AgentInfo, Membership, Mesh, Message, TaskContext
 from streammesh.errors import AgentDied, NotUnderstood, PayloadTooLarge
 from streammesh.messaging.messages import BROADCAST_LENGTH
+from streammesh.registry.registry import Card
 from streammesh.registry.roster import why_none
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -293,8 +294,11 @@ async def test_thousand_peer_lookups_need_at_most_one_redis_read(
         peer.busy = 7  # type: ignore[misc]
 
 
-async def test_agent_list_is_paginated(mesh: Mesh, serve: Serve) -> None:
-    ids = [await serve(listener(f"a{n}", [])) for n in range(5)]
+async def test_agent_list_is_paginated(mesh: Mesh) -> None:
+    # These agents send no heartbeats, which would move them between pages.
+    for n in range(5):
+        await mesh.registry.join(Card(f"a{n}", f"boot-{n}", 600.0, (), {"state": "ready"}))
+    ids = [f"a{n}.{n + 1}" for n in range(5)]
     seen: list[str] = []
     cursor, pages = 0, 0
     while True:
