@@ -32,6 +32,7 @@ from streammesh.runtime.guarded_call import Raised, on_loop
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, number
+from streammesh.store.pending_write import PendingWrite
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
@@ -311,7 +312,12 @@ class Auctions:
     async def confirm(self, id: str, agent: str, award: int, *, reserved: bool) -> list[Any]:
         """Confirm or decline an award, and return the reply of `auction_confirm`."""
         action = "confirm" if reserved else "decline"
-        return list(await self._store.run("auction_confirm", self._prefix(id), [id, agent, award, action]))
+        while True:
+            try:
+                return list(await self._store.run("auction_confirm", self._prefix(id), [id, agent, award, action]))
+            except PendingWrite as pending:
+                # Ask again afterwards, because a heartbeat may have handed the task back.
+                await pending.wait()
 
     async def tend(self, id: str, dead: Iterable[str] = ()) -> float | None:
         """Advance an auction if its next step is due. Return the seconds until the next check, or None if done."""

@@ -185,6 +185,8 @@ class Services:
         - ``"disk:1"``: On the disks of the primary and one replica.
 
         If a write is not confirmed within one second, the call raises `Unconfirmed`. The write is not rolled back.
+        With ``unconfirmed=wait`` in the URL, the call waits for ``patience`` seconds more. Handlers, steps and results
+        then also wait until the writes that led to them are confirmed.
         """
         settings = from_env()
         mesh = cls(

@@ -29,7 +29,8 @@ from streammesh.store.reply_listener import Answer
 from streammesh.tasks.queue import unconfirmed
 from streammesh.tasks.record import TaskState
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted
-from streammesh.tasks.results import is_open
+from streammesh.tasks.results import has_ended, is_open
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.gateway_calls import CALL_HEADER, CALL_WAITER, NOTIFY_WAITER, OPEN_HEADER, OWNER_HEADER
 from streammesh.wire.limit_options import check_key
 from streammesh.wire.names import new_id
@@ -145,7 +146,8 @@ class CallRecords:
         if not _CALL_ID.fullmatch(id):
             return {}
         keys = self._mesh.keys
-        fields = fields_of(await self._mesh.store.command("HGETALL", keys.run(id) if id[0] == "r" else keys.task(id)))
+        read = "HGETALL", keys.run(id) if id[0] == "r" else keys.task(id)
+        fields = fields_of(await self._mesh.store.read_outcome(keys.prefix(keys.shard_of(id)), read, has_ended))
         return fields if is_call_of(fields, owner) else {}
 
     async def _questions(self, id: str, fields: Mapping[str, str]) -> list[AwaitedQuestion]:
@@ -285,7 +287,9 @@ class CallRecords:
     async def notify(self, id: str) -> bool:
         """Have a delivery enqueued for each later question and for the end. Return False if the call is not open."""
         prefix = self._mesh.keys.prefix(self._mesh.keys.shard_of(id))
-        state, _, _ = await self._mesh.store.run("task_wait", [prefix], [NOTIFY_WAITER, _subject(id)])
+        state, _, _ = await self._mesh.store.run(
+            "task_wait", [prefix], [NOTIFY_WAITER, _subject(id)], durability=PRIMARY
+        )
         return is_open(state)
 
     async def retry_unhandled(self, id: str, by: str) -> bool:

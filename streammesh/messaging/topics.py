@@ -79,8 +79,9 @@ class Topics:
         self, topic: str, group: str, who: str, count: int, lease: float, held: list[str]
     ) -> tuple[list[str], str, int, str, list[tuple[str, int, list[str]]]]:
         """Renew the messages that ``who`` holds and claim up to ``count`` more. `topic_take` documents the reply."""
-        lost, newest, missed, first, items = await self.store.run(
-            "topic_take", [self.keys.prefix()], [topic, group, who, count, int(lease * 1000), MAX_DELIVERIES, *held]
+        args = [topic, group, who, count, int(lease * 1000), MAX_DELIVERIES, *held]
+        lost, newest, missed, first, items = await self.store.run_for_outcome(
+            "topic_take", self.keys.prefix(), args, lambda reply: reply[-1]
         )
         return lost, newest, int(missed), first, [(entry, int(deliveries), flat) for entry, deliveries, flat in items]
 

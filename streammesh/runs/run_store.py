@@ -33,6 +33,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import UnconfirmedReply
+from streammesh.store.pending_write import PendingReply, PendingWrite
 from streammesh.store.storage.checked_references import WithReference, uploading_again
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.storage.large_values import LargeValues
@@ -681,7 +682,8 @@ class Journal:
     def commit(self, agent: str, commit: Commit) -> Awaitable[list[str]]:
         """Write a commit, batched with those of other runs.
 
-        Returns the status (see `run_commit.lua`), followed by the records that others appended meanwhile.
+        Returns the status (see `run_commit.lua`), followed by the records that others appended meanwhile. That may
+        be a `PendingReply`.
         """
         batches = self._commits.get(agent)
         if batches is None:
@@ -714,7 +716,9 @@ class Journal:
     async def closed(self, id: str, kind: str, names: Iterable[str]) -> list[str]:
         """Return the updates (``kind`` 'update') or commands ('open') in ``names`` that were answered or cancelled."""
         listed = list(names)
-        values = await self._store.command("HMGET", self._keys.run(id), *(f"{kind} {name}" for name in listed))
+        read = "HMGET", self._keys.run(id), *(f"{kind} {name}" for name in listed)
+        prefix = self._keys.prefix(self._keys.shard_of(id))
+        values = await self._store.read_outcome(prefix, read, lambda values: None in values)
         return [name for name, value in zip(listed, values, strict=True) if value is None]
 
     async def untried(self, id: str, stream: str, me: str, *, other_shapes: bool = False) -> list[str]:
@@ -758,9 +762,13 @@ class Journal:
                             rest = (*rest[:-2], "foreign_key", rest[-1])
                         rest = (*rest, self.boundaries.for_task())
                     args += (effect.verb, effect.path, len(rest), *rest)
-            replies: list[list[str]] = await self._store.run(
-                "run_commit", keys, args, self._store.writes, None, when_full
-            )
+            try:
+                replies: list[list[str]] = await self._store.run(
+                    "run_commit", keys, args, self._store.writes, None, when_full
+                )
+            except PendingWrite as pending:
+                # The next batch must not wait, or a shutdown would lose its finished steps.
+                return [PendingReply(reply, pending) for reply in pending.reply]
             return replies
 
         # Splitting a batch does not pay off if each half must wait for a disk or a replica.

@@ -26,6 +26,7 @@ from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name, new_id
 from streammesh.wire.option_checks import one_of, seconds
@@ -199,9 +200,10 @@ class Schedules:
         }
         first = _occurrence_args(name, recurrence.first_after(now), jitter)
         args = [name, *first, recurrence.anchor, replaces, "1" if restore else "", *chain(*definition.items())]
-        # An agent must be able to start on a full server.
+        # An agent must be able to start on a full server, or while a replica is down.
+        level = PRIMARY if declared and self._store.confirmations.waits else None
         reply = await self._store.run(
-            "schedule_put", self._shard_keys(name), args, when_full="write" if declared else None
+            "schedule_put", self._shard_keys(name), args, durability=level, when_full="write" if declared else None
         )
         return Schedule(self, name, reply)
 

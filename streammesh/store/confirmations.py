@@ -5,19 +5,25 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from redis.exceptions import ResponseError
 
 from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.connections import CALL_TIMEOUT
-from streammesh.store.link import Link, Reply, ServerLinks
-from streammesh.store.server_errors import forbidden
+from streammesh.store.link import Link, Reply
+from streammesh.store.scripts import load_script
+from streammesh.store.server_errors import forbidden, out_of_memory
+from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
 
 CONFIRM_TIMEOUT_S = 1.0
 #: The timeout for one second after a failed confirmation, so that a missing replica does not stall every batch.
 DEGRADED_TIMEOUT_S = 0.02
+WARNING_INTERVAL_S = 60.0
+
+_log = logger("streammesh.store")
 
 
 class UnconfirmedReply(str):
@@ -29,7 +35,8 @@ class UnconfirmedReply(str):
 class Confirmations:
     """Confirms writes. ``default`` names the default durability level.
 
-    ``settings`` returns each server's configuration. ``ask_each`` sends a command to each server.
+    ``settings`` returns each server's configuration. ``ask_each`` sends a command to each server. ``waits`` stands for
+    ``unconfirmed=wait``.
     """
 
     def __init__(
@@ -37,7 +44,10 @@ class Confirmations:
         default: str,
         settings: Callable[[], Awaitable[Mapping[str, Mapping[str, str]]]],
         ask_each: Callable[..., Awaitable[Mapping[str, Reply]]],
+        *,
+        waits: bool = False,
     ) -> None:
+        self.waits = waits
         self._ask_each = ask_each
         self.default = Durability.named(default)
         self._settings = settings
@@ -45,6 +55,17 @@ class Confirmations:
         self._effective: dict[str, Durability] = {}
         #: Shard prefix -> the monotonic time until which the short timeout applies.
         self._degraded_until: dict[str, float] = {}
+        #: Shard prefix -> why its work waits, and the monotonic time at which that was logged.
+        self._waiting: dict[str, tuple[str, float]] = {}
+
+    @property
+    def writes_ahead(self) -> bool:
+        """Whether work and results wait for replicas."""
+        return self.waits and self.default.replicas > 0
+
+    def why_waiting(self, prefix: str) -> str:
+        """Return why a shard's writes are not being confirmed, or ''."""
+        return self._waiting[prefix][0] if prefix in self._waiting else ""
 
     async def effective_level(self, level: Durability) -> Durability:
         """Return the cheapest equivalent of ``level`` on these servers. Raises ConfigError if they cannot offer it."""
@@ -71,24 +92,59 @@ class Confirmations:
                 )
 
     async def confirm(
-        self, prefix: str, link: Link | ServerLinks, level: Durability, command: Sequence[Any] = ()
+        self, prefix: str, link: Link, level: Durability, command: Sequence[Any] = ()
     ) -> tuple[Reply, bool]:
         """Send ``command`` and wait for the link's writes to reach ``level``. Return the reply and whether they did."""
         level = await self.effective_level(level)
-        degraded = time.monotonic() < self._degraded_until.get(prefix, -math.inf)
+        degraded = link.confirming.locked() or time.monotonic() < self._degraded_until.get(prefix, -math.inf)
         wait = level.wait(int(1000 * (DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)))
-        # WAIT covers only this connection's last write. There may have been none, or it went to another server.
-        mark = ("SET", f"{prefix}confirmed", "", "PX", 60_000)
-        commands = [*([command] if command else []), *([mark, wait] if wait else [])]
+        commands = [*([command] if command else []), *([_mark(prefix), wait] if wait else [])]
         replies = await link.pipeline(commands, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S) if commands else []
         reply = replies[0] if command else None
         if wait is None:
             return reply, True
         # The script has run even if WAIT was rejected. Raising here would make the caller repeat finished work.
-        reached = not isinstance(replies[-1], ResponseError) and level.reached(replies[-1])
+        rejected = isinstance(replies[-1], ResponseError) or (self.waits and isinstance(replies[-2], ResponseError))
+        reached = not rejected and level.reached(replies[-1])
         if not reached and not degraded:
             self._degraded_until[prefix] = time.monotonic() + 1.0
+        if reached and self._waiting and level == self.default:
+            self._note(prefix, "")
         return reply, reached
+
+    async def confirm_again(self, prefix: str, link: Link, level: Durability) -> bool:
+        """Return whether the server's writes reach ``level`` within the full timeout. If not, log the reason."""
+        wait, mark = level.wait(int(1000 * CONFIRM_TIMEOUT_S)), _mark(prefix)
+        assert wait is not None
+        send = partial(link.pipeline, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S)
+        marked, reply = await send([mark, wait])
+        if isinstance(marked, ResponseError) and out_of_memory(marked):
+            marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
+        reason = ""
+        if error := next((one for one in (marked, reply) if isinstance(one, ResponseError)), None):
+            reason = f'the server refuses to confirm durability={level.name} with "{error}"'
+        elif not level.reached(reply):
+            count = reply[1] if level.disk else reply
+            reason = f"durability={level.name} is not reached: {count} of {level.replicas} replicas have the writes"
+        self._note(prefix, reason)
+        return not reason
+
+    def _note(self, prefix: str, reason: str) -> None:
+        if not reason:
+            if self._waiting.pop(prefix, None):
+                _log.info("shard=%s writes are confirmed again, and work resumes", prefix.rstrip(":"))
+            return
+        _, logged_at = self._waiting.get(prefix, ("", -math.inf))
+        if time.monotonic() - logged_at > WARNING_INTERVAL_S:
+            logged_at = time.monotonic()
+            message = "shard=%s work and results wait (unconfirmed=wait), because %s; run `streammesh doctor`"
+            _log.warning(message, prefix.rstrip(":"), reason)
+        self._waiting[prefix] = reason, logged_at
+
+
+def _mark(prefix: str) -> tuple[Any, ...]:
+    """WAIT covers only this connection's last write. There may have been none, or it went to another server."""
+    return "SET", f"{prefix}confirmed", "", "PX", 60_000
 
 
 def _check_disk(where: str, config: Mapping[str, str], level: Durability) -> None:

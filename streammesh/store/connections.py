@@ -62,6 +62,8 @@ class Connections(Protocol):
     database: int
     #: The durability level given in the URL, if any.
     durability: str
+    #: Whether the URL has ``unconfirmed=wait``.
+    waits: bool
     #: Set if a credential provider supplies the username and password.
     credentials: Credentials | None
 
@@ -147,6 +149,10 @@ class _Sockets:
         self._file, self._asking = url.file if isinstance(url, URLInFile) else None, asking
         given, url = url, for_redis_py(url)
         self.durability = without_option(given, "durability")[1]
+        rest, unconfirmed = without_option(given, "unconfirmed")
+        self.waits = unconfirmed == "wait"
+        if rest != given and not self.waits:
+            raise InvalidURL(f"the URL {self.where} cannot be used: write unconfirmed=wait, or remove the option")
         self.topology = topology_url(url)
         url = self._single_server_url(url)
         self.credentials: Credentials | None = None
@@ -265,7 +271,9 @@ def reauthenticate_sync(connection: Any, credentials: Credentials) -> None:
 
 def for_redis_py(url: str) -> str:
     """Return ``url`` without the options that are specific to streammesh."""
-    return without_option(without_option(url, "durability")[0], "credential_provider")[0]
+    for name in ("durability", "unconfirmed", "credential_provider"):
+        url = without_option(url, name)[0]
+    return url
 
 
 def _check_files(options: dict[str, Any], where: str) -> None:
@@ -288,6 +296,7 @@ class _Memory:
     topology: TopologyURL | None = None
     database = 0
     durability = ""
+    waits = False
     credentials: Credentials | None = None
 
     def __init__(self, name: str) -> None:
@@ -319,14 +328,11 @@ def _memory_server(name: str, make: Callable[[], Any]) -> Any:
 
 
 def redacted(url: str) -> str:
-    """Mask the password and all query values except db, port and durability, even in a malformed URL."""
+    """Mask the password and the query values that may be secret, even in a malformed URL."""
     secret, at, host = url.rpartition("@")
     location, mark, query = re.split(r"([?#]|$)", host, maxsplit=1)
-    host = (
-        location
-        + mark
-        + re.sub(r"(?<![^&])(?!(?:db|port)=\d+(?:&|$)|durability=[\w:]+(?:&|$))([^=&]*=)?[^&]+", r"\1***", query)
-    )
+    shown = r"(?:(?:db|port)=\d+|durability=[\w:]+|unconfirmed=wait)(?:&|$)"
+    host = location + mark + re.sub(rf"(?<![^&])(?!{shown})([^=&]*=)?[^&]+", r"\1***", query)
     if not at:
         return host
     # Everything before the last @ may be a password that was not percent-encoded, even with slashes.

@@ -34,12 +34,13 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
-from streammesh.store.lenient_replies import whole
+from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
 from streammesh.text.printable import logger
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import LONGEST_SPAN, seconds
@@ -80,8 +81,8 @@ class Results:
 
     def _new_state_batcher(self, shard: int) -> Batch[str, tuple[str, str, str]]:
         async def send(ids: list[str]) -> Sequence[tuple[str, str, str]]:
-            flat: list[str] = await self._store.run(
-                "task_wait", [self._keys.prefix(shard)], [self._replies.client, *ids]
+            flat: list[str] = await self._store.run_for_outcome(
+                "task_wait", self._keys.prefix(shard), [self._replies.client, *ids], _has_outcome
             )
             return [(flat[i], flat[i + 1], flat[i + 2]) for i in range(0, len(flat), 3)]
 
@@ -95,7 +96,7 @@ class Results:
     async def watch(self, id: str) -> None:
         """Subscribe this client to every change of the task, until the task finishes."""
         prefix = self._keys.prefix(self._keys.shard_of(id))
-        await self._store.run("task_wait", [prefix], [f"watched {self._replies.client}", id])
+        await self._store.run("task_wait", [prefix], [f"watched {self._replies.client}", id], durability=PRIMARY)
 
     async def _poll(self, ids: list[str]) -> list[Answer]:
         answers = await asyncio.gather(*(background_task(self.ask(id)) for id in ids))
@@ -202,8 +203,9 @@ class Results:
             return False
         return "retried" in await self._read_details(pushed.id)
 
-    @staticmethod
-    def _timeout_error(id: str, waited: float, explanation: str) -> ResultTimeout:
+    def _timeout_error(self, id: str, waited: float, explanation: str) -> ResultTimeout:
+        if reason := self._store.confirmations.why_waiting(self._keys.prefix(self._keys.shard_of(id))):
+            explanation += f". With unconfirmed=wait, results wait while {reason}"
         what = id if " " in id else f"task {id}"
         waited = round(waited, 1) if waited >= 1 else float(f"{waited:.2g}")
         return ResultTimeout(f"{what} did not finish within {waited:g} s{explanation}", id=id)
@@ -244,6 +246,15 @@ class Results:
 def is_open(state: str) -> bool:
     """Return True if a task or run in this state has not finished."""
     return state in _OPEN
+
+
+def has_ended(record: list[str]) -> bool:
+    """Return True if this HGETALL reply is the record of a finished task or run."""
+    return bool(record) and fields_of(record).get("state") not in _OPEN
+
+
+def _has_outcome(flat: list[str]) -> bool:
+    return any(state not in _OPEN and state != "missing" for state in flat[::3])
 
 
 def task_not_found(id: str) -> TaskNotFound:

@@ -24,6 +24,7 @@ from streammesh.voting.decision import Decision
 from streammesh.voting.motion import Motion, VoteOptions, Voters, weighed
 from streammesh.voting.record import Recount, VoteRecord, recount_from_audit
 from streammesh.voting.scatter_gather import Collected, Collection, collected
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id
@@ -166,7 +167,7 @@ class Votes:
 
     async def _poll(self, id: str) -> tuple[str, float]:
         # Register as a waiter first, because the vote may close between the two calls.
-        await self._store.run("task_wait", [self._prefix(id)], [self._replies.client, f"vote {id}"])
+        await self._store.run("task_wait", [self._prefix(id)], [self._replies.client, f"vote {id}"], durability=PRIMARY)
         state, text, remaining_s = await self.close(id, by=f"client-{self._replies.client}")
         if state == "missing":
             raise _missing(id)

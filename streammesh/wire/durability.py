@@ -45,3 +45,7 @@ class Durability:
         if self.disk:
             return bool(reply[0] >= 1 and reply[1] >= self.replicas)
         return bool(reply >= self.replicas)
+
+
+#: For a call whose writes lead to no work and no result.
+PRIMARY = Durability("primary")

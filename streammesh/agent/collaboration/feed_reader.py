@@ -14,6 +14,7 @@ from streammesh.registry.membership_events import Membership
 from streammesh.runtime.guarded_call import in_own_task
 from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.serialization import codec
+from streammesh.store.confirmations import CONFIRM_TIMEOUT_S
 from streammesh.store.store import LONGEST_READ_S
 from streammesh.store.stream_tail import Tail
 
@@ -92,7 +93,7 @@ class FeedReader:
             cursors[:] = tail.cursors.values()
             if not entries and any(cursor.startswith(MAX_ENTRY_ID_PREFIX) for cursor in cursors):
                 recheck_at = 0.0
-            for stream, entry, flat in entries:
+            for stream, entry, flat in await self._without_unconfirmed(entries, tail):
                 index = names.index(stream)
                 # Advance first, so that a failing entry cannot block later entries.
                 cursors[index] = entry
@@ -102,6 +103,16 @@ class FeedReader:
                     raise
                 except Exception:
                     _log.exception("agent=%s entry %s of %s could not be handled", self._me, entry, stream)
+
+    async def _without_unconfirmed(
+        self, entries: list[tuple[str, str, list[str]]], tail: Tail
+    ) -> list[tuple[str, str, list[str]]]:
+        """With ``unconfirmed=wait``, leave unconfirmed broadcasts to the next read. Operator commands never wait."""
+        store, keys = self._mesh.store, self._mesh.keys
+        others = [entry for entry in entries if entry[0] != keys.broadcast]
+        if len(others) == len(entries) or not store.confirmations.writes_ahead:
+            return entries
+        return entries if await store.confirm(keys.prefix(), tail.link, CONFIRM_TIMEOUT_S) else others
 
     async def _readable_streams(self, names: Sequence[str]) -> tuple[list[int], float]:
         """Return the indexes of the readable streams, and the monotonic time at which to check again."""

@@ -21,6 +21,7 @@ from streammesh.runs.engine.saga_blocks import compensated_blocks
 from streammesh.runs.engine.signals import unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
+from streammesh.store.pending_write import PendingReply
 from streammesh.store.storage.checked_references import uploading_again
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
@@ -114,6 +115,8 @@ class RunCommitter:
                     reply = await uploading_again(self._journal.commit, self._me, commit)
                 except ServerFull:
                     reply = await self._send_when_full(claim, commit)
+                if type(reply) is PendingReply and not await reply.write.wait():
+                    reply = None
                 if reply is not None and reply[0] == "releasing":
                     reply = None
                     await self._journal.finish_releases(claim.shard)

@@ -22,6 +22,7 @@ from streammesh.serialization.large_reference import reference_in
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
 from streammesh.tasks.record import TaskRecord, TaskState
+from streammesh.tasks.results import has_ended
 from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import LANES
@@ -71,7 +72,8 @@ class ForwardedTasks:
         marker = _MARKER.format(id)
         if error != marker and not await self._mesh.queue.limited.has(claim.capability):
             return None
-        flat = await self._mesh.store.command("HGETALL", self._keys.task(id))
+        # The proxy may be on another primary, which can fail over alone.
+        flat = await self._mesh.store.read_outcome(self._keys.prefix(), ("HGETALL", self._keys.task(id)), has_ended)
         work = TaskRecord(id, fields_of(flat))
         if flat and claim.attempt == 1 and work.state.final and work.state != TaskState.SUCCEEDED:
             # This proxy belongs to an earlier task with the same ID, such as the step before its run was retried.
@@ -138,8 +140,9 @@ class ForwardedTasks:
         origin = claim.fields.get("causation", "")
         if not origin or not claim.id.startswith(self._keys.work_of(origin)):
             return None
-        names = "state", "identity", "enqueued_at", "step"
-        state, *fields = await self._mesh.store.command("HMGET", self._keys.task(origin), *names)
+        prefix = self._keys.prefix(self._keys.shard_of(origin))
+        read = "HMGET", self._keys.task(origin), "state", "identity", "enqueued_at", "step"
+        state, *fields = await self._mesh.store.read_outcome(prefix, read, lambda found: found[0] in _ENDED)
         if state is None or state in _ENDED:
             return Cancel(f"the original task {origin} has ended", keep)
         claim.identity, claim.proxies_step = task_identity(origin, *fields), fields[-1] is not None

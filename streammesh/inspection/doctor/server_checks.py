@@ -5,6 +5,7 @@ from __future__ import annotations
 import platform
 import statistics
 import time
+from collections.abc import Iterable
 from dataclasses import dataclass
 from importlib import metadata
 from typing import Literal
@@ -86,7 +87,8 @@ async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
             Finding("version", "fault", text, cure) for text, cure in known_bugs(info, store.confirmations.default)
         ]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
-        found += _replicas(info, store.confirmations.default)
+        found += _replicas(info, store.confirmations.default, waits=store.confirmations.waits)
+    found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
     return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
 
 
@@ -234,23 +236,39 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
     return found
 
 
-def _replicas(info: dict[str, str], wanted: Durability) -> list[Finding]:
+def _replicas(info: dict[str, str], wanted: Durability, *, waits: bool) -> list[Finding]:
     """Check that enough replicas are connected for the durability level."""
     if "connected_slaves" not in info and wanted.replicas:
         return [Finding("replicas", "note", "unknown: the server does not report its replicas")]
     count = int(info.get("connected_slaves", 0))
     if count < wanted.replicas:
+        effect = "no work starts, and calls raise Unconfirmed" if waits else "calls raise Unconfirmed"
         return [
             Finding(
                 "replicas",
                 "fault",
-                f"{count} connected, and durability={wanted.name} needs {wanted.replicas}: calls raise Unconfirmed",
+                f"{count} connected, and durability={wanted.name} needs {wanted.replicas}: {effect}",
                 "reconnect the missing replicas",
             )
         ]
     return (
         [Finding("replicas", "ok", f"{count} connected: durability=replicas:{count} can be confirmed")] if count else []
     )
+
+
+def _failover_risk(servers: Iterable[dict[str, str]], wanted: Durability, *, waits: bool) -> list[Finding]:
+    """If there are replicas, say what a failover can do to agents that have this URL."""
+    count = max([wanted.replicas, *(int(info.get("connected_slaves", 0)) for info in servers)])
+    if not count:
+        return []
+    cure = f"if that must not happen, put durability=replicas:{count}&unconfirmed=wait in every URL"
+    if not (waits and wanted.replicas):
+        text = "with this URL, agents act on writes that no replica has, so a failover can repeat finished work"
+    elif wanted.replicas < count:
+        text = f"writes wait for {wanted.replicas} of {count} replicas, so promoting another can repeat finished work"
+    else:
+        return [Finding("failover", "ok", "with this URL, work waits until every replica has its cause")]
+    return [Finding("failover", "note", text, cure)]
 
 
 def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
