@@ -273,7 +273,7 @@ class _JournalSteps:
         # Each retry of the run gives the votes and auctions without an outcome new IDs.
         retries = sum(place < self._outcomes.get(path, len(self._records)) for place in self._retries)
         match record["what"]:
-            case "call" if "task" in record and not is_inherited:
+            case "call" if "task" in record and not is_reissued:
                 return record["task"]
             case "call":
                 return child_id(run, path, life, generation, retry=record.get("retry", 0))

@@ -6,7 +6,8 @@
 --      (attach | fail | replace | again), number of initial signal records, those records (JSON), number of pairs, then
 --      field/value pairs for the head: waiters, parent, path, close, 'signal <token>' (marks a start with signals),
 --      the input digest (if the caller chose the ID), key, and the flow fields correlation, causation, hops, via,
---      traceparent, by and bounds. The pairs `cause` (see `life_of`) and `link` (see `follow_link`) are not stored.
+--      traceparent, by and bounds. The pairs `cause` and `by_paths` (see `start_run`) and `link` (see `follow_link`)
+--      are not stored.
 -- Returns one status per item: 'ok' | 'attached <state>' | 'late <state>' (the run has ended, so the signals were not
 --      delivered) | 'conflict <state>' | 'other workflow <name>', 'other version <number>' or 'other input <state>'
 --      (the existing run differs) | 'refused <guard> <limit>' | 'refused due <ms>' (the run would start that long after

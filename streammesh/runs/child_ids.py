@@ -34,10 +34,13 @@ def with_ancestors(id: str) -> list[str]:
     return [*(id[:at] for at, character in enumerate(id) if character in ":~/" and at), id]
 
 
-def named_child(run: str, id: str, life: str = "") -> str:
+def named_child(run: str, id: str, life: str = "", by_arguments: bool = False) -> str:
     """Return the full ID of a child that the workflow named ``id``. Raises InvalidName."""
     # A name with a colon gets another separator, so that child `y` of `o:x` differs from child `x:y` of `o`.
     # Older journals, which have no life, always use a colon.
     id = check_id(id, "id of the child")
+    if by_arguments and "~" in run and len(run) + len(id) >= MAX_ID_CHARS:
+        # The digests in a generated ID must not take the room that the name had in earlier releases.
+        return child_id(run, id, "named")
     separator = "/" if ":" in id and life else ":"
     return known_id(f"{run}{separator}{id}", "id of the child")

@@ -328,7 +328,9 @@ class Run:
         id = self._child_id(path, LONGEST_ID, self._retries)
         record: Record = {"bidders": eligible, **digested(body)}
         commands.identify(path, "auction", capability, record, partial(payload_digest, body, to=named))
-        if "first" in record:
+        if "identity" in record:
+            terms["identity"] = record["identity"]
+        elif "first" in record:
             # The task keeps the idempotency key that it had before the retry.
             first_path, retries = record["first"]
             terms["identity"] = f"{self._child_id(first_path, LONGEST_ID, retries)}/work"
@@ -766,7 +768,7 @@ class Run:
         path = commands.path(workflow)
         record: Record = input_digest.given_to_child(fields)
         if id is not None:
-            record["run"] = named_child(self.id, id, commands.cursor.start.life)
+            record["run"] = named_child(self.id, id, commands.cursor.start.life, commands.cursor.call_ids is not None)
         if own_key and not wait and self._is_foreign(path, own_key[1]):
             # Redis rejects this child. Awaiting the rejection raises it, in every replay too.
             record["foreign_key"], wait = own_key[1], True
@@ -787,20 +789,23 @@ class Run:
         # Equal inputs must have equal digests, whatever the order of their fields.
         digest = codec.digest(codec.encode_sorted(fields, checked=True)) if id else ""
         terms = (child, workflow, version, body, close_policy, "" if wait else "detached", digest)
-        pairs = (*self._cause_of_child(path, record), *pairs)
+        pairs = (*self._cause_of_child(child, path, record), *pairs)
         effect = Effect("child", path, (*terms, len(pairs) // 2, *pairs))
         commands.issue("child", workflow, {"run": child, **record}, effect, path)
         if not wait:
             return commands.child(path, child)
         return await with_type(commands.outcome(path, (f"child {child} {close_policy}",)))
 
-    def _cause_of_child(self, path: str, record: Record) -> tuple[str, ...]:
-        """Return the pair from which Redis derives a child's life. Journals of early releases lack the parts."""
+    def _cause_of_child(self, child: str, path: str, record: Record) -> tuple[str, ...]:
+        """Return the pairs from which a child's keys follow. Journals of early releases lack the parts."""
         cursor = self._commands.cursor
         start, call = cursor.start, cursor.known.get(path, record)
         if not (start.life and "args" in call):
             return ()
-        return "cause", f"{start.life} {start.generation} {call.get('retry', 0)} {path} {main_part(call)}"
+        if cursor.call_ids:
+            return "cause", cursor.call_ids.cause_of(child, call)
+        cause = f"{start.life} {start.generation} {call.get('retry', 0)} {path} {main_part(call)}"
+        return "cause", cause, "by_paths", "1"
 
     def _is_foreign(self, path: str, key: str) -> bool:
         """Return whether a child's key is in another shard. The journal decides, as a replay may have other shards."""

@@ -47,6 +47,8 @@ class OutboxMessage:
     origin: str = field(default_factory=new_id)
     #: If Redis has lost the row: the Unix time at which it was first sent. See `SentStatements.resend`.
     first_sent: int = 0
+    #: Set for a start since release 0.6. The run of an earlier row must get its earlier keys. See `call_ids`.
+    by_arguments: bool = False
 
     @property
     def run(self) -> str:
@@ -77,7 +79,7 @@ class OutboxMessage:
         payload = _as_json(codec.fields_of(payload), "payload" if is_task else "input of the run")
         # No span can be open unless the application has imported OpenTelemetry.
         trace = export_trace() if "opentelemetry.trace" in sys.modules else {}
-        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace)
+        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace, by_arguments=not is_task)
 
     @staticmethod
     def for_signal(run: str, name: str, payload: Any, id: str) -> OutboxMessage:
@@ -91,7 +93,7 @@ class OutboxMessage:
     def encode(self) -> str:
         """Return the JSON for the ``message`` column. `prefixes_of` relies on the order of the fields."""
         fields = {"v": FORMAT, **vars(self)}
-        for optional in ("trace", "first_sent"):
+        for optional in ("trace", "first_sent", "by_arguments"):
             if not fields[optional]:
                 del fields[optional]
         return codec.encode(fields, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1).decode()
@@ -115,8 +117,10 @@ class OutboxMessage:
                 known_id(options["run"], "run id")
                 sent_headers(dict(options.get("headers", {})))
             id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
-            first_sent = int(stored.get("first_sent", 0))
-            return OutboxMessage(id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent)
+            first_sent, by_arguments = int(stored.get("first_sent", 0)), bool(stored.get("by_arguments"))
+            return OutboxMessage(
+                id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent, by_arguments
+            )
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None
 

@@ -7,7 +7,8 @@ of a task are in shard ``crc32(id) % S``. A task added with a raw ``XADD`` stays
 Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID, and generated IDs contain ``~`` or
 ``/``, which user IDs cannot:
 
-    <run>~<generation>/<path>      a run's task, vote, auction or unnamed child; each start of an ID is a new generation
+    <run>~<generation>/<path>      a run's vote or auction; each start of an ID is a new generation
+    <run>~<generation>/<call>      a run's task or unnamed child, by name and digest; by path in runs from before 0.6
     <run>:<id>, <run>/<id>         a child with an explicit ID; the second form is for IDs that contain a colon
     <run>~~<digest>                the copy of a replaced run or of a generation, until it is archived
     <auction>/work                 the task that an auction awards

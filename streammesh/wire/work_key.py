@@ -1,7 +1,8 @@
 """The idempotency key of the task or local step that is running.
 
 A key is a hash of the mesh's namespace and the work's identity. `lua/lib/task_identity.lua` defines the identity of a
-task, and `runs/engine/step_identity.py` that of a local step. Other systems store keys, so these must never change.
+task, and `runs/engine/step_identity.py` that of a local step. Both include IDs from `runs/engine/call_ids.py`.
+Other systems store keys, so these must never change.
 """
 
 from __future__ import annotations

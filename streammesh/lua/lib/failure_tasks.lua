@@ -1,10 +1,26 @@
 -- The tasks that `on_failure` starts.
--- Uses streams, dead_letters, enqueue
+-- Uses streams, dead_letters, enqueue, task_identity
+
+local function failure_task_id(id, enqueued_at, attempt)
+  return id .. '~failure-' .. string.sub(redis.sha1hex((enqueued_at or '') .. ' ' .. (attempt or '0')), 1, 8)
+end
+
+-- Returns the identity of a failure task. A task that ends again after lost writes gets the same one. A retry of the
+-- task or its run leads to another end, which gets a new one. The result must never change.
+local function failure_identity(id, task)
+  local own = task_identity(id, task.identity, task.enqueued_at, task.step)
+  -- This is what release 0.5 gives a direct task that fails in its first attempt.
+  if own ~= id and not task.identity then return failure_task_id(id, task.enqueued_at, '1') end
+  local run = task.run or string.match(task.waiters or '', 'run=([^=]+)=')
+  local retries = run and soft('HGET', TAG .. 'run:' .. run, 'retries')
+  -- The ID tells apart the tasks whose identity is in doubt.
+  return 'failure ' .. redis.sha1hex(table.concat({id, own, task.retried or '', retries or ''}, ' '))
+end
 
 -- Returns the headers and options that the failure task takes from the record `task`, as the `extra` of `enqueue`.
 local function failure_fields(id, task)
   local given = {correlation = task.correlation or id, causation = id, hops = task.hops, key = task.key,
-    traceparent = task.traceparent}
+    traceparent = task.traceparent, identity = failure_identity(id, task)}
   for name, value in pairs(task) do
     if string.sub(name, 1, 7) == 'header.' then given[name] = value end
   end
@@ -31,8 +47,7 @@ local function enqueue_failure_task(id, capability, now)
     payload = '{}'
   end
   -- A task that is replayed, or whose ID is reused, can end again. Each end has its own failure task.
-  local digest = redis.sha1hex((task.enqueued_at or '') .. ' ' .. (task.attempt or '0'))
-  local hook_id, stream = id .. '~failure-' .. string.sub(digest, 1, 8), TAG .. 'tasks:' .. hook
+  local hook_id, stream = failure_task_id(id, task.enqueued_at, task.attempt), TAG .. 'tasks:' .. hook
   local extra = failure_fields(id, task)
   local status = enqueue(stream, stream_kind(stream), hook, hook_id, payload, '', extra, now, iso(now))
   if string.sub(status, 1, 8) == 'unusable' then

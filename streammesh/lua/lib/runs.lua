@@ -61,6 +61,7 @@ end
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
 -- `path`, on which its limits depend. The run's life follows from the `cause` in `origin` or in the pairs, if any.
+-- The pair `by_paths` marks a cause from before release 0.6, whose tasks and children keep their IDs (see call_ids.py).
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive',
@@ -125,7 +126,8 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local life = life_of(former, now, cause and table.concat({id, workflow, cause}, ' '))
   append_journal(id, '{"what":"start","life":"' .. life .. '",' ..
     (generation and '"generation":' .. generation .. ',' or '') .. '"workflow":"' .. workflow .. '","version":' ..
-    version .. ',"typed":true,"input":' .. input .. headers_member(pairs_at) .. ',"at":"' .. at .. '"}')
+    version .. ',"typed":true,' .. (pair_of('by_paths', pairs_at) and '' or '"by_arguments":true,') ..
+    '"input":' .. input .. headers_member(pairs_at) .. ',"at":"' .. at .. '"}')
   for j = records_at, records_at + records - 1 do
     append_journal(id, string.sub(ARGV[j], 1, -2) .. ',"at":"' .. at .. '"}')
   end
@@ -142,7 +144,9 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       elseif name == 'key' then
         limit_key = value
       end
-      if name ~= 'cause' and name ~= 'link' then head[#head + 1], head[#head + 2] = name, value end
+      if name ~= 'cause' and name ~= 'by_paths' and name ~= 'link' then
+        head[#head + 1], head[#head + 2] = name, value
+      end
     end
   end
   if digest and digest ~= '' then head[#head + 1], head[#head + 2] = 'input', digest end

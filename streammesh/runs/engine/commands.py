@@ -109,7 +109,7 @@ class Commands:
     ) -> None:
         """Add to the record ``fields`` what a retry needs to recognize the command. Call it before `issue`.
 
-        In a retried run, that includes the ID of the task or child. Raises NonDeterminism.
+        That includes the ID of a task or child, unless it follows from the path. Raises NonDeterminism.
         """
         if self.lifecycle.over:
             return
@@ -119,6 +119,8 @@ class Commands:
                 inherited = cursor.fork and cursor.fork.inherits(path)
                 ids = ("retry",) if inherited or "run" in fields else ("retry", "task", "run")
                 fields |= only(known, ids)
+            elif what == "auction" and not (cursor.fork and cursor.fork.inherits(path)):
+                fields |= only(known, ("identity",))
             if cursor.retry and cursor.compares and known["name"] == name:
                 self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
             return
@@ -138,6 +140,9 @@ class Commands:
                     f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
                     f"{doubt.earlier.path!r} before the retry. {doubt}"
                 )
+        if cursor.call_ids and what != "step":
+            repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
+            cursor.call_ids.assign(what, name, fields, repeated)
 
     def _was_passed(self) -> bool:
         """Return whether an earlier execution went past this point without the command that is now issued."""

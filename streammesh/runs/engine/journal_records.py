@@ -55,6 +55,8 @@ class StartRecord(Header, total=False):
     generation: int
     #: Present if the journal records validation errors. Journals of the first release do not.
     typed: bool
+    #: Present if the IDs of tasks and children follow from their arguments. See `call_ids`.
+    by_arguments: bool
     #: For a fork: its origin, the original's seed, and the times to which the clock jumps after some notifications.
     fork: ForkOrigin
     seed: str
@@ -106,7 +108,7 @@ class CommandRecord(Header, Fingerprint, DigestFields, total=False):
 class CallCommand(CommandRecord, total=False):
     """A task."""
 
-    #: In a retried run: the ID that the task keeps, and the retry count from which a new ID is derived.
+    #: The task's ID. Without it, the ID follows from the path and the retry count.
     task: str
     retry: int
     #: The path of a failed call that this one may repeat. It then has no idempotency key.
@@ -128,6 +130,8 @@ class AuctionCommand(CommandRecord, total=False):
     bidders: list[str]
     #: In a retried run: the path and the retry count of the auction's first ID.
     first: tuple[str, int]
+    #: The identity of the auctioned task. Without it, that is the task's ID in the first auction.
+    identity: str
 
 
 class AskCommand(CommandRecord, total=False):

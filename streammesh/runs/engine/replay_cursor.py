@@ -8,6 +8,7 @@ from operator import itemgetter
 from typing import NamedTuple, Self
 
 from streammesh.errors import NonDeterminism
+from streammesh.runs.engine.call_ids import CallIds
 from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.engine.journal_records import (
     ANSWERS,
@@ -87,6 +88,8 @@ class ReplayCursor:
         self.known: dict[str, Record] = {}
         self.issued: dict[str, None] = {}
         self.step_numbers = StepNumbers()
+        #: None if the IDs of tasks and children follow from their paths.
+        self.call_ids: CallIds | None = None
         self._expected: deque[Record] = deque()
         #: This execution's answers to `run.patched` and to the engine's own version marks.
         self.marks: dict[str, bool] = {}
@@ -116,6 +119,9 @@ class ReplayCursor:
         self.start = RunStart(
             seed, first["workflow"], first["version"], life, first.get("generation", 0), "typed" in first
         )
+        if "by_arguments" in first:
+            self.call_ids = CallIds(self.id, life, self.start.generation)
+            self.call_ids.read(records)
         self.fork = ForkHistory(records) if "fork" in first else None
         # The journal does not show how the original run continued from the event at which the fork starts.
         inherited = first["clock"][-1][0] - 1 if "fork" in first else -1
@@ -143,6 +149,8 @@ class ReplayCursor:
             )
         self.known |= commands
         self.step_numbers.read(commands.values())
+        if self.call_ids:
+            self.call_ids.read(commands.values())
         self._expected = deque(sorted(commands.values(), key=itemgetter("after")))
         if self._expected:
             self.last_command_after = self._expected[-1]["after"]

@@ -81,6 +81,7 @@ def opening(
     first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life")))
     if input is not None:
         first["input"] = input
+    first["by_arguments"] = True
     life = records[0].get("life", "")
     first["seed"] = records[0].get("seed", f"{of}~{life}" if life else of)
     first["fork"] = {"of": of, "from": path, "records": len(indexes) + 1, "life": life}
