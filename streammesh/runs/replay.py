@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Coroutine, Sequence
+from contextlib import closing, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,8 @@ from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.data_loss import DroppedValue, LossCheck
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import Record, inherited_count, of_kind
-from streammesh.runs.engine.replay_cursor import IdlePoint
+from streammesh.runs.engine.replay_cursor import NOTHING_COMPARED, IdlePoint
+from streammesh.runs.engine.typed_arguments import ChangedStep
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
@@ -120,15 +122,19 @@ def replay(
     id = id or _infer_id(journal)
     execution = Execution(id, begin, write=workflow.written)
     execution.cursor.compares = id != UNKNOWN_ID
+    # A prefix has no step that the whole journal lacks.
+    execution.cursor.compared = NOTHING_COMPARED if read else None
     # The last record of a finished run may have ended it when it was first read.
     execution.cursor.read = len(journal) if read and journal[-1]["what"] != "end" else 0
     execution.cursor.idle_point = IdlePoint.read(rested)
     check = LossCheck(workflow, journal, execution) if find_losses else None
     try:
-        # Keep the workflow's context variables from leaking to the caller.
-        context = copy_context()
-        context.run(current_work.set, IN_WORKFLOW)
-        context.run(execution.load, [json.dumps(record) for record in journal])
+        _load(execution, journal)
+        changed = execution.commands.changed_steps
+        if changed and id == UNKNOWN_ID:
+            changed = _changed_under_any_id(changed, Execution("another", begin, write=workflow.written), journal)
+        if changed:
+            raise NonDeterminism(str(changed[0]))
         ended, remark = "", ""
         if execution.done:
             ended, value = execution.ending()
@@ -140,6 +146,22 @@ def replay(
         return Replay(len(journal), ended, tuple(asks), remark, check.losses(ended) if check else ())
     finally:
         execution.close()
+
+
+def _load(execution: Execution, journal: Sequence[Record]) -> None:
+    # Keep the workflow's context variables from leaking to the caller.
+    context = copy_context()
+    context.run(current_work.set, IN_WORKFLOW)
+    context.run(execution.load, [json.dumps(record) for record in journal])
+
+
+def _changed_under_any_id(changed: list[ChangedStep], other: Execution, journal: Sequence[Record]) -> list[ChangedStep]:
+    """Drop the steps whose arguments depend on the unknown run ID, and so differ in an execution with another ID."""
+    other.cursor.compares, other.cursor.compared = False, NOTHING_COMPARED
+    with closing(other), suppress(NonDeterminism):
+        _load(other, journal)
+    same = {*other.commands.changed_steps}
+    return [step for step in changed if step in same]
 
 
 def replay_every_prefix(

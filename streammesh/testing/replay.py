@@ -24,6 +24,7 @@ def assert_replays(
 
     ``workflow`` is the workflow function or an `Agent` that declares it. ``journal`` is a list of records or the path
     of a JSON Lines file. Pass the original run's ``id`` if the workflow uses random numbers, UUIDs or child runs.
+    Without the ID, the only arguments that are compared are the dataclasses and models of local steps.
     With ``prefixes=False``, only the whole journal is replayed, which is much faster for a long one.
     """
     from streammesh.agent.agent import Agent

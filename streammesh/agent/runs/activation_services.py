@@ -13,6 +13,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.storage_waits import StorageWaits
 from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
+from streammesh.agent.runs.compared_runs import ComparedRuns
 from streammesh.agent.runs.execution_cache import ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
 from streammesh.agent.runs.local_steps import Threads
@@ -59,6 +60,7 @@ class ActivationServices:
     cache: ExecutionCache
     loop_budget: LoopBudget = field(default_factory=LoopBudget)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
+    compared: ComparedRuns = field(default_factory=ComparedRuns)
     #: The latest errors that were logged.
     reported: deque[tuple[Any, ...]] = field(default_factory=lambda: deque(maxlen=200))
 

@@ -52,7 +52,7 @@ _UNKNOWN = "\0"
 _MAX_TEXT_CHARS = 256
 #: From this length, a list of dicts is described as a whole.
 _MIN_ROWS = 8
-_MAX_PARTS, _PART_CHARS = 8, 6
+MAX_PARTS, _PART_CHARS = 8, 6
 #: An object of an arbitrary class may lead to a whole framework. With more parts than this, it is not compared.
 _MAX_OBJECT_PARTS = 10_000
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
@@ -107,8 +107,13 @@ def is_provable(record: Record) -> bool:
 
 def parts_of(record: Record) -> set[str]:
     """Return the digests of a record's single arguments."""
+    return {*ordered_parts(record)}
+
+
+def ordered_parts(record: Record) -> list[str]:
+    """Return the digests of a record's first arguments, in order."""
     text = record.get("parts", "")
-    return {text[start : start + _PART_CHARS] for start in range(0, len(text), _PART_CHARS)}
+    return [text[start : start + _PART_CHARS] for start in range(0, len(text), _PART_CHARS)]
 
 
 def value_digest(value: Any, **options: Any) -> Digest:
@@ -118,7 +123,7 @@ def value_digest(value: Any, **options: Any) -> Digest:
 
 def json_for_digests(body: bytes, values: Mapping[str, Any]) -> SortedJson | None:
     """Encode a plain payload once for all its digests. A small one gains nothing, and a large one needs the memory."""
-    return sorted_json(values, _MAX_PARTS) if MAX_INLINE_BYTES < len(body) <= codec.MAX_BYTES else None
+    return sorted_json(values, MAX_PARTS) if MAX_INLINE_BYTES < len(body) <= codec.MAX_BYTES else None
 
 
 def payload_digest(
@@ -141,7 +146,7 @@ def payload_digest(
         with suppress(Exception):
             if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
                 args = f"{main} {full}"
-    parts = _split(arguments := [*islice(values.values(), _MAX_PARTS)])
+    parts = _split(arguments := [*islice(values.values(), MAX_PARTS)])
     if len(parts) < 2:
         return {"args": args}
     # A model or a subclass of dict may hold values that its JSON lacks.
@@ -210,10 +215,10 @@ def _split(arguments: list[Any]) -> list[Any]:
     if len(arguments) == 1:
         (value,) = arguments
         if type(value) is dict:
-            return [*islice(value.values(), _MAX_PARTS)]
+            return [*islice(value.values(), MAX_PARTS)]
         if type(value) not in SCALARS and (fields := fields_of(type(value))) is not None:
-            return [getattr(value, name, None) for name in islice(fields, _MAX_PARTS)]
-    return arguments[:_MAX_PARTS]
+            return [getattr(value, name, None) for name in islice(fields, MAX_PARTS)]
+    return arguments[:MAX_PARTS]
 
 
 def _with_parts(args: str, parts: list[str]) -> Digest:
@@ -226,10 +231,14 @@ def _with_parts(args: str, parts: list[str]) -> Digest:
 
 
 class StepDigests:
-    """Digests the local steps of one execution. A table that many steps share is read only once."""
+    """Digests the local steps of one execution. A table that many steps share is read only once.
 
-    def __init__(self, tables: Tables) -> None:
+    ``by_alias`` gives renamed model fields their former names. Such a digest is only compared, and never stored.
+    """
+
+    def __init__(self, tables: Tables, *, by_alias: bool = False) -> None:
         self._tables = tables
+        self._by_alias = by_alias
         #: By ID: a table's copy, kept alive so that its ID is not reused, and its description.
         self._described: dict[int, tuple[Any, _Description]] = {}
         self._hash = PrefixHash()
@@ -263,14 +272,14 @@ class StepDigests:
                 if detail := _detail_of(function):
                     call = ",".join([function.__name__, *texts]).encode()
                     main = _as_text(self._hash.digest(call) if len(call) > LONG_TEXT else sha256(call).digest())
-                    return _with_parts(f"{main} {detail}", texts[:_MAX_PARTS])
+                    return _with_parts(f"{main} {detail}", texts[:MAX_PARTS])
         tables = self._tables.copies()
         if self._described:
             self._described = {key: known for key, known in self._described.items() if key in tables}
-        reader = _CallReader(shared, name_of, tables, self._described, self._hash)
+        reader = _CallReader(shared, name_of, tables, self._described, self._hash, self._by_alias)
         try:
             whole = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
-            arguments = [*_bound_to(function, shared), *args, *kwargs.values()]
+            arguments = [*bound_to(function, shared), *args, *kwargs.values()]
             if shared:
                 arguments = [value for value in arguments if id(value) not in shared]
             parts = [reader.read(value)[0] for value in _split(arguments)]
@@ -280,7 +289,7 @@ class StepDigests:
         return _with_parts(f"{main} {_detail_digest(_joined_details(whole))}", parts)
 
 
-def _bound_to(function: Any, shared: Collection[int]) -> list[Any]:
+def bound_to(function: Any, shared: Collection[int]) -> list[Any]:
     """Return the arguments that a method, partial or closure carries with it."""
     if type(function) is MethodType:
         return [function.__self__]
@@ -316,7 +325,9 @@ class _CallReader:
         tables: Collection[int],
         described: dict[int, tuple[Any, _Description]],
         json_hash: PrefixHash,
+        by_alias: bool = False,
     ) -> None:
+        self._by_alias = by_alias
         self._json_hash = json_hash
         self._shared = shared
         self._name_of = name_of
@@ -442,7 +453,7 @@ class _CallReader:
         for name, field in fields.items():
             item = getattr(value, name, None)
             generated = name not in given if has_factory(field) else _has_default_value(field, item)
-            (other if generated else main)[name] = item
+            (other if generated else main)[_former_name(name, field) if self._by_alias else name] = item
         return _joined(type(value).__qualname__, [self.named(main), ("", "".join(self.named(other)) if other else "")])
 
     def _object(self, value: Any) -> _Description:
@@ -536,6 +547,15 @@ def _row_texts(rows: list[dict[Any, Any]]) -> list[str]:
     except (KeyError, ValueError):
         return []  # A row has other keys, or an integer is too long.
     return texts
+
+
+def _former_name(name: str, field: Any) -> str:
+    """Return the name that a Pydantic field still accepts after it was renamed, or else ``name``."""
+    accepted = getattr(field, "validation_alias", None)
+    current = name, getattr(field, "alias", None)
+    return next(
+        (one for one in getattr(accepted, "choices", [accepted]) if type(one) is str and one not in current), name
+    )
 
 
 def _has_default_value(field: Any, value: Any) -> bool:

@@ -27,6 +27,7 @@ from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentReco
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
+from streammesh.runs.engine.typed_arguments import ChangedStep, changed_digest
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
@@ -70,6 +71,8 @@ class Commands:
         self.asked: tuple[str, ...] = ()
         #: The first mismatch. It is raised again outside the workflow, which may have caught it.
         self.broken: NonDeterminism | None = None
+        #: The recorded steps whose typed arguments differ. The caller decides what follows.
+        self.changed_steps: list[ChangedStep] = []
         #: Returns whether an invalid value that no execution has read should be left to agents with other code.
         self.defers_invalid_values: Callable[[], bool] = bool
         #: For the release check: receives the place, the deserializer and the JSON of each typed value.
@@ -239,10 +242,13 @@ class Commands:
         known, retry = cursor.known.get(path), cursor.retry
         fields = sketched(function, args, kwargs, self._head_cache)
         if known is not None:
-            self.identify(path, "step", name, fields, partial(self.digest_of, path, function, args, kwargs))
+            replayed = partial(self.digest_of, path, function, args, kwargs)
+            self.identify(path, "step", name, fields, replayed)
             if known["what"] != "step" and not once:
                 self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
             self.issue("begin" if once else "step", name, fields, None, path)
+            if cursor.compares_fields(known) and (now := changed_digest(known, function, args, kwargs, replayed)):
+                self.changed_steps.append(ChangedStep(path, name, now, self.lifecycle.where()))
             if known["what"] == "step":
                 return
             if not (retry and path in retry.rerun):
@@ -266,7 +272,13 @@ class Commands:
         self.outbox.starts.append(start)
 
     def _copy(
-        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], plain: bool
+        self,
+        path: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        plain: bool,
+        by_alias: bool = False,
     ) -> tuple[CopiedCall, Callable[[], Digest]]:
         """Copy a step's call, and return it with a function that digests it. Raises ConfigError."""
         if plain and all_scalars(args, kwargs):
@@ -276,14 +288,20 @@ class Commands:
         owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
         seed = self._seed(path)
         call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True, plain=plain)
-        return call, partial(self._digests.of, *call, owners.name_of)
+        digests = StepDigests(self._tables, by_alias=True) if by_alias else self._digests
+        return call, partial(digests.of, *call, owners.name_of)
 
     def digest_of(
-        self, path: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        path: str,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        by_alias: bool = False,
     ) -> Digest:
         """Digest a call that does not run now, so the workflow must not see an error from copying it."""
         try:
-            return self._copy(path, function, args, kwargs, plain_step(function) is not None)[1]()
+            return self._copy(path, function, args, kwargs, plain_step(function) is not None, by_alias)[1]()
         except ConfigError:
             return {"args": f"- {OPAQUE}"}
 

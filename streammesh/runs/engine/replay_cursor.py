@@ -27,6 +27,8 @@ from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
 from streammesh.runs.engine.step_identity import StepNumbers
 
+NOTHING_COMPARED = "", -1, 0
+
 
 class RunStart(NamedTuple):
     """The facts in a journal's first record."""
@@ -80,6 +82,8 @@ class ReplayCursor:
         self.headers: Mapping[str, str] = {}
         #: False if the run's ID is unknown. Arguments may contain the ID, so they cannot be compared then.
         self.compares = True
+        #: The life, generation and notification count up to which typed arguments need no comparison. None skips all.
+        self.compared: tuple[str, int, int] | None = None
         #: Records read, and notifications delivered to the workflow.
         self.seen = self.consumed = 0
         #: Counts of notifications, or -1: delivered by earlier executions, before the last command, before the end.
@@ -202,6 +206,15 @@ class ReplayCursor:
                 f"after {self.consumed} results, timers and signals instead of {known['after']}"
             )
         return ""
+
+    def compares_fields(self, known: Record) -> bool:
+        """Return whether to compare a step's typed arguments. A fork or retry may follow a fix that changes them."""
+        if self.compared is None:
+            return False
+        life, generation, count = self.compared
+        if self.consumed < count and life == self.start.life and generation == self.start.generation:
+            return False
+        return not ((self.fork and self.fork.inherits(known["path"])) or (self.retry and self.retry.has_kept(known)))
 
     def mark_path(self, id: str) -> str | None:
         """Return the path under which the journal has recorded the patch ``id``."""

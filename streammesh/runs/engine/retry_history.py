@@ -106,13 +106,17 @@ class RetryHistory:
         path, name = known["path"], (kind_of(known), known["name"])
         if call := self._repeated.get(path):
             self._matcher.repeat(call, path, known, consumed)
-        if (name, main_part(known)) not in self._recorded:
+        if not self.has_kept(known):
             return ""
         now = main_part(digest())
         if now == main_part(known):
             return ""
         self._displaced[name, main_part(known)] = path
         return self._recorded.get((name, now), "")
+
+    def has_kept(self, known: Record) -> bool:
+        """Return whether the call ``known`` was recorded before the last retry."""
+        return ((kind_of(known), known["name"]), main_part(known)) in self._recorded
 
     def given(self, known: Record, effect: Effect | None) -> None:
         """Note the effect of the recorded command ``known``, in case it has to be sent again."""
