@@ -16,6 +16,7 @@ import pytest
 from streammesh import Agent, Mesh, Run, Work
 from streammesh.errors import RunFailed
 from tests.support.library import reaches
+from tests.support.run_ids import made
 from tests.support.serving import Serve
 
 APP = """
@@ -83,7 +84,7 @@ async def test_library_log_records_have_context_fields(
         await (await mesh.start("order", id="o")).result(30)
     dead = next(vars(record) for record in caplog.records if record.levelno == logging.ERROR)
     assert (dead["agent"], dead["run"], dead["step"], dead["attempt"]) == ("shop.1", "o", "charge.0", 1)
-    assert dead["task"].endswith("/charge.0")
+    assert dead["task"] == await made(mesh, "o", "charge.0")
 
 
 @pytest.mark.full
@@ -100,5 +101,5 @@ async def test_json_logs_from_handlers_workflows_and_worker_processes_have_conte
     lines = {line["message"]: line for line in map(json.loads, done.stderr.splitlines())}
     assert lines["ordering"].items() >= {"agent": "shop.1", "run": "o", "workflow": "order", "logger": "shop"}.items()
     assert lines["two\nlines"].items() >= {"run": "o", "capability": "charge", "attempt": 1, "cents": 5}.items()
-    assert lines["packing"]["task"].endswith("/pack.0")
+    assert lines["packing"]["task"] == await made(mesh, "o", "pack.0")
     assert any("ValueError: no card" in line.get("exception", "") for line in lines.values())

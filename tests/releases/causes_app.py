@@ -14,9 +14,9 @@ def key_of() -> str:
     return idempotency_key()
 
 
-def make_agent() -> Agent:
+def make_agent(failing: bool = False) -> Agent:
     agent = Agent("billing", gossip=False)
-    agent.capability("key", retention=3600)(lambda: idempotency_key())
+    agent.capability("key", retention=3600)(lambda: 1 / 0 if failing else idempotency_key())
     agent.capability("on_task")(lambda event: [idempotency_key()])
 
     @agent.workflow("invoice")
@@ -34,6 +34,12 @@ def make_agent() -> Agent:
         if not seen:
             run.continue_as_new(seen=keys)
         return seen + keys
+
+    @agent.workflow("together")
+    async def together(run: Run, depth: int = 1) -> list[str]:
+        if not depth:
+            return [*await asyncio.gather(run.call("key"), run.call("key")), await run.step(key_of)]
+        return await run.child("together", depth=depth - 1)
 
     @agent.workflow("account")
     async def account(run: Run) -> list[str]:

@@ -176,8 +176,15 @@ async def test_erase_finds_what_an_expired_run_with_a_cause_has_left(mesh, monke
 
 
 @pytest.mark.full
-async def test_the_previous_release_derives_the_same_keys_for_a_run_with_a_cause(mesh, url, tmp_path):
-    await start(mesh, "row 1", "subscription")
+@pytest.mark.parametrize("row", ["earlier", "new"])
+async def test_the_previous_release_derives_the_same_keys_for_its_runs_and_for_recorded_calls(mesh, url, tmp_path, row):
+    if row == "earlier":
+        await start(mesh, "row 1", "subscription", by_paths="1")
+    else:
+        # The agent of the previous release has to resume the child and send its tasks again.
+        await start(mesh, "row 1", "together")
+        await run_until_idle(mesh, make_agent(failing=True))
+        await mesh.run("order").retry()
     restore = back_up(url)
     new = await finish(mesh, "order")
     restore()

@@ -1,0 +1,127 @@
+"""The checking tools compare the fields of dataclasses and models. A live agent reports a difference, and continues."""
+
+import uuid
+from dataclasses import field, make_dataclass
+from functools import partial
+
+import pytest
+from pydantic import AliasChoices, Field, create_model
+
+from streammesh import Agent
+from streammesh.inspection.run_explain import RunExplainer
+from streammesh.runs.release_check import ReleaseCheck, read_run
+from streammesh.testing import assert_replays, run_until_idle
+from tests.support.eventually import eventually
+
+MISMATCH = "with other field values than the code passes"
+
+
+def pay(*args, **kwargs):
+    pass
+
+
+def data(*fields):
+    return make_dataclass("Invoice", [("number", str), ("cents", int), *fields], namespace={"pay": pay})
+
+
+def model(**fields):
+    return create_model("Invoice", **{"cents": (int, ...), **(fields or {"number": (str, ...)})})
+
+
+CALLS = {
+    "argument": lambda run, invoice: run.step(pay, invoice),
+    "keyword": lambda run, invoice: run.step(pay, "card", invoice=invoice),
+    "nested": lambda run, invoice: run.step(pay, {"invoices": [invoice]}),
+    "method": lambda run, invoice: run.step(invoice.pay),
+    "partial": lambda run, invoice: run.step(partial(pay, invoice)),
+    "closure": lambda run, invoice: run.step(lambda: pay(invoice)),
+    "default": lambda run, invoice: run.step(lambda a, b, one=invoice: pay(one), 1, 2),
+    "once": lambda run, invoice: run.step(pay, invoice, at_most_once=True),
+}
+
+
+def release(kind, order=list, call=CALLS["argument"]):
+    agent = Agent("payouts")
+
+    @agent.workflow("payout")
+    async def payout(run):
+        for number in order("CBA"):
+            await call(run, kind(number=number, cents=5))
+            await run.signal("booked")
+
+    return agent
+
+
+async def parked(mesh, agent, **options):
+    handle = await mesh.start("payout")
+    await run_until_idle(mesh, agent, **options)
+    return handle
+
+
+@pytest.mark.parametrize(("kind", "call"), [*((data(), call) for call in CALLS), (model(), "argument")])
+async def test_the_checks_notice_a_reordered_loop(mesh, kind, call):
+    old, new = release(kind, list, CALLS[call]), release(kind, sorted, CALLS[call])
+    handle = await parked(mesh, old)
+    stored = await read_run(mesh.journal, handle.id)
+    assert ReleaseCheck(old.workflows).mismatches(stored) == {}
+    ((place, reason),) = ReleaseCheck(new.workflows).mismatches(stored).items()
+    assert ("test_typed_arguments.py:" in place, MISMATCH in reason) == (True, True)
+    for id in (handle.id, None):
+        with pytest.raises(pytest.fail.Exception, match=MISMATCH):
+            assert_replays(new, stored.records, id=id)
+
+
+HARMLESS = {
+    "new default": (data(), data(("currency", str, "EUR"))),
+    "changed default": (data(("currency", str, "USD")), data(("currency", str, "EUR"))),
+    "generated": (data(), data(("id", uuid.UUID, field(default_factory=uuid.uuid4)))),
+    "dataclass to model": (data(), model()),
+    "alias": (model(), model(code=(str, Field(validation_alias="number")))),
+    "alias choices": (model(), model(code=(str, Field(validation_alias=AliasChoices("code", "number"))))),
+}
+
+
+@pytest.mark.parametrize("change", HARMLESS)
+async def test_a_harmless_change_passes(mesh, change):
+    old, new = (release(kind, call=CALLS["keyword"]) for kind in HARMLESS[change])
+    handle = await parked(mesh, old)
+    assert_replays(new, await handle.history(), id=handle.id)
+
+
+async def test_the_same_values_pass_under_other_names(mesh):
+    renamed = make_dataclass("Invoice", ["code", "amount"])
+    handle = await parked(mesh, release(data()))
+    assert_replays(release(lambda number, cents: renamed(number, cents)), await handle.history(), id=handle.id)
+
+
+async def test_a_field_with_the_id_of_the_run_passes_without_that_id_and_in_a_fork(mesh, caplog):
+    kind = data()
+    agent = release(kind, call=lambda run, invoice: run.step(pay, kind(run.id, 5)))
+    handle = await parked(mesh, agent)
+    await handle.signal("booked")
+    await run_until_idle(mesh, agent)
+    assert_replays(agent, await handle.history())
+    fork = await handle.fork("pay.1")
+    await run_until_idle(mesh, agent, replay_every_step=True)
+    assert ((await fork.head()).state, MISMATCH in caplog.text) == ("parked", False)
+
+
+async def test_replaying_every_step_notices_a_random_field(mesh):
+    kind = model()
+    agent = release(lambda number, cents: kind(number=str(uuid.uuid4()), cents=cents))
+    head = await (await parked(mesh, agent, replay_every_step=True)).head()
+    assert (head.state, MISMATCH in head.fields["error"]) == ("stuck", True)
+
+
+async def test_a_live_agent_reports_the_mismatch_once_and_continues(mesh, serve, caplog):
+    async def rests():
+        return (await handle.head()).state in ("parked", "succeeded")
+
+    handle = await parked(mesh, release(data()))
+    await serve(release(data(), sorted))
+    for _ in range(3):
+        await handle.signal("booked")
+        await eventually(rests)
+    await handle.result(0)
+    assert [record.levelname for record in caplog.records if MISMATCH in record.message] == ["WARNING"]
+    assert MISMATCH in (await RunExplainer(mesh.store, mesh.keys).explain(handle.id)).text
