@@ -1,9 +1,14 @@
 """Commits purchases while Redis loses acknowledged writes, and agents and relays are killed. Then checks the books.
 
     python -m tests.sql.lost_writes --seed 3 --purchases 2000 --faults 40 [--cluster]
+    python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replicas:2&unconfirmed=wait'
+    python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replica&unconfirmed=wait' --cluster
 
 Each committed purchase and each occurrence of a schedule must have one charge, one booking and one receipt. Nothing
 else may have any, and a subscription must book its purchases in commit order. The seed chooses purchases and faults.
+
+With --durability, every fault is a failover, by default on Sentinel. The work then includes races with a timeout and
+sagas, which must each end one way. A step without a key must never run again once the next step has started.
 """
 
 import argparse
@@ -24,14 +29,25 @@ from streammesh.sql import Database
 from streammesh.sync import Mesh
 from tests.sql.kill import Supervised
 from tests.support.postgres import Postgres
-from tests.support.write_losses import LossyCluster, LossyServer
+from tests.support.write_losses import SYNCED, LossyCluster, LossySentinels, LossyServer
 
 TABLES = """
 CREATE TABLE purchases (purchase TEXT PRIMARY KEY);
 CREATE TABLE charges (key TEXT PRIMARY KEY, purchase TEXT, reference TEXT, requests INT DEFAULT 1);
 CREATE TABLE bookings (seq SERIAL, purchase TEXT, reference TEXT);
-CREATE TABLE receipts (purchase TEXT)
+CREATE TABLE receipts (purchase TEXT);
+CREATE TABLE outcomes (subject TEXT, outcome TEXT);
+CREATE TABLE mails (seq SERIAL, subject TEXT, number INT)
 """
+#: The sorted outcomes that each kind of work may have.
+OUTCOMES = {
+    "payout": [["returned"]],
+    "trial": [["confirmed"], ["lapsed"]],
+    "shipment": [["paid", "shipped"], ["paid", "refunded"]],
+}
+MAILS = 12
+#: A signal cannot reach a trial that has lapsed.
+UNSENT = "streammesh_outbox WHERE error IS NULL OR message NOT LIKE '%trial-%'"
 CUSTOMERS = [f"customer{number}" for number in range(8)]
 RENEWAL = {"workflow": "renewal", "every": 2, "missed": "all", "overlap": "allow"}
 #: The application of each process, by role.
@@ -41,11 +57,14 @@ ROLES = {"agent": "agent", "agent with relay": "agent", "relay": "relay"}
 class Shop:
     """The web process of tests/sql/billing.py, which never contacts Redis."""
 
-    def __init__(self, connection, db, seed):
+    def __init__(self, connection, db, seed, kinds):
         self._connection, self._outbox = connection, db.outbox
         self._chance = random.Random(f"purchases {seed}")
         self._unconfirmed = []
+        self._kinds = itertools.cycle(kinds)
         self.committed = 0
+        #: The IDs of the work from `start_other`.
+        self.others = []
 
     def send(self, verb, *args, **options):
         with self._connection.transaction():
@@ -67,36 +86,63 @@ class Shop:
         self.committed += 1
         self._unconfirmed += [purchase] * (way == "order")
         self.confirm(leave=3)
+        if self.committed % 2:
+            self.start_other(next(self._kinds))
+
+    def start_other(self, kind):
+        self.others.append(id := f"{kind}-{self.committed}")
+        if kind == "payout":
+            self.send("enqueue", kind, subject=id)
+            return
+        for number in range(4 * (kind in ("loop", "map"))):
+            self._connection.execute("INSERT INTO purchases VALUES (%s)", (f"{id}.{number}",))
+        inputs = {"trial": {"days": self._chance.uniform(0.01, 1)}, "mailing": {"count": MAILS}}
+        self.send("start", kind, id=id, **inputs.get(kind, {}))
+        self._unconfirmed += [id] * (kind == "trial")
 
     def confirm(self, leave=0):
         while len(self._unconfirmed) > leave:
             self.send("signal", self._unconfirmed.pop(0), "confirmed")
 
 
-def run(folder, *, seed, purchases, faults, cluster=False, patience=60.0):
+def _servers_and_faults(folder, cluster, durability):
+    if durability:
+        return (
+            (LossyCluster(folder, SYNCED), ["failover"])
+            if cluster
+            else (LossySentinels(folder), ["isolation", "crash"])
+        )
+    if cluster:
+        return LossyCluster(folder), ["failover", "agent", "failover", "relay"]
+    return LossyServer(folder), ["cut", "failover", "restore", "agent", "relay"]
+
+
+def run(folder, *, seed, purchases, faults, cluster=False, durability="", patience=60.0):
     """Return a report whose ``violations`` should be empty. ``patience`` limits each wait without progress."""
     chance = random.Random(f"faults {seed}")
-    kinds = ["failover", "agent", "failover", "relay"] if cluster else ["cut", "failover", "restore", "agent", "relay"]
+    redis, kinds = _servers_and_faults(folder, cluster, durability)
     plan = chance.sample([*itertools.islice(itertools.cycle(kinds), faults)], faults)
     with ExitStack() as stack:
         url = stack.enter_context(Postgres()).url()
-        redis = stack.enter_context(LossyCluster(folder) if cluster else LossyServer(folder))
+        stack.enter_context(redis)
         sql = stack.enter_context(psycopg.connect(url, autocommit=True))
         sql.execute(TABLES)
         (db := Database(url)).create_tables()
         with Mesh.connect(redis.url) as mesh:
             mesh.schedule("renewal", **RENEWAL)
-        processes = {}
+        processes, settings = {}, {"url": url, "folder": str(folder), "lease": 10 if durability else 2}
         for role, app in ROLES.items():
-            words = "-m", "streammesh", "-u", redis.url, "agent", "--app", f"tests.sql.billing:{app}"
-            processes[role] = Supervised(words, itertools.repeat(role), {"url": url, "folder": str(folder)})
+            address = getattr(redis, "minority_url", redis.url) if role == "agent with relay" else redis.url
+            address += f"?durability={durability}" * bool(durability)
+            words = "-m", "streammesh", "-u", address, "agent", "--app", f"tests.sql.billing:{app}"
+            processes[role] = Supervised(words, itertools.repeat(role), settings)
             stack.callback(processes[role].kill)
 
         def count(table):
             return sql.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
         def booked():
-            return count("bookings WHERE purchase NOT LIKE 'renewal%'")
+            return count("bookings WHERE purchase !~ '^(renewal|loop|map)'")
 
         def wait_for(condition, seconds=patience, pause=0.05):
             """Give up without an error, because the books say best what is missing."""
@@ -108,14 +154,14 @@ def run(folder, *, seed, purchases, faults, cluster=False, patience=60.0):
                 if progress != (progress := booked()):
                     since = time.monotonic()
 
-        def buy_until(total):
+        def buy_until(total, seconds=patience):
             """Return when some of these purchases are booked, and others are still in progress."""
             before, first = booked(), shop.committed
             while shop.committed < total:
                 shop.buy()
-            wait_for(lambda: booked() >= max(before + (total - first) // 3, total - 40))
+            wait_for(lambda: booked() >= max(before + (total - first) // 3, total - 40), seconds)
 
-        shop = Shop(sql, db, seed)
+        shop = Shop(sql, db, seed, ["loop", "map", "payout", *(["trial", "shipment", "mailing"] if durability else [])])
         for customer in CUSTOMERS:
             shop.send("start", "subscription", id=customer)
         for number, fault in enumerate(plan):
@@ -126,8 +172,9 @@ def run(folder, *, seed, purchases, faults, cluster=False, patience=60.0):
                     loss.callback(processes[chance.choice([role for role in ROLES if fault in role])].kill)
                 else:
                     loss.enter_context(getattr(redis, fault)(chance))
-                buy_until(middle)
-                buy_until(last)
+                for total in (middle, last):
+                    # Agents that wait for a replica book nothing.
+                    buy_until(total, 1 if durability else patience)
         buy_until(purchases)
         shop.confirm()
         for customer in CUSTOMERS:
@@ -137,22 +184,39 @@ def run(folder, *, seed, purchases, faults, cluster=False, patience=60.0):
 
             def is_idle():
                 # In this order, work that moves on is still seen.
-                work = count("streammesh_outbox") or mesh.runs("open", limit=1) or mesh.tasks("open", limit=1)
-                return not (work or count("streammesh_outbox")) and count("receipts") >= count("charges") >= purchases
+                work = count(UNSENT) or mesh.runs("open", limit=1) or mesh.tasks("open", limit=1)
+                return not (work or count(UNSENT)) and count("receipts") >= count("charges") >= count("purchases")
 
             wait_for(lambda: count("charges WHERE purchase LIKE 'renewal%'"))
             mesh.schedule("renewal", **RENEWAL).remove()
             wait_for(is_idle, pause=0.5)
             left = [*mesh.runs(["open", "failed", "cancelled"]), *mesh.tasks(["open", "failed", "dead"])]
+            left = [work for work in left if (work.fields["capability"], work.state) != ("payout", "dead")]
             violations = [f"{work.id} is {work.state}: {work.fields.get('error', '')}" for work in left]
-        violations += [f"an outbox row waits: {row}" for row in sql.execute("SELECT * FROM streammesh_outbox")]
+        violations += [f"an outbox row waits: {row}" for row in sql.execute(f"SELECT * FROM {UNSENT}")]
         return {
             "purchases": count("purchases"),
-            "renewals": count("bookings") - booked(),
+            "renewals": count("bookings WHERE purchase LIKE 'renewal%'"),
             "faults": Counter(plan),
             "charges requested again": count("charges WHERE requests > 1"),
-            "violations": [*_wrong_books(sql), *violations],
+            "outcomes": dict(sql.execute("SELECT outcome, count(*) FROM outcomes GROUP BY 1").fetchall()),
+            "mails": count("mails"),
+            "mails repeated": count("mails") - count("(SELECT DISTINCT subject, number FROM mails) AS once"),
+            "violations": [*_wrong_books(sql), *_wrong_outcomes(sql, shop.others), *violations],
         }
+
+
+def _wrong_outcomes(sql, ids):
+    outcomes = dict(
+        sql.execute("SELECT subject, array_agg(outcome ORDER BY outcome) FROM outcomes GROUP BY 1").fetchall()
+    )
+    mails = dict(sql.execute("SELECT subject, array_agg(number ORDER BY seq) FROM mails GROUP BY 1").fetchall())
+    for id in ids:
+        kind, sent = id.partition("-")[0], mails.get(id, [])
+        if kind in OUTCOMES and outcomes.get(id) not in OUTCOMES[kind]:
+            yield f"{id} has the outcomes {outcomes.get(id)}"
+        if kind == "mailing" and (sent != sorted(sent) or {*range(MAILS)} - {*sent} or sent.count(MAILS) > 1):
+            yield f"{id} has sent {sent}"
 
 
 def _wrong_books(sql):
@@ -183,6 +247,7 @@ if __name__ == "__main__":
     parser.add_argument("--purchases", type=int, default=2000)
     parser.add_argument("--faults", type=int, default=40)
     parser.add_argument("--cluster", action="store_true", help="use three primaries, of which one at a time goes back")
+    parser.add_argument("--durability", default="", help="the level in the agents' URL, and any options that follow it")
     parser.add_argument("--patience", type=float, default=60, help="how many seconds to wait without progress")
     parser.add_argument("--logs", type=Path, help="an empty folder for the logs and the data of Redis")
     options = vars(parser.parse_args())

@@ -21,8 +21,26 @@ def seed(pytestconfig):
 
 @pytest.mark.timeout(300)
 def test_books_are_right_after_a_power_cut_a_failover_and_a_restore(tmp_path, seed):
-    report = lost_writes.run(tmp_path, seed=seed, purchases=66, faults=5)
-    assert (report["purchases"], len(report["faults"]), report["violations"]) == (66, 5, [])
+    report = lost_writes.run(tmp_path, seed=seed, purchases=44, faults=5)
+    assert (report["purchases"], len(report["faults"]), report["violations"]) == (104, 5, [])
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("level", "cluster", "purchases", "faults"),
+    [
+        pytest.param("replicas:2", False, 36, 2, id="small"),
+        pytest.param("replicas:2", False, 600, 20, id="sentinel", marks=pytest.mark.slow),
+        pytest.param("replica", True, 600, 20, id="cluster", marks=pytest.mark.slow),
+    ],
+)
+def test_failovers_are_harmless_with_the_settings_for_money(tmp_path, seed, level, cluster, purchases, faults):
+    durability = f"{level}&unconfirmed=wait"
+    report = lost_writes.run(
+        tmp_path, seed=seed, purchases=purchases, faults=faults, cluster=cluster, durability=durability
+    )
+    assert report["violations"] == []
+    assert report["mails"] >= purchases
 
 
 @pytest.mark.slow
@@ -36,9 +54,13 @@ def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_books_of_release_0_4_are_wrong(tmp_path, seed):
-    options = "--purchases=200", "--faults=5", "--patience=5", f"--logs={tmp_path}"
-    environment = unpack_release("2e11b89d", tmp_path / "release") | {"PYTHONSAFEPATH": "1"}
+@pytest.mark.parametrize("durability", ["", "replicas:2"])
+def test_books_of_release_0_5_are_wrong(tmp_path, seed, durability):
+    options = "--purchases=200", "--faults=5", "--patience=15", f"--durability={durability}", f"--logs={tmp_path}"
+    environment = unpack_release("c2447581", tmp_path / "release") | {"PYTHONSAFEPATH": "1"}
     command = release_python("-m", lost_writes.__name__, *options)
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
-    assert any("has {'charges'" in violation for violation in json.loads(done.stdout)["violations"])
+    assert any(
+        "has {'charges'" in violation or "has the outcomes" in violation
+        for violation in json.loads(done.stdout)["violations"]
+    )

@@ -216,8 +216,11 @@ class Cluster(_ServerGroup):
 class Sentinels(_ServerGroup):
     """A primary with ``replicas``, and three sentinels that watch it as `mesh`."""
 
-    def __init__(self, flavour: str, folder: Path, *, replicas: int = 2) -> None:
-        self.nodes = [_server(flavour, folder / f"node-{at}", {}) for at in range(1 + replicas)]
+    #: More lines for each sentinel's configuration.
+    settings: Sequence[str] = ()
+
+    def __init__(self, flavour: str, folder: Path, *, replicas: int = 2, options: dict[str, str] | None = None) -> None:
+        self.nodes = [_server(flavour, folder / f"node-{at}", options or {}) for at in range(1 + replicas)]
         self._binary = find_binary(flavour)
         self._folder = folder
         self.ports = [free_port() for _ in range(3)]
@@ -240,6 +243,7 @@ class Sentinels(_ServerGroup):
                 f"sentinel monitor mesh 127.0.0.1 {first.port} 2",
                 "sentinel down-after-milliseconds mesh 1000",
                 "sentinel failover-timeout mesh 3000",
+                *self.settings,
                 *(f"sentinel known-replica mesh 127.0.0.1 {node.port}" for node in others),
                 *(f"sentinel known-sentinel mesh 127.0.0.1 {other} {ids[other]}" for other in ids if other != port),
             ]

@@ -1,11 +1,15 @@
 """Servers that lose acknowledged writes. Each loss is a context manager, and what is written in its block is lost."""
 
 import shutil
+import signal
+import time
 from contextlib import contextmanager
 
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
-from tests.support.topologies import Cluster, ask
+from tests.support.topologies import Cluster, Sentinels, ask
+
+SYNCED = {"appendonly": "yes", "appendfsync": "always"}
 
 
 def _has(server, section, *lines):
@@ -87,8 +91,8 @@ class LossyServer:
 class LossyCluster(Cluster):
     """Three primaries, of which one at a time goes back."""
 
-    def __init__(self, folder):
-        super().__init__("valkey", folder / "nodes", timeout=20_000)
+    def __init__(self, folder, options=None):
+        super().__init__("valkey", folder / "nodes", timeout=20_000, options=options)
 
     @contextmanager
     def failover(self, chance):
@@ -104,3 +108,55 @@ class LossyCluster(Cluster):
         primary.start()
         _has(primary, "replication", "role:slave", "master_link_status:up")
         self.settled()
+
+
+class LossySentinels(Sentinels):
+    """A primary and two replicas that sync every write. The sentinels notice each fault, and choose the new primary."""
+
+    settings = ("sentinel auth-user mesh servers", "sentinel auth-pass mesh secret")
+
+    def __init__(self, folder):
+        (users := folder / "users.acl").write_text("user servers on >secret ~* &* +@all\n")
+        options = SYNCED | {"aclfile": str(users), "masteruser": "servers", "masterauth": "secret"}
+        super().__init__("valkey", folder / "nodes", options=options)
+        #: A client with this URL stays with an isolated primary.
+        self.minority_url = f"redis+sentinel://127.0.0.1:{self.ports[-1]}/mesh"
+
+    def _successor(self, old):
+        def elected():
+            time.sleep(0.1)
+            return (new := self.primary()) is not old and new
+
+        return eventually_sync(elected, timeout=90, what="the sentinels have chosen another primary")
+
+    def _rejoined(self, new):
+        for node in {*self.nodes} - {new}:
+            _has(node, "replication", f"master_port:{new.port}", "master_link_status:up")
+        eventually_sync(lambda: all(self.primary(asked) is new for asked in range(3)), timeout=60)
+
+    @contextmanager
+    def crash(self, chance):
+        """Lose only the writes that are on their way."""
+        old = self.primary()
+        yield
+        old.kill()
+        new = self._successor(old)
+        old.start(replicaof=f"127.0.0.1 {new.port}")
+        self._rejoined(new)
+
+    @contextmanager
+    def isolation(self, chance):
+        """Cut the primary and one sentinel off from the other servers. Two primaries then accept writes."""
+        old, minority = self.primary(), self._sentinels[-1]
+        minority.send_signal(signal.SIGSTOP)
+        ask(old, "ACL", "SETUSER", "servers", "-@all", timeout=30)
+        ask(old, "CLIENT", "KILL", "USER", "servers", timeout=30)
+        yield
+        new = self._successor(old)
+        # The longest split outlasts a lease.
+        time.sleep(chance.choice([0, 0.5, 1, 2, 3, 12]))
+        ask(old, "ACL", "SETUSER", "servers", "+@all", timeout=30)
+        # The sentinels would take ten seconds more. Unlike them, this leaves the clients connected.
+        ask(old, "REPLICAOF", "127.0.0.1", new.port, timeout=30)
+        minority.send_signal(signal.SIGCONT)
+        self._rejoined(new)
