@@ -23,6 +23,9 @@
 #   STREAMMESH_NET             the first three octets of the container network, such as 10.20.30
 #   STREAMMESH_MAXMEMORY       Valkey's maxmemory
 #   STREAMMESH_MEMORY          the memory limit of Valkey's container; set it to 2.5 times STREAMMESH_MAXMEMORY
+#   STREAMMESH_APPENDFSYNC     `everysec` is faster than the default `always`, but a power cut can lose writes
+#   STREAMMESH_DURABILITY      in the profiles ha and cluster, work waits while any server is down. With `replica` in
+#                              ha, or `primary` in both, it continues, but a failover can repeat finished work
 #
 # The login link works once, and always shows port 8080. You can also log in with this token:
 #
@@ -101,12 +104,14 @@ x-another: &another # a further server, which starts after the first one has gen
 x-replica: &replica
   <<: *another
   profiles: [ha]
-  command: [sh, /ops/replica.sh, /run/streammesh, --appendonly, "yes", --appendfsync, everysec, --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
+  command: [sh, /ops/replica.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
 
 x-sentinel: &sentinel
   <<: *another
   profiles: [ha]
   command: [sh, /ops/sentinel.sh, /run/streammesh]
+  environment: &durability
+    STREAMMESH_DURABILITY: ${STREAMMESH_DURABILITY:-}
   healthcheck:
     <<: *answers
     test: [CMD-SHELL, 'REDISCLI_AUTH=$$(cat /run/streammesh/servers) valkey-cli -p 26379 --user servers -e sentinel ckquorum mesh']
@@ -114,7 +119,8 @@ x-sentinel: &sentinel
 x-node: &node
   <<: *another
   profiles: [cluster]
-  command: [sh, /ops/cluster_node.sh, /run/streammesh, --appendonly, "yes", --appendfsync, everysec, --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
+  environment: *durability
+  command: [sh, /ops/cluster_node.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
   healthcheck:
     <<: *answers
     test: [CMD-SHELL, 'REDISCLI_AUTH=$$(cat /run/streammesh/password) valkey-cli --user streammesh cluster info | grep -q cluster_state:ok']
@@ -129,7 +135,7 @@ services:
       - --appendonly
       - "yes"
       - --appendfsync
-      - everysec
+      - ${STREAMMESH_APPENDFSYNC:-always}
       - --save
       - ""
       - --maxmemory

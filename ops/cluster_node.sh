@@ -4,8 +4,8 @@
 set -eu
 folder=${1:?usage: cluster_node.sh FOLDER [OPTION OF valkey-server]...}
 me=$(hostname)
-printf 'redis+cluster://streammesh:%s@node-1,node-2,node-3,node-4,node-5,node-6?durability=replica\n' \
-    "$(cat "$folder/password")" >"$folder/url.$me"
+printf 'redis+cluster://streammesh:%s@node-1,node-2,node-3,node-4,node-5,node-6?durability=%s&unconfirmed=wait\n' \
+    "$(cat "$folder/password")" "${STREAMMESH_DURABILITY:-replica}" >"$folder/url.$me"
 mv "$folder/url.$me" "$folder/url"
 REDISCLI_AUTH=$(cat "$folder/servers")
 export REDISCLI_AUTH

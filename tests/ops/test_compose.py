@@ -212,7 +212,7 @@ def test_agents_use_the_ready_probe_and_wait_for_a_healthy_server(agents: dict[s
 def test_server_persists_data_and_never_evicts(resolved: dict[str, Any]) -> None:
     valkey = resolved["services"]["valkey"]
     assert option(valkey, "--appendonly") == "yes"
-    assert option(valkey, "--appendfsync") == "everysec"
+    assert option(valkey, "--appendfsync") == "always"
     assert option(valkey, "--maxmemory-policy") == "noeviction"
     assert ("volume", "valkey", "/data") in [
         (mount["type"], mount["source"], mount["target"]) for mount in valkey["volumes"]
@@ -230,6 +230,7 @@ def test_environment_overrides_reach_the_services() -> None:
         STREAMMESH_IMAGE="registry.example/streammesh:1",
         STREAMMESH_MAXMEMORY="4gb",
         STREAMMESH_MEMORY="8gb",
+        STREAMMESH_APPENDFSYNC="everysec",
     )["services"]
     # The URL is that of the command line outside.
     assert services["critic"]["environment"] == {
@@ -238,6 +239,7 @@ def test_environment_overrides_reach_the_services() -> None:
     }
     assert services["critic"]["image"] == "registry.example/streammesh:1"
     assert services["valkey"]["ports"][0]["published"] == "7000"
+    assert option(services["valkey"], "--appendfsync") == "everysec"
     assert (option(services["valkey"], "--maxmemory"), services["valkey"]["mem_limit"]) == ("4gb", str(8 * 2**30))
     assert "/srv/documents" in [mount["source"] for mount in services["reader"]["volumes"]]
 
