@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from ops.bench import bare_client, timing_clients
@@ -84,9 +85,15 @@ def measure(size: Size, say: Say) -> list[Figure]:
     ]
 
 
-def of_agents(agents: int, count: int, slots: int, capability: str = "noop") -> Drain:
+def of_agents(
+    agents: int,
+    count: int,
+    slots: int,
+    capability: str = "noop",
+    start: Callable[[], AbstractContextManager[Server]] = Server,
+) -> Drain:
     """Drain a backlog of ``count`` tasks with agent processes, and return the costs."""
-    with Server() as server:
+    with start() as server:
         asyncio.run(timing_clients.pause(server.url, capability))
         children = [server.child("agent", slots=slots) for _ in range(agents)]
         for child in children:

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from pathlib import Path
 from statistics import median, quantiles
@@ -21,15 +21,17 @@ from streammesh.runs.engine.execution import Execution
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
-__all__ = ["measure", "parked", "takeover", "timers"]
+__all__ = ["measure", "parked", "run_flows", "serving", "takeover", "timers"]
 
 Say = Callable[[str], None]
 
 
 @contextmanager
-def _serving(agents: int, **options: Any) -> Iterator[tuple[Server, list[Child]]]:
+def serving(
+    agents: int, start: Callable[[], AbstractContextManager[Server]] = Server, **options: Any
+) -> Iterator[tuple[Server, list[Child]]]:
     """Start a server and agents, and wait until the agents are ready."""
-    with Server() as server:
+    with start() as server:
         children = [server.child("flows-agent", **options) for _ in range(agents)]
         for child in children:
             child.ready().say("go")
@@ -37,7 +39,7 @@ def _serving(agents: int, **options: Any) -> Iterator[tuple[Server, list[Child]]
         yield server, children
 
 
-def _flows(server: Server, **options: Any) -> Any:
+def run_flows(server: Server, **options: Any) -> Any:
     child = server.child("flows", **options).ready()
     child.say("go")
     return child.hear(180.0)
@@ -52,21 +54,21 @@ def measure(size: Size, say: Say) -> list[Figure]:
 
     for turn in range(size.rounds):
         say(f"runs, round {turn + 1} of {size.rounds}")
-        with _serving(2) as (server, _):
-            report = _flows(server, workflow="chain", steps=1, count=size.flows, at_once=256)
+        with serving(2) as (server, _):
+            report = run_flows(server, workflow="chain", steps=1, count=size.flows, at_once=256)
             add("one-step workflows", size.flows / report["seconds"])
-        with _serving(1) as (server, _):
-            chains = _flows(server, workflow="chain", steps=10, count=size.chains, at_once=1)["took"]
+        with serving(1) as (server, _):
+            chains = run_flows(server, workflow="chain", steps=10, count=size.chains, at_once=1)["took"]
             add("chain of ten remote steps, p50", median(chains))
             add("one sequential remote step, p50", median(chains) / 10)
-            report = _flows(server, workflow="local", steps=20, count=size.flows // 10, at_once=64)
+            report = run_flows(server, workflow="local", steps=20, count=size.flows // 10, at_once=64)
             add("local steps over many runs", size.flows // 10 * 20 / report["seconds"])
             for name, workflow in (("gather", "spread"), ("map", "mapped")):
                 took, claims = [], []
                 for _ in range(3):
                     before = _claims(server)
                     # The first of the two runs is a warm-up.
-                    report = _flows(server, workflow=workflow, steps=size.fan, count=1, at_once=1)
+                    report = run_flows(server, workflow=workflow, steps=size.fan, count=1, at_once=1)
                     took.append(report["took"][0] / 1000)
                     claims.append(_claims(server) - before)
                 add(f"{name} of {size.fan:,}", median(took))
@@ -135,7 +137,7 @@ def parked(size: Size, say: Say) -> list[Figure]:
     """Measure the bytes of a parked run with four records, and check that all runs resume."""
     say(f"parked: {size.parked:,} runs")
     ids = [f"r{n}" for n in range(size.parked)]
-    with _serving(1) as (server, agents):
+    with serving(1) as (server, agents):
         asyncio.run(run_agents.start(server.url, "parked", ["warm-up"], {}))
         until(lambda: _states(server, ["warm-up"]) == {"parked"}, 30.0, "one run is parked")
         resident = agents[0].resident
@@ -187,7 +189,7 @@ def _journals_of_timers(count: int, lead: float) -> list[list[bytes]] | None:
 
     Return None if some timers were not yet set at that time.
     """
-    with _serving(2) as (server, _):
+    with serving(2) as (server, _):
         first = time.time() + lead
         ids = [f"t{n}" for n in range(count)]
 
