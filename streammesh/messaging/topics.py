@@ -22,10 +22,13 @@ from streammesh.errors import BroadcastGap, ConfigError, InvalidPayload, MeshErr
 from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
 from streammesh.runtime.protected_tasks import background_task, run_to_completion
+from streammesh.store.confirmations import CONFIRM_TIMEOUT_S
 from streammesh.store.lenient_replies import list_of
+from streammesh.store.pending_write import PendingWrite
 from streammesh.store.store import LONGEST_READ_S, Store
 from streammesh.store.stream_tail import Tail
 from streammesh.text.printable import logger
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import error_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
@@ -80,8 +83,8 @@ class Topics:
     ) -> tuple[list[str], str, int, str, list[tuple[str, int, list[str]]]]:
         """Renew the messages that ``who`` holds and claim up to ``count`` more. `topic_take` documents the reply."""
         args = [topic, group, who, count, int(lease * 1000), MAX_DELIVERIES, *held]
-        lost, newest, missed, first, items = await self.store.run_for_outcome(
-            "topic_take", self.keys.prefix(), args, lambda reply: reply[-1]
+        lost, newest, missed, first, items = await self.store.run(
+            "topic_take", [self.keys.prefix()], args, durability=None if count else PRIMARY
         )
         return lost, newest, int(missed), first, [(entry, int(deliveries), flat) for entry, deliveries, flat in items]
 
@@ -262,9 +265,13 @@ class Subscription:
     async def _take(self) -> None:
         """Claim the next messages as a member of a consumer group."""
         held = list(self._held)
-        _, newest, missed, first, items = await self._topics.take(
-            self.topic, self.group, self.who, self._prefetch, self._lease, held
-        )
+        try:
+            _, newest, missed, first, items = await self._topics.take(
+                self.topic, self.group, self.who, self._prefetch, self._lease, held
+            )
+        except PendingWrite as pending:
+            _, newest, missed, first, items = pending.reply
+            items = await self._confirmed(items, pending) if items else []
         if missed:
             self._ready.append(self._gap(missed, first))
         for entry, deliveries, flat in items:
@@ -275,6 +282,20 @@ class Subscription:
                 await self._done(entry, str(error))
         if not items:
             await self._wait(newest, min(LONGEST_READ_S, self._lease / 3))
+
+    async def _confirmed(
+        self, items: list[tuple[str, int, list[str]]], pending: PendingWrite
+    ) -> list[tuple[str, int, list[str]]]:
+        """Keep the lease on claimed messages until the claim is confirmed. Return none if it may be lost."""
+        self._held.update(dict.fromkeys(entry for entry, _, _ in items))
+        try:
+            confirmed = None
+            while confirmed is None and not self._stopping.is_set():
+                confirmed = await pending.wait(CONFIRM_TIMEOUT_S)
+            return items if confirmed else []
+        finally:
+            for entry, _, _ in items:
+                self._held.pop(entry, None)
 
     async def _read(self) -> None:
         """Read the next messages by cursor, without a consumer group."""

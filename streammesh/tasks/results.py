@@ -35,6 +35,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.lenient_replies import fields_of, whole
+from streammesh.store.pending_write import PendingWrite
 from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
@@ -81,12 +82,19 @@ class Results:
 
     def _new_state_batcher(self, shard: int) -> Batch[str, tuple[str, str, str]]:
         async def send(ids: list[str]) -> Sequence[tuple[str, str, str]]:
-            flat: list[str] = await self._store.run_for_outcome(
-                "task_wait", self._keys.prefix(shard), [self._replies.client, *ids], _has_outcome
-            )
+            flat = await self._confirmed_states(shard, ids)
             return [(flat[i], flat[i + 1], flat[i + 2]) for i in range(0, len(flat), 3)]
 
         return Batch(send, limit=1000)
+
+    async def _confirmed_states(self, shard: int, ids: list[str]) -> list[str]:
+        """Call `task_wait`. With ``unconfirmed=wait``, only the caller's timeout limits the wait for an outcome."""
+        while True:
+            try:
+                return [*await self._store.run("task_wait", [self._keys.prefix(shard)], [self._replies.client, *ids])]
+            except PendingWrite as pending:
+                if not _has_outcome(pending.reply) or await pending.wait():
+                    return [*pending.reply]
 
     async def ask(self, id: str) -> Answer:
         """Return the current state of ``id``. If it is still open, subscribe this client to its outcome."""

@@ -214,6 +214,32 @@ async def test_a_waiting_agent_keeps_its_lease(chain, mesh, plain, monkeypatch, 
         await run.result(60)
 
 
+@pytest.mark.realtime
+async def test_a_waiting_group_member_keeps_its_message(chain, mesh, plain):
+    async def member():
+        async with mesh.subscribe("orders", group="billing", lease=1.5) as messages:
+            members.append(messages)
+            async for message in messages:
+                deliveries.append(message.delivery)
+
+    members, deliveries = [], []
+    both = asyncio.gather(member(), member())
+    await eventually(lambda: len(members) == 2)
+    chain.cut()
+    await plain.publish("orders", {})
+    await asyncio.sleep(3)
+    assert (deliveries, ask(chain.primary, "XPENDING", mesh.keys.topic("orders"), "billing", "-", "+", 1)[0][3]) == (
+        [],
+        1,
+    )
+    chain.heal()
+    await eventually(lambda: deliveries)
+    for messages in members:
+        messages.stop()
+    await both
+    assert deliveries == [1]
+
+
 async def test_a_stored_result_waits_even_on_a_full_server(chain, mesh, plain):
     async with at_work(plain, mailer(chain, [], "task")):
         await plain.call("send", mail="task", id="task")
