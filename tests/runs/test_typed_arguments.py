@@ -31,7 +31,7 @@ def model(**fields):
 CALLS = {
     "argument": lambda run, invoice: run.step(pay, invoice),
     "keyword": lambda run, invoice: run.step(pay, "card", invoice=invoice),
-    "nested": lambda run, invoice: run.step(pay, {"invoices": [invoice]}),
+    "nested": lambda run, invoice: run.step(pay, {**dict.fromkeys("abcdefgh"), "invoices": [invoice]}),
     "method": lambda run, invoice: run.step(invoice.pay),
     "partial": lambda run, invoice: run.step(partial(pay, invoice)),
     "closure": lambda run, invoice: run.step(lambda: pay(invoice)),
@@ -74,6 +74,7 @@ async def test_the_checks_notice_a_reordered_loop(mesh, kind, call):
 HARMLESS = {
     "new default": (data(), data(("currency", str, "EUR"))),
     "changed default": (data(("currency", str, "USD")), data(("currency", str, "EUR"))),
+    "value becomes the default": (model(), model(number=(str, ...), cents=(int, 5), memo=(str, ""))),
     "generated": (data(), data(("id", uuid.UUID, field(default_factory=uuid.uuid4)))),
     "dataclass to model": (data(), model()),
     "alias": (model(), model(code=(str, Field(validation_alias="number")))),
@@ -86,6 +87,15 @@ async def test_a_harmless_change_passes(mesh, change):
     old, new = (release(kind, call=CALLS["keyword"]) for kind in HARMLESS[change])
     handle = await parked(mesh, old)
     assert_replays(new, await handle.history(), id=handle.id)
+
+
+async def test_swapped_keyword_arguments_are_noticed(mesh):
+    kind = data()
+    old = release(kind, call=lambda run, invoice: run.step(pay, source=invoice, target=kind("X", 1)))
+    new = release(kind, call=lambda run, invoice: run.step(pay, target=invoice, source=kind("X", 1)))
+    handle = await parked(mesh, old)
+    with pytest.raises(pytest.fail.Exception, match=MISMATCH):
+        assert_replays(new, await handle.history(), id=handle.id)
 
 
 async def test_the_same_values_pass_under_other_names(mesh):

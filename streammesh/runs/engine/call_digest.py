@@ -27,7 +27,7 @@ from itertools import chain, islice, repeat
 from operator import itemgetter, mod
 from pathlib import PurePath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 from uuid import UUID
 from zlib import crc32
 
@@ -230,15 +230,29 @@ def _with_parts(args: str, parts: list[str]) -> Digest:
     return {"args": args, "parts": digests.hex()}
 
 
+class FormerFields(NamedTuple):
+    """Reads the fields in ``chosen`` as they were before they got their alias or their default.
+
+    Each entry is "alias" or "default", and a field name. The reader adds every possible choice to ``found``.
+    """
+
+    chosen: Collection[tuple[str, str]]
+    found: set[tuple[str, str]]
+
+    def undoes(self, change: str, name: str) -> bool:
+        self.found.add((change, name))
+        return (change, name) in self.chosen
+
+
 class StepDigests:
     """Digests the local steps of one execution. A table that many steps share is read only once.
 
-    ``by_alias`` gives renamed model fields their former names. Such a digest is only compared, and never stored.
+    A digest with ``former`` is only compared, and never stored.
     """
 
-    def __init__(self, tables: Tables, *, by_alias: bool = False) -> None:
+    def __init__(self, tables: Tables, former: FormerFields | None = None) -> None:
         self._tables = tables
-        self._by_alias = by_alias
+        self._former = former
         #: By ID: a table's copy, kept alive so that its ID is not reused, and its description.
         self._described: dict[int, tuple[Any, _Description]] = {}
         self._hash = PrefixHash()
@@ -276,7 +290,7 @@ class StepDigests:
         tables = self._tables.copies()
         if self._described:
             self._described = {key: known for key, known in self._described.items() if key in tables}
-        reader = _CallReader(shared, name_of, tables, self._described, self._hash, self._by_alias)
+        reader = _CallReader(shared, name_of, tables, self._described, self._hash, self._former)
         try:
             whole = [*map(reader.read, (function, *args)), *([reader.named(kwargs)] if kwargs else ())]
             arguments = [*bound_to(function, shared), *args, *kwargs.values()]
@@ -325,9 +339,9 @@ class _CallReader:
         tables: Collection[int],
         described: dict[int, tuple[Any, _Description]],
         json_hash: PrefixHash,
-        by_alias: bool = False,
+        former: FormerFields | None = None,
     ) -> None:
-        self._by_alias = by_alias
+        self._former = former
         self._json_hash = json_hash
         self._shared = shared
         self._name_of = name_of
@@ -453,7 +467,11 @@ class _CallReader:
         for name, field in fields.items():
             item = getattr(value, name, None)
             generated = name not in given if has_factory(field) else _has_default_value(field, item)
-            (other if generated else main)[_former_name(name, field) if self._by_alias else name] = item
+            label = name
+            if (former := self._former) is not None:
+                generated = generated and not former.undoes("default", name)
+                label = alias if (alias := _former_name(name, field)) != name and former.undoes("alias", name) else name
+            (other if generated else main)[label] = item
         return _joined(type(value).__qualname__, [self.named(main), ("", "".join(self.named(other)) if other else "")])
 
     def _object(self, value: Any) -> _Description:

@@ -10,7 +10,15 @@ from functools import partial
 from typing import Any, NoReturn
 
 from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
-from streammesh.runs.engine.call_digest import OPAQUE, Digest, OnceRejected, StepDigests, json_tables, main_part
+from streammesh.runs.engine.call_digest import (
+    OPAQUE,
+    Digest,
+    FormerFields,
+    OnceRejected,
+    StepDigests,
+    json_tables,
+    main_part,
+)
 from streammesh.runs.engine.call_matching import Ambiguous
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
@@ -247,7 +255,9 @@ class Commands:
             if known["what"] != "step" and not once:
                 self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
             self.issue("begin" if once else "step", name, fields, None, path)
-            if cursor.compares_fields(known) and (now := changed_digest(known, function, args, kwargs, replayed)):
+            # One difference is enough, unless the unknown ID of the run may explain it.
+            compares = cursor.compares_fields(known) and not (self.changed_steps and cursor.compares)
+            if compares and (now := changed_digest(known, function, args, kwargs, replayed)):
                 self.changed_steps.append(ChangedStep(path, name, now, self.lifecycle.where()))
             if known["what"] == "step":
                 return
@@ -278,7 +288,7 @@ class Commands:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
         plain: bool,
-        by_alias: bool = False,
+        former: FormerFields | None = None,
     ) -> tuple[CopiedCall, Callable[[], Digest]]:
         """Copy a step's call, and return it with a function that digests it. Raises ConfigError."""
         if plain and all_scalars(args, kwargs):
@@ -288,7 +298,7 @@ class Commands:
         owners = LazyOwnerSearch(self.lifecycle.root, self.loop, function)
         seed = self._seed(path)
         call = detached(function, args, kwargs, owners, seed, tables=self._tables, single_use=True, plain=plain)
-        digests = StepDigests(self._tables, by_alias=True) if by_alias else self._digests
+        digests = self._digests if former is None else StepDigests(self._tables, former)
         return call, partial(digests.of, *call, owners.name_of)
 
     def digest_of(
@@ -297,11 +307,11 @@ class Commands:
         function: Callable[..., Any],
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-        by_alias: bool = False,
+        former: FormerFields | None = None,
     ) -> Digest:
         """Digest a call that does not run now, so the workflow must not see an error from copying it."""
         try:
-            return self._copy(path, function, args, kwargs, plain_step(function) is not None, by_alias)[1]()
+            return self._copy(path, function, args, kwargs, plain_step(function) is not None, former)[1]()
         except ConfigError:
             return {"args": f"- {OPAQUE}"}
 
