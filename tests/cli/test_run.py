@@ -174,7 +174,7 @@ def test_explain_reports_that_a_run_waits_for_a_capability_that_no_agent_offers(
     in_state(press, "absent", "parked")
     state, word, text = explained(press, "absent")
     assert (state, word) == ("parked", "call")
-    assert re.search(r"waits for nobody-offers-this \(task absent~\w+/nobody-offers-this\.0\), queued: ", text)
+    assert re.search(r"waits for nobody-offers-this \(task absent~\w+/nobody-offers-this\.\w+\), queued: ", text)
     assert "no live agent offers nobody-offers-this" in text
     press.ok("run", "terminate", "absent")
 

@@ -93,7 +93,7 @@ def test_fork_enqueues_pending_tasks_again_under_its_own_run_id() -> None:
     execution = execute(chain, fork.journal, "f1")
     assert execution.outbox.records[0] == {"what": "reissued", "paths": ["0:echo.0"]}
     tasks = [effect.args[2] for effect in execution.outbox.effects if effect.verb == "task"]
-    assert tasks == ["f1:0:echo.0", "f1:1:echo.0"]
+    assert tasks == ["f1:0:echo.0", "f1:echo.087fef215ae4"]
     # Lost before it was committed, it is asked for again; committed, it is not.
     effects, records = execution.outbox.effects, execution.outbox.records
     assert execute(chain, fork.journal, "f1").outbox.effects == effects

@@ -46,7 +46,8 @@ async def test_journal_records_are_readable_json(mesh: Mesh, serve: Serve, redis
     await run.result(10)
     lines = await redis.lrange(mesh.keys.journal("story"), 0, -1)
     call = '{"what":"call","path":"double.0","name":"double","payload":{"n":1},'
-    assert lines[1] == call + '"args":"K_0U9D0X_HzqJOCReoh5tL","after":0}'
+    task = await made(mesh, "story", "double.0")
+    assert lines[1] == call + f'"args":"K_0U9D0X_HzqJOCReoh5tL","task":"{task}","retry":0,"after":0}}'
     assert str(lines[2]).startswith('{"what":"done","of":"double.0","result":2,"at":"')
 
 

@@ -105,17 +105,18 @@ async def test_solve_finishes_although_an_agent_is_killed_in_each_phase(
         killed[phase] = victim
         await mesh.broadcast("go", phase)
 
-    ids = [await made(mesh, "s", path) for path in ("collect.0", "collect.1", "vote.0", "build.0")]
-    for phase, vote in zip(PHASES, ids[:3], strict=False):
+    ids = [await made(mesh, "s", path) for path in ("collect.0", "collect.1", "vote.0")]
+    for phase, vote in zip(PHASES, ids, strict=False):
         await eventually(answers_in(mesh, vote, len(alive)), what=f"all are asked in the phase {phase}")
         # The agent that executed the run last is among them: another one has to go on behind this phase.
         executor = (await handle.head()).fields["agent"]
         await kill(phase, executor if executor in alive else next(iter(alive)))
 
     async def at_work() -> str:
-        return str(await mesh.store.command("HGET", mesh.keys.task(ids[3]), "agent") or "")
+        return str(await mesh.store.command("HGET", mesh.keys.task(await made(mesh, "s", "build.0")), "agent") or "")
 
     owner = await eventually(at_work, what="somebody implements it")
+    ids.append(await made(mesh, "s", "build.0"))
     assert owner in alive
     await kill("implement", owner)
 

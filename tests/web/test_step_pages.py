@@ -18,6 +18,7 @@ from streammesh.errors import StepFailed
 from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE, move_to_archive
 from tests.support.billed_models import billing_agent, openai_response, retry_until_done
+from tests.support.run_ids import made
 from tests.support.serving import Serve
 from tests.web.browser import Answer, Browser
 
@@ -109,8 +110,9 @@ async def test_every_kind_of_step_opens_or_says_why_its_input_is_unknown(
     run = await mesh.start("order", id="o")
     await run.signal("paid", {"euros": 5})
     await run.result(30)
-    [expired] = re.findall(r'href="/tasks/([^"]*echo.2)"', (await browser.get("/runs/o")).text)
-    await mesh.store.command("DEL", mesh.keys.task(expired.replace("%2F", "/")))
+    expired = await made(mesh, "o", "echo.2")
+    assert f'href="/tasks/{expired}"' in (await browser.get("/runs/o")).text.replace("%2F", "/")
+    await mesh.store.command("DEL", mesh.keys.task(expired))
     pages = await step_pages(browser, "o")
     for path, text in {
         "echo.0": f'"text": "{"a" * 20_000}"',
