@@ -221,7 +221,9 @@ class OutboxRelay:
         while not sending.done():
             await asyncio.wait([sending], timeout=REPORT_S)
             if not sending.done():
-                self._set_error("Redis has not accepted the oldest rows; check whether it is down or full")
+                self._set_error(
+                    "Redis has not accepted the oldest rows; check whether it is down, is full or lacks a replica"
+                )
                 await self._report()
         self._sending = None
         sending.result()

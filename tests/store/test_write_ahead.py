@@ -125,7 +125,14 @@ def mailer(chain, sent, cuts_at="", **options):
 
 @pytest.mark.parametrize(
     ("cuts_at", "ending"),
-    [("step", "heal"), ("step", "fail_over"), ("next step", "demote"), ("task", "fail_over"), ("last", "demote")],
+    [
+        ("step", "heal"),
+        ("step", "fail_over"),
+        ("next step", "demote"),
+        ("task", "heal"),
+        ("task", "fail_over"),
+        ("last", "demote"),
+    ],
 )
 async def test_a_run_stops_at_an_unconfirmed_outcome_and_repeats_nothing(chain, mesh, cuts_at, ending, caplog):
     sent, mails = [], ["step", "next step", "once", "task", "last"]
@@ -137,6 +144,7 @@ async def test_a_run_stops_at_an_unconfirmed_outcome_and_repeats_nothing(chain, 
         assert "0 of 1 replicas have the writes" in caplog.text
         getattr(chain, ending)()
         assert (await result, sent) == ("last", mails)
+    assert "another attempt owns the task" not in caplog.text
 
 
 @pytest.mark.parametrize("ending", ["heal", "fail_over"])
