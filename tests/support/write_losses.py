@@ -113,7 +113,11 @@ class LossyCluster(Cluster):
 class LossySentinels(Sentinels):
     """A primary and two replicas that sync every write. The sentinels notice each fault, and choose the new primary."""
 
-    settings = ("sentinel auth-user mesh servers", "sentinel auth-pass mesh secret")
+    settings = (
+        "sentinel down-after-milliseconds mesh 2000",
+        "sentinel auth-user mesh servers",
+        "sentinel auth-pass mesh secret",
+    )
 
     def __init__(self, folder):
         (users := folder / "users.acl").write_text("user servers on >secret ~* &* +@all\n")
@@ -129,10 +133,16 @@ class LossySentinels(Sentinels):
 
         return eventually_sync(elected, timeout=90, what="the sentinels have chosen another primary")
 
-    def _rejoined(self, new):
-        for node in {*self.nodes} - {new}:
-            _has(node, "replication", f"master_port:{new.port}", "master_link_status:up")
-        eventually_sync(lambda: all(self.primary(asked) is new for asked in range(3)), timeout=60)
+    def _rejoined(self):
+        def agree():
+            time.sleep(0.1)
+            # The sentinels may have replaced the new primary too.
+            primary, *others = {self.primary(asked) for asked in range(3)}
+            return not others and all(
+                ask(node, "ROLE")[2:4] == [primary.port, "connected"] for node in {*self.nodes} - {primary}
+            )
+
+        eventually_sync(agree, timeout=90, what="the sentinels agree, and both replicas are connected")
 
     @contextmanager
     def crash(self, chance):
@@ -142,7 +152,7 @@ class LossySentinels(Sentinels):
         old.kill()
         new = self._successor(old)
         old.start(replicaof=f"127.0.0.1 {new.port}")
-        self._rejoined(new)
+        self._rejoined()
 
     @contextmanager
     def isolation(self, chance):
@@ -159,4 +169,4 @@ class LossySentinels(Sentinels):
         # The sentinels would take ten seconds more. Unlike them, this leaves the clients connected.
         ask(old, "REPLICAOF", "127.0.0.1", new.port, timeout=30)
         minority.send_signal(signal.SIGCONT)
-        self._rejoined(new)
+        self._rejoined()
