@@ -37,6 +37,7 @@ from streammesh.store.reply_listener import Answer, Replies
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
 from streammesh.text.printable import logger
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import exc_info, reason_text
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
@@ -312,12 +313,17 @@ class Auctions:
     async def confirm(self, id: str, agent: str, award: int, *, reserved: bool) -> list[Any]:
         """Confirm or decline an award, and return the reply of `auction_confirm`."""
         action = "confirm" if reserved else "decline"
+        level = None
         while True:
             try:
-                return list(await self._store.run("auction_confirm", self._prefix(id), [id, agent, award, action]))
+                return list(
+                    await self._store.run(
+                        "auction_confirm", self._prefix(id), [id, agent, award, action], durability=level
+                    )
+                )
             except PendingWrite as pending:
                 # Ask again afterwards, because a heartbeat may have handed the task back.
-                await pending.wait()
+                level = PRIMARY if await pending.wait() else None
 
     async def tend(self, id: str, dead: Iterable[str] = ()) -> float | None:
         """Advance an auction if its next step is due. Return the seconds until the next check, or None if done."""

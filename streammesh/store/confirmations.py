@@ -96,7 +96,8 @@ class Confirmations:
     ) -> tuple[Reply, bool]:
         """Send ``command`` and wait for the link's writes to reach ``level``. Return the reply and whether they did."""
         level = await self.effective_level(level)
-        degraded = link.confirming.locked() or time.monotonic() < self._degraded_until.get(prefix, -math.inf)
+        waiting = bool(self._waiting) and link.confirming.locked()
+        degraded = waiting or time.monotonic() < self._degraded_until.get(prefix, -math.inf)
         wait = level.wait(int(1000 * (DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)))
         commands = [*([command] if command else []), *([_mark(prefix), wait] if wait else [])]
         replies = await link.pipeline(commands, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S) if commands else []

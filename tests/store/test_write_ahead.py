@@ -8,6 +8,7 @@ import pytest
 from streammesh import Agent, Mesh
 from streammesh.errors import ConfigError, InvalidURL, ResultTimeout, TaskCancelled, Unconfirmed
 from streammesh.inspection.doctor.server_checks import examine_server
+from streammesh.store.confirmations import Confirmations
 from streammesh.store.connections import for_redis_py, redacted
 from streammesh.store.pending_write import PendingWrite
 from tests.support.cutting_proxy import Line
@@ -178,8 +179,9 @@ async def test_a_task_that_is_cancelled_while_its_claim_waits_never_starts(chain
     async with at_work(mesh, agent := mailer(chain, sent := [])):
         chain.cut()
         task = await plain.enqueue("send", mail="task")
-        await eventually(lambda: agent.serving.parts.tasks.settler.held)
-        await keeps_waiting(chain, mesh)
+        tasks = agent.serving.parts.tasks
+        # A claim that has to wait gives up its slot.
+        await eventually(lambda: tasks.settler.held and not tasks.slots.running)
         await task.cancel()
         chain.heal()
         with pytest.raises(TaskCancelled):
@@ -246,6 +248,19 @@ async def test_a_waiting_group_member_keeps_its_message(chain, mesh, plain):
         messages.stop()
     await both
     assert deliveries == [1]
+
+
+async def test_work_finishes_if_every_confirmation_is_late(chain, monkeypatch):
+    async def late(*args):
+        return (await confirm(*args))[0], False
+
+    confirm = Confirmations.confirm
+    monkeypatch.setattr(Confirmations, "confirm", late)
+    monkeypatch.setattr("streammesh.agent.claiming.claimer.CONFIRM_TIMEOUT_S", 60)
+    async with Mesh.connect(chain.url, shards=3) as mesh, at_work(mesh, mailer(chain, [], slots=1)):
+        tasks = await mesh.enqueue_many("send", [{"mail": str(number)} for number in range(9)])
+        assert [await task.result(30) for task in tasks] == [*map(str, range(9))]
+        assert await (await mesh.auction("send", mail="award", confirm=30)).result(30) == "award"
 
 
 async def test_a_stored_result_waits_even_on_a_full_server(chain, mesh, plain):
