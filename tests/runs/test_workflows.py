@@ -10,6 +10,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Mesh, Run
+from streammesh.agent.claiming.outcome import Complete
 from streammesh.errors import RunFailed, StepFailed, TaskExpired
 from tests.support.library import library, reaches, whats
 from tests.support.run_ids import made
@@ -249,3 +250,16 @@ async def test_waiting_for_a_signal_or_an_answer_can_time_out(mesh: Mesh, serve:
 
     await serve(agent)
     assert await (await mesh.start("patience")).result(20) == ["nobody", "nobody"]
+
+
+async def test_a_run_gets_the_result_of_a_task_that_expires_while_it_is_settled(mesh, serve, monkeypatch):
+    """Redis 7.0 deletes the record of a task with retention=0 at once if its clock ticks during PEXPIRE."""
+    agent = library()
+    monkeypatch.setattr(Complete, "args", lambda outcome: ("complete", outcome.result, 0, ""))
+
+    @agent.workflow("once")
+    async def once(run):
+        return await run.call("double", n=1)
+
+    await serve(agent)
+    assert await (await mesh.start("once")).result(30) == 2
