@@ -149,14 +149,11 @@ async def test_invalid_schedule_raises_and_is_not_stored(mesh: Mesh) -> None:
 
 
 async def test_concurrent_attempts_to_trigger_a_due_schedule_start_one_run(mesh: Mesh) -> None:
-    soon = datetime.now(UTC) + timedelta(seconds=1)
+    clock = await MeshClock.take(mesh)
+    soon = await clock.now() + timedelta(hours=1)
     schedule = await mesh.schedule("once", workflow="digest", every=60, start=soon, end=soon)
-
-    async def is_due() -> bool:
-        await asyncio.gather(*(mesh.schedules.fire("once") for _ in range(8)))
-        return (await schedule.record()).fired > 0
-
-    await eventually(is_due, what="it is due")
+    await clock.jump(hours=1)
+    await asyncio.gather(*(mesh.schedules.fire("once") for _ in range(8)))
     record = await schedule.record()
     assert (record.fired, record.state) == (1, "ended")
     assert await mesh.run(record.last).history() != []
