@@ -52,7 +52,9 @@ def without_option(url: str, name: str) -> tuple[str, str]:
     found = re.search(rf"[?&]{name}=([^&]*)", url)
     if found is None:
         return url, ""
-    return url.replace(found[0], "?" if found[0][0] == "?" else "").replace("?&", "?").rstrip("?"), found[1]
+    if found[0][0] == "?":
+        url = url.replace(f"{found[0]}&", "?")
+    return url.replace(found[0], "").rstrip("?"), found[1]
 
 
 def credentials_for(url: str, username: str | None) -> Credentials | None:

@@ -330,4 +330,5 @@ async def test_the_option_is_checked_and_kept_from_redis_py():
     with pytest.raises(ConfigError, match="no durability level to wait for"):
         await Mesh.connect("redis://127.0.0.1:1?unconfirmed=wait").open()
     assert for_redis_py(f"redis://host?{OPTIONS}&db=2") == "redis://host?db=2"
+    assert for_redis_py(f"redis://host?{OPTIONS}&password=x?&db=2") == "redis://host?password=x?&db=2"
     assert redacted(f"redis://host?{OPTIONS}&password=x") == f"redis://host?{OPTIONS}&password=***"
