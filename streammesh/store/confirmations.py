@@ -122,7 +122,7 @@ class Confirmations:
         if isinstance(marked, ResponseError) and out_of_memory(marked):
             marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
         reason = ""
-        if error := next((one for one in (marked, reply) if isinstance(one, ResponseError)), None):
+        if error := next((result for result in (marked, reply) if isinstance(result, ResponseError)), None):
             reason = f'the server refuses to confirm durability={level.name} with "{error}"'
         elif not level.reached(reply):
             count = reply[1] if level.disk else reply

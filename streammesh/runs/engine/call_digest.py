@@ -571,9 +571,8 @@ def _former_name(name: str, field: Any) -> str:
     """Return the name that a Pydantic field still accepts after it was renamed, or else ``name``."""
     accepted = getattr(field, "validation_alias", None)
     current = name, getattr(field, "alias", None)
-    return next(
-        (one for one in getattr(accepted, "choices", [accepted]) if type(one) is str and one not in current), name
-    )
+    aliases = getattr(accepted, "choices", [accepted])
+    return next((alias for alias in aliases if type(alias) is str and alias not in current), name)
 
 
 def _has_default_value(field: Any, value: Any) -> bool:
