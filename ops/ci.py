@@ -82,7 +82,12 @@ LANES = [
         ],
         setup=INSTALL_LOWEST,
     ),
-    Lane("libraries", [run_tests_in("libraries", f"--parallel -n 2 {LIBRARY_TESTS}")], setup=INSTALL_LIBRARIES),
+    Lane(
+        "libraries",
+        [run_tests_in("libraries", f"--parallel -n 2 {LIBRARY_TESTS}")],
+        setup=INSTALL_LIBRARIES,
+        alongside="lowest",
+    ),
     Lane(
         "python3.14",
         [run_tests_in("3.14", f"{PARALLEL} --durations=50 --except-set gate --realtime omit")],
@@ -91,7 +96,10 @@ LANES = [
     # One process for each core. The setups of the earlier lanes have ended, so nothing else runs.
     Lane("realtime", [run_tests_in("3.14", "--parallel -n 2 --durations=10 --realtime only")], setup=INSTALL_3_14),
     Lane(
-        "redis8", [f"env STREAMMESH_TEST_SERVERS={REDIS_8} {run_tests_in('3.14', REDIS_8_TESTS)}"], setup=INSTALL_3_14
+        "redis8",
+        [f"env STREAMMESH_TEST_SERVERS={REDIS_8} {run_tests_in('3.14', REDIS_8_TESTS)}"],
+        setup=INSTALL_3_14,
+        alongside="lowest",
     ),
 ]
 

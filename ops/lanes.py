@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import re
 import shlex
@@ -12,7 +13,8 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,6 +36,8 @@ class Lane:
     is_gate: bool = False
     #: Commands that run in the background during the earlier lanes. Lanes with an equal setup share it.
     setup: Sequence[str] = ()
+    #: The name of an earlier lane that leaves cores idle. This lane starts with that one, and prints its output later.
+    alongside: str = ""
 
     def is_selected_by(self, name: str) -> bool:
         return name in (self.name, self.name.partition("/")[0])
@@ -77,7 +81,12 @@ def _in_background(commands: Sequence[str]) -> Iterator[Callable[[], bool]]:
                 os.killpg(process.pid, signal.SIGTERM)
 
 
-def _execute(command: str, counts: list[str]) -> bool:
+def _say(line: str, log: IO[bytes]) -> None:
+    log.write(f"{line}\n".encode())
+    log.flush()
+
+
+def _execute(command: str, counts: list[str], log: IO[bytes]) -> bool:
     """Run a command and copy its output. The counts from pytest's last line are appended to ``counts``."""
 
     def copy(output: IO[bytes]) -> None:
@@ -85,10 +94,10 @@ def _execute(command: str, counts: list[str]) -> bool:
             for line in output:
                 if found := _PYTEST_SUMMARY.match(line):
                     counts.append(found[1].decode())
-                sys.stdout.buffer.write(line)
-                sys.stdout.buffer.flush()
+                log.write(line)
+                log.flush()
 
-    print(f"$ {command}", flush=True)
+    _say(f"$ {command}", log)
     try:
         process = subprocess.Popen(
             shlex.split(command),
@@ -99,7 +108,7 @@ def _execute(command: str, counts: list[str]) -> bool:
             stderr=subprocess.STDOUT,
         )
     except OSError as error:
-        print(error, flush=True)
+        _say(str(error), log)
         return False
     copier = threading.Thread(target=copy, args=(process.stdout,), daemon=True)
     copier.start()
@@ -109,13 +118,28 @@ def _execute(command: str, counts: list[str]) -> bool:
     return process.returncode == 0
 
 
-def _run(lane: Lane, wait_for_setup: Callable[[], bool]) -> tuple[bool, str]:
-    print(f"\n--- {lane.name}", flush=True)
+def _run(lane: Lane, wait_for_setup: Callable[[], bool], log: IO[bytes]) -> tuple[bool, str]:
+    _say(f"\n--- {lane.name}", log)
     started, counts = time.monotonic(), list[str]()
-    passed = wait_for_setup() and all(_execute(command, counts) for command in lane.commands)
+    passed = wait_for_setup() and all(_execute(command, counts, log) for command in lane.commands)
     result = f"{'passed' if passed else 'FAILED'} {time.monotonic() - started:6.0f} s  {''.join(counts[-1:])}".rstrip()
-    print(f"--- {lane.name}: {result}", flush=True)
+    _say(f"--- {lane.name}: {result}", log)
     return passed, result
+
+
+def _run_with(
+    lane: Lane, setups: Mapping[str, Callable[[], bool]], others: Sequence[Lane]
+) -> dict[str, tuple[bool, str]]:
+    """Run a lane, and meanwhile the ``others`` in order. Return the results by name."""
+    log = io.BytesIO()
+    with ThreadPoolExecutor(1) as thread:
+        started = {other.name: thread.submit(_run, other, setups[other.name], log) for other in others}
+        try:
+            results = {lane.name: _run(lane, setups[lane.name], sys.stdout.buffer)}
+            return results | {name: future.result() for name, future in started.items()}
+        finally:
+            thread.shutdown(cancel_futures=True)
+            sys.stdout.buffer.write(log.getvalue())
 
 
 def main(
@@ -142,23 +166,26 @@ def main(
     with ExitStack() as stack:
         distinct = {tuple(lane.setup) for lane in selected}
         running = {setup: stack.enter_context(_in_background(setup)) for setup in distinct}
-        setups = [running[tuple(lane.setup)] for lane in selected]
+        setups = {lane.name: running[tuple(lane.setup)] for lane in selected}
         return _run_all(selected, setups, progress, has_changed)
 
 
 def _run_all(
     selected: Sequence[Lane],
-    setups: Sequence[Callable[[], bool]],
+    setups: Mapping[str, Callable[[], bool]],
     progress: Path | None,
     has_changed: Callable[[], bool],
 ) -> int:
     started, results, failed = time.monotonic(), {}, []
-    for lane, wait_for_setup in zip(selected, setups, strict=True):
+    ended: dict[str, tuple[bool, str]] = {}
+    for lane in selected:
         record = progress / f"{lane.name}.passed" if progress else None
         if record and record.exists():
             results[lane.name] = f"{record.read_text()} (earlier run)"
             continue
-        passed, results[lane.name] = _run(lane, wait_for_setup)
+        if lane.name not in ended:
+            ended |= _run_with(lane, setups, [other for other in selected if other.alongside == lane.name])
+        passed, results[lane.name] = ended[lane.name]
         if has_changed():
             print(f"FAILED: the code changed while {lane.name} ran; start again, and edit in another checkout")
             return 1

@@ -36,6 +36,14 @@ def test_failed_gate_stops_the_later_jobs(capsys: pytest.CaptureFixture[str], tm
     assert (tmp_path / "ran").exists()
 
 
+def test_a_lane_runs_alongside_another_with_its_own_output_and_result(capsys, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    second = Lane("second", [f"sh -c 'echo > {pipe}'", "false"], alongside="first")
+    assert lanes.main([Lane("first", [f"cat {pipe}"]), second], []) == 1
+    output = capsys.readouterr().out
+    assert output.index("--- first: passed") < output.index("--- second\n") < output.index("FAILED: second")
+
+
 def test_setup_overlaps_the_earlier_jobs_and_its_failure_fails_only_its_job(capsys, tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     only_once = [f"mkdir {tmp_path}/ready", f"echo > {pipe}"]
