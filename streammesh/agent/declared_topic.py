@@ -56,6 +56,7 @@ class DeclaredTopic:
         Agents share the messages through a consumer group named after the target. A message is acknowledged once its
         task or run is stored.
         """
+        await mesh.topics.declare(self.name, self.target.name)
         subscription = mesh.topics.subscribe(
             self.name, self.target.name, prefetch=MAX_CONCURRENT_STARTS, mesh=mesh, by_hand=True
         )
@@ -71,7 +72,7 @@ class DeclaredTopic:
                     _log.error("%s: %s", self.target.name, gap)
 
     async def _start(self, mesh: Mesh, message: Message, turn: asyncio.Lock) -> None:
-        lineage.set(message.line)
+        lineage.set(message.line and message.line._replace(prepaid=True))
         # A deterministic ID makes redelivery idempotent.
         id = f"{self.name}:{message.entry}:{self.target.name}"
         id = id if len(id) <= MAX_ID_CHARS else sha1(id.encode()).hexdigest()

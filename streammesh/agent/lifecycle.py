@@ -324,12 +324,16 @@ class AgentRuntime:
         mesh.store.script("task_settle")
 
     async def _declare(self, parts: Parts) -> None:
-        """Store the agent's limits, capability descriptions and schedules in the mesh."""
+        """Store the agent's limits, capability descriptions, schedules and subscriptions in the mesh."""
         await parts.offered.declare(*self._declared.handlers.values())
         await WorkflowLimits(self._mesh, self._declared.workflows, self._declared.limits).declare()
         await parts.offered.describe(self._declared.workflows.values())
         for schedule in self._declared.schedules.values():
             await schedule.put(self._mesh, self._declared.name)
+        for topic in self._declared.topics:
+            # The topic's reader repeats the call, and logs its error. After a loss of data, every message is unread.
+            with contextlib.suppress(MeshError):
+                await self._mesh.topics.declare(topic.name, topic.target.name, "head" if self.joined else "tail")
         await parts.maintenance.opt_outs.declare({name: one.archive for name, one in self._declared.workflows.items()})
         if parts.maintenance.archiver:
             await parts.maintenance.archiver.turn_on()

@@ -153,9 +153,8 @@ async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
         async with asyncio.timeout(max(5.0, lease)):
             await mesh.registry.leave(parts.id, card)
             sweep = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
-            offered = await mesh.registry.offered()
             for shard in range(mesh.keys.shards):
-                await sweep.drain(shard, parts.id, offered)
+                await sweep.drain(shard, parts.id)
     except (MeshError, TimeoutError) as error:
         _log.warning("agent=%s could not deregister: %s", parts.id, error_text(error))
 

@@ -1,18 +1,16 @@
 #!lua flags=allow-oom
--- Drains the inbox and mailbox of a dead agent. Tasks go to other agents with the capability, or become dead letters.
+-- Drains the inbox and mailbox of a dead agent. Tasks return to the queues of their capabilities.
 -- Requests get the reply `died`, votes stop waiting for the agent, and other messages become dead letters of `inbox`.
 -- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 maximum number of entries  3 raw ID prefix of the inbox  4 number of agent deaths that marks a task
---      as poison  5 number of shards  6.. capabilities that live agents offer
+--      as poison  5 number of shards
 -- Returns {'alive' | 'more' | 'ok', number moved, number dead-lettered, LETTERS}
 -- Called by agent.liveness.sweep.Sweep.drain
 local agent = ARGV[1]
 if redis.call('EXISTS', TAG .. 'agent:' .. agent) == 1 then return {'alive', 0, 0, {}} end
 local now = clock()
 local at = iso(now)
-local offered = {}
-for i = 6, #ARGV do offered[ARGV[i]] = true end
 local moved, buried, limit, seen = 0, 0, tonumber(ARGV[2]), 0
 
 local function drain_message(values, entry)
@@ -59,8 +57,8 @@ local function drain_task(values, entry, too_many_fields)
   end
   record = fields(record)
   if record.entry ~= entry or (record.state ~= 'queued' and record.state ~= 'running') then return end
-  if not offered[record.capability] then
-    bury_task(id, record, 'agent_died', agent .. ' died, and no live agent offers ' .. record.capability, now)
+  if record.capability == 'inbox' then
+    bury_task(id, record, 'agent_died', agent .. ' died, and its task names no capability', now)
     buried = buried + 1
     return
   end

@@ -1,6 +1,6 @@
 #!lua
 -- Publishes a message to a live agent's mailbox, to all agents or to a topic, subject to the limits of its flow.
--- Uses streams, runaway_limits
+-- Uses streams, runaway_limits, topic_retention
 -- KEYS 1 prefix of shard 0
 -- ARGV 1 target: 'agent <id>' | 'broadcast' | 'topic <name>'
 --      2 approximate length of the broadcast or topic stream, or the mailbox limit (0 for none)
@@ -9,7 +9,7 @@
 --      5.. entry fields and values (`deadline` may be '+ms', optionally followed by an upper limit)
 -- Returns 'ok' | 'unusable <key>' (the key cannot be written) | 'missing' (no such live agent) | 'full <mailbox length>
 --      <age of its oldest message in ms>' | 'nobody' (no subscriber) | 'refused <guard> <limit>' (the guard is hops,
---      deadline, messages, fan_out or cycle)
+--      deadline, messages, tasks, fan_out or cycle)
 -- Called by messaging.messages.Messages.publish
 local now = clock()
 local at = iso(now)
@@ -43,7 +43,7 @@ local what = 'message ' .. (message.type or '')
 if ARGV[4] == 'forward' and string.find(' ' .. (message.via or '') .. ' ', ' ' .. name .. ' ', 1, true) then
   return refuse_publish('cycle', name, message, what, now)
 end
-local refused = check_flow(message, what, now)
+local refused = check_flow(message, what, now, target == 'topic')
 if refused then return refused end
 args[#args + 1] = 'at'
 args[#args + 1] = at
@@ -59,8 +59,18 @@ else
     args[#args + 1] = text(number)
   end
   -- Drop entries older than a week, even if the stream is short.
-  redis.pcall('XTRIM', stream, 'MINID', '~', text(math.max(0, now - 604800000)))
-  if not soft('XADD', stream, 'MAXLEN', '~', ARGV[2], '*', unpack(args)) then
+  local cutoff, added = text(math.max(0, now - TOPIC_RETENTION_MS)), nil
+  if target == 'topic' and declared_groups(name) then
+    added = soft('XADD', stream, '*', unpack(args))
+    -- Redis trims about a hundred entries at a time, so more frequent checks would gain nothing.
+    if added and ((number or 0) % 100 == 0 or redis.call('XRANGE', stream, '-', cutoff, 'COUNT', 1)[1]) then
+      trim_topic(name, tonumber(ARGV[2]), now)
+    end
+  else
+    redis.pcall('XTRIM', stream, 'MINID', '~', cutoff)
+    added = soft('XADD', stream, 'MAXLEN', '~', ARGV[2], '*', unpack(args))
+  end
+  if not added then
     if number == 1 then redis.call('HDEL', TAG .. 'topics', counter) end
     if number and number > 1 then redis.call('HINCRBY', TAG .. 'topics', counter, -1) end
     return 'unusable ' .. stream

@@ -1,12 +1,13 @@
 #!lua flags=allow-oom
 -- Starts or resumes a subscription: creates the group if it is missing, or returns a reader's starting cursor. A reader
 -- counts as a subscriber for a limited time, and a group permanently.
+-- Uses topic_retention
 -- KEYS 1 prefix of shard 0
 -- ARGV 1 topic  2 group ('' for a cursor reader)  3 member  4 'tail' | 'head' | an entry ID | '' (only renew)
---      5 ms for which a reader counts as a subscriber
+--      5 ms for which a reader counts as a subscriber  6 optional: 'declared' to keep what the group has not read
 -- Returns {'ok', cursor, sequence number of the last message before it}, or {'gap', cursor, oldest retained entry} if
 --      messages after the cursor were trimmed
--- Called by messaging.topics.Topics.open
+-- Called by messaging.topics.Topics.open and messaging.topics.Topics.declare
 local now = clock()
 local stream = TAG .. 'topic:' .. ARGV[1]
 local group, start = ARGV[2], ARGV[4]
@@ -42,5 +43,10 @@ elseif start ~= '' then
   else
     redis.call('HSET', TAG .. 'topics', ARGV[1] .. ' ' .. group, status == 'ok' and before or '0')
   end
+end
+if ARGV[6] and not is_declared(ARGV[1], group) then
+  local groups = split_words(declared_groups(ARGV[1]))
+  table.insert(groups, group)
+  soft('HSET', TAG .. 'topic:~declared', ARGV[1], table.concat(groups, ' '))
 end
 return {status, cursor, before}

@@ -1,7 +1,8 @@
 #!lua flags=allow-oom
 -- Renews a group member's messages and delivers more: first those whose lease has expired, then new ones. A message
--- that has reached the delivery limit becomes a dead letter of `inbox`.
--- Uses dead_letters
+-- that has reached the delivery limit becomes a dead letter of `inbox`. A declared subscription has no such limit,
+-- because it runs no user code that the message could crash.
+-- Uses dead_letters, topic_retention
 -- KEYS 1 prefix of shard 0
 -- ARGV 1 topic  2 group  3 member  4 number of messages (0 to only renew)  5 lease ms  6 delivery limit
 --      7.. entries that the member holds
@@ -31,7 +32,7 @@ for _, delivery in ipairs(pending.err and {} or pending) do
     -- The message was trimmed while it was pending.
     redis.call('XACK', stream, group, delivery[1])
     missed = missed + 1
-  elseif delivery[4] >= tonumber(ARGV[6]) then
+  elseif delivery[4] >= tonumber(ARGV[6]) and not is_declared(ARGV[1], group) then
     redis.call('XACK', stream, group, delivery[1])
     write_dead_letter('inbox', message.id or delivery[1], message.payload, 'message_poison', 'message ' .. ARGV[1] ..
       ': ' .. delivery[4] .. ' members of group ' .. group .. ' did not finish it; the last was ' .. delivery[2],

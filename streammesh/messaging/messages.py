@@ -92,7 +92,8 @@ class Messages:
         for name, value in pairs.items():
             entry += (name, value)
         kept = self.boundaries.mail if where.startswith("agent ") else kept
-        args = [where, kept, self.boundaries.for_message(), mode, *entry]
+        bounds = self.boundaries.for_task() if where.startswith("topic ") else self.boundaries.for_message()
+        args = [where, kept, bounds, mode, *entry]
         try:
             status = await self._store.run("message_send", [self._keys.prefix()], args)
         except ServerFull:

@@ -3,7 +3,7 @@
 Publishing is one durable write that does not depend on subscribers. A subscriber without a group reads every message
 with its own cursor. A consumer group delivers each message to one member. The message stays pending until that member
 moves to the next one, and is reassigned if its lease expires. A reader that misses trimmed messages always gets a
-`BroadcastGap`.
+`BroadcastGap`. The group of a declared subscription also keeps its unread messages, for up to a week.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from streammesh.messaging.message import Message
 from streammesh.messaging.messages import Messages
 from streammesh.runtime.protected_tasks import background_task, run_to_completion
 from streammesh.store.confirmations import CONFIRM_TIMEOUT_S
-from streammesh.store.lenient_replies import list_of
+from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.pending_write import PendingWrite
 from streammesh.store.store import LONGEST_READ_S, Store
 from streammesh.store.stream_tail import Tail
@@ -77,6 +77,16 @@ class Topics:
             "topic_open", [self.keys.prefix()], [topic, group, who, start, int(SUBSCRIBER_TTL_S * 1000)]
         )
         return status, cursor, before
+
+    async def declare(self, topic: str, group: str, start: str = "tail") -> None:
+        """Create a consumer group if it is missing, and keep the messages that it has not read."""
+        await self.store.run("topic_open", [self.keys.prefix()], [topic, group, "", start, 0, "declared"])
+
+    async def trim(self) -> None:
+        """Delete the backlogs that declared subscriptions have read or abandoned."""
+        for topic in fields_of(await self.store.look("HGETALL", self.keys.declared_topics)):
+            while await self.store.run("topic_trim", [self.keys.prefix()], [topic, TOPIC_LENGTH]) >= TOPIC_LENGTH / 2:
+                pass
 
     async def take(
         self, topic: str, group: str, who: str, count: int, lease: float, held: list[str]

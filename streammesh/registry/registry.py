@@ -17,6 +17,7 @@ from streammesh.registry.agent_info import AgentInfo
 from streammesh.store.lenient_replies import fields_of, list_of, number
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
+from streammesh.wire.roles import is_role_capability
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import iso_now
 
@@ -145,11 +146,6 @@ class Registry:
             )
         )
 
-    async def offered(self) -> tuple[str, ...]:
-        """Return the capabilities that registered agents offer."""
-        offers: list[str] = await self._store.command("HVALS", self._keys.offers)
-        return tuple(sorted({name for offer in offers for name in offer.split()}))
-
     # -- Client operations
 
     async def agents(self) -> list[AgentInfo]:
@@ -190,8 +186,9 @@ class Registry:
     async def card(self, agent: str) -> dict[str, Any]:
         """Return the A2A AgentCard of a live agent, given by ID or name. Raises `UnknownAgent`."""
         info = await self.resolve(agent)
-        hashes = await self._store.commands([("HGETALL", self._keys.cap(name)) for name in info.capabilities])
-        skills = [(name, fields_of(flat)) for name, flat in zip(info.capabilities, hashes, strict=True)]
+        names = [name for name in info.capabilities if not is_role_capability(name)]
+        hashes = await self._store.commands([("HGETALL", self._keys.cap(name)) for name in names])
+        skills = [(name, fields_of(flat)) for name, flat in zip(names, hashes, strict=True)]
         workflows = info.fields.get("workflows", "").split()
         return agent_card(self._keys.namespace, info.id, info.name, skills, info.skills, workflows, info.types)
 

@@ -132,6 +132,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
     {mesh}:topic:<topic>           STREAM  a topic's messages, kept for at most a week; one group per subscriber group
     {mesh}:topic:<topic>:readers   ZSET    subscriber without a group -> ms until which it counts as present; TTL
+    {mesh}:topic:~declared         HASH    topic -> the groups of @agent.topic, whose unread messages are kept
     {mesh}:topics                  HASH    topic -> messages published (*: broadcasts); with a group: its position
     {mesh}:control                 STREAM  operator actions (pause, resume, drain, cancel), bounded
     {mesh}:rq                      STREAM  finished RQ jobs, for the bridges that wait for them, bounded
@@ -444,10 +445,6 @@ class Keys:
         return f"{self.prefix()}agents"
 
     @property
-    def offers(self) -> str:
-        return f"{self.prefix()}offers"
-
-    @property
     def look(self) -> str:
         return f"{self.prefix()}look"
 
@@ -472,6 +469,10 @@ class Keys:
     @property
     def topics(self) -> str:
         return f"{self.prefix()}topics"
+
+    @property
+    def declared_topics(self) -> str:
+        return self.topic("~declared")
 
     @property
     def rq(self) -> str:

@@ -26,6 +26,8 @@ class Lineage(NamedTuple):
     deadline: int | None = None
     #: The current agent.
     agent: str = ""
+    #: Whether the next task belongs to a topic message, which the flow's budget has already admitted.
+    prepaid: bool = False
 
     def pairs(self, hops: int = 1) -> tuple[Any, ...]:
         """Return the name-value pairs for the stream entry of a child task or message, which uses ``hops``."""

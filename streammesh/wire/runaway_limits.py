@@ -31,6 +31,7 @@ class FlowLimits:
     - ``messages``: the messages in one flow, excluding the first. The count resets after an hour without messages.
     - ``fan_out``: the messages that one task or message may cause.
     - ``tasks``: the tasks that the handlers of one flow may enqueue, per shard. Tasks from clients do not count.
+      A flow may also publish this many topic messages, to which ``messages`` and ``fan_out`` do not apply.
     - ``mail``: the messages that may wait for one agent. Sending more raises `Backpressure`.
     """
 
@@ -47,8 +48,8 @@ class FlowLimits:
     def for_message(self) -> str:
         return f"{self.hops} {self.messages} {self.fan_out}"
 
-    def for_task(self) -> str:
-        return f"{self.hops} {self.tasks} 0"
+    def for_task(self, *, prepaid: bool = False) -> str:
+        return f"{self.hops} {10**14 if prepaid else self.tasks} 0"
 
 
 def refusal(reply: str, what: str, parent: Lineage | None) -> Exception:

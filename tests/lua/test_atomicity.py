@@ -127,7 +127,7 @@ def scene_drain(shard: Shard, runs: Runs) -> Call:
     shard.send("ann.1", id="m", type="hello", payload="1", reply_to="c-1")
     Vote(shard)
     shard.redis.delete(shard.key("agent:ann.1"))
-    return lambda: shard.drain("ann.1", "x")
+    return lambda: shard.drain("ann.1")
 
 
 def scene_join(shard: Shard, runs: Runs) -> Call:

@@ -91,7 +91,7 @@ def test_cancel_after_confirmation_asks_the_winner_to_stop(sale: Sale) -> None:
 def test_task_of_a_dead_winner_goes_to_the_next_best_bidder(sale: Sale) -> None:
     got = sale.working()
     sale.shard.crash("b1.1", "inbox:b1.1")
-    assert sale.shard.drain("b1.1", "x") == ("ok", 1, 0)
+    assert sale.shard.drain("b1.1") == ("ok", 1, 0)
     assert (sale.state(), sale.record()["winner"]) == ("awarded", "b2.2")
     assert sale.shard.state("a/work") == "delayed"
     assert sale.finish(got, "b1.1") == "stale"
@@ -106,7 +106,7 @@ def test_task_of_a_dead_winner_goes_to_the_next_best_bidder(sale: Sale) -> None:
 
 def test_task_of_a_dead_winner_is_queued_when_no_bidder_remains(sale: Sale) -> None:
     sale.working(fallback="none", round="1")
-    sale.shard.drain("b1.1", "x")
+    sale.shard.drain("b1.1")
     sale.tend("a", "b2.2")
     sale.tend("a", "b3.3")
     assert (sale.state(), sale.shard.state("a/work")) == ("queued", "queued")
@@ -115,7 +115,7 @@ def test_task_of_a_dead_winner_is_queued_when_no_bidder_remains(sale: Sale) -> N
 
 def test_task_of_a_dead_winner_is_queued_by_a_timer_if_no_other_bidder_takes_it_in_time(sale: Sale) -> None:
     sale.working()
-    sale.shard.drain("b1.1", "x")
+    sale.shard.drain("b1.1")
     sale.shard.redis.zadd(sale.shard.key("due"), {"task:a/work": 1})
     sale.shard.fire()
     assert sale.shard.state("a/work") == "queued"
@@ -126,9 +126,9 @@ def test_task_of_a_dead_winner_is_queued_by_a_timer_if_no_other_bidder_takes_it_
 def test_auctioned_task_is_dead_lettered_after_three_agents_crash_while_running_it(sale: Sale) -> None:
     sale.working()
     for agent in ("b1.1", "b2.2"):
-        sale.shard.drain(agent, "x")
+        sale.shard.drain(agent)
         assert sale.confirm()[0] == "ok"
-    sale.shard.drain("b3.3", "x")
+    sale.shard.drain("b3.3")
     assert (sale.state(), sale.shard.record("a/work")["reason"]) == ("failed", "poison")
 
 
@@ -139,19 +139,19 @@ def test_auctioned_task_is_not_dead_lettered_if_another_task_may_have_crashed_it
     """It waited for its turn, or had it for the first time: another task may kill these agents."""
     sale.working()
     sale.shard.redis.hset(sale.shard.key("task:a/work"), mapping={"deaths": "2", "attempt": "3", "tried": tried})
-    sale.shard.drain("b1.1", "x")
+    sale.shard.drain("b1.1")
     assert sale.shard.state("a/work") == "delayed"
 
 
-def test_auction_fails_if_its_winner_dies_and_no_other_agent_has_the_capability(sale: Sale) -> None:
+def test_auction_continues_if_its_winner_dies_and_no_other_agent_has_the_capability(sale: Sale) -> None:
     sale.working()
-    assert sale.shard.drain("b1.1") == ("ok", 0, 1)
-    assert sale.state() == "failed"
+    assert sale.shard.drain("b1.1") == ("ok", 1, 0)
+    assert sale.state() == "awarded"
 
 
 def test_bid_requests_sent_to_dead_agents_create_no_dead_letters(sale: Sale) -> None:
     sale.open()
-    assert sale.shard.drain("b1.1", "x") == ("ok", 0, 0)
+    assert sale.shard.drain("b1.1") == ("ok", 0, 0)
     assert sale.shard.entries("dead:inbox") == {}
 
 

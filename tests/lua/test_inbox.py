@@ -26,13 +26,13 @@ def test_inbox_cleanup_leaves_the_inbox_of_a_live_agent_unchanged(shard: Shard) 
     ann = shard.join("ann", "x")
     shard.new("a", to=ann)
     before = shard.dump()
-    assert shard.drain(ann, "x") == ("alive", 0, 0)
+    assert shard.drain(ann) == ("alive", 0, 0)
     assert shard.dump() == before
 
 
 def test_queued_task_in_the_inbox_of_a_dead_agent_moves_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1", priority="high", extra={"header.tenant": "acme"})
-    assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+    assert shard.drain("ann.1") == ("ok", 1, 0)
     assert "to" not in shard.record("a")
     ((entry, fields),) = shard.entries("tasks:x:high").items()
     assert (shard.record("a")["entry"], fields["tenant"]) == (entry, "acme")
@@ -44,18 +44,16 @@ def test_queued_task_in_the_inbox_of_a_dead_agent_moves_to_the_shared_queue(shar
 def test_inbox_cleanup_requeues_a_running_task_and_rejects_the_outcome_from_its_dead_agent(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     one = shard.take("ann.1")
-    assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+    assert shard.drain("ann.1") == ("ok", 1, 0)
     assert shard.settle("ann.1", complete(one)) == ["stale"]
     two = shard.take("bob.2")
     assert (two.attempt, two.deaths) == (2, 1)
 
 
-def test_task_in_the_inbox_of_a_dead_agent_is_dead_lettered_if_no_other_agent_can_run_it(shard: Shard) -> None:
+def test_task_in_the_inbox_of_a_dead_agent_waits_in_its_queue_even_if_no_other_agent_can_run_it(shard: Shard) -> None:
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
-    assert shard.drain("ann.1", "y") == ("ok", 0, 1)
-    assert (shard.state("a"), shard.record("a")["reason"]) == ("dead", "agent_died")
-    assert [letter["id"] for letter in shard.letters()] == ["a"]
-    assert [reply["state"] for reply in shard.replies("cli")] == ["dead"]
+    assert shard.drain("ann.1") == ("ok", 1, 0)
+    assert (shard.state("a"), shard.letters(), shard.replies("cli")) == ("queued", [], [])
 
 
 def test_inbox_cleanup_fails_pending_requests_and_dead_letters_other_messages(shard: Shard) -> None:
@@ -71,16 +69,16 @@ def test_inbox_cleanup_fails_pending_requests_and_dead_letters_other_messages(sh
 
 def test_second_cleanup_of_the_inbox_of_a_dead_agent_changes_nothing(shard: Shard) -> None:
     shard.new("a", to="ann.1")
-    shard.drain("ann.1", "x")
+    shard.drain("ann.1")
     before = shard.dump()
-    assert shard.drain("ann.1", "x") == ("ok", 0, 0)
+    assert shard.drain("ann.1") == ("ok", 0, 0)
     assert shard.dump() == before
 
 
 def test_long_inbox_of_a_dead_agent_is_cleaned_up_in_batches(shard: Shard) -> None:
     shard.enqueue(*(New(f"t{n}", to="ann.1") for n in range(1000)))
-    assert shard.drain("ann.1", "x", limit=600) == ("more", 600, 0)
-    assert shard.drain("ann.1", "x", limit=600) == ("ok", 400, 0)
+    assert shard.drain("ann.1", limit=600) == ("more", 600, 0)
+    assert shard.drain("ann.1", limit=600) == ("ok", 400, 0)
     assert len(shard.entries()) == 1000
 
 
@@ -89,7 +87,7 @@ def test_cancelled_task_is_removed_from_the_inbox(shard: Shard) -> None:
     shard.open("ann.1")
     shard.read("ann.1", "inbox:ann.1")
     assert shard.cancel("a") == ["ok"]
-    assert shard.drain("ann.1", "x") == ("ok", 0, 0)
+    assert shard.drain("ann.1") == ("ok", 0, 0)
 
 
 @pytest.mark.parametrize("claimed", [False, True])
@@ -101,14 +99,14 @@ def test_task_added_with_xadd_keeps_its_id_when_moved_out_of_the_inbox_of_a_dead
     id = f"{shard.raw_word('inbox:ann.1')}~{entry}"
     if claimed:
         assert shard.take("ann.1").id == id
-    assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+    assert shard.drain("ann.1") == ("ok", 1, 0)
     two = shard.take("bob.2")
     assert (two.id, two.fields["payload"], two.fields["tenant"]) == (id, '{"n":1}', "acme")
 
 
 def test_inbox_cleanup_dead_letters_an_unrecognized_stream_entry(shard: Shard) -> None:
     shard.raw("inbox:ann.1", payload="{}")
-    assert shard.drain("ann.1", "x") == ("ok", 0, 1)
+    assert shard.drain("ann.1") == ("ok", 0, 1)
     assert len(shard.letters("inbox")) == 1
 
 
@@ -116,7 +114,7 @@ def test_task_record_of_the_wrong_redis_type_does_not_stop_inbox_cleanup(shard: 
     shard.redis.set(shard.key("task:a"), "mine")
     shard.raw("inbox:ann.1", id="a", payload="{}", capability="x")
     shard.new("b", to="ann.1")
-    assert shard.drain("ann.1", "x") == ("ok", 1, 1)
+    assert shard.drain("ann.1") == ("ok", 1, 1)
     assert [letter["reason"] for letter in shard.letters()] == ["record_unusable"]
     shard.redis.delete(shard.key("task:a"))
 
@@ -124,7 +122,7 @@ def test_task_record_of_the_wrong_redis_type_does_not_stop_inbox_cleanup(shard: 
 def test_inbox_cleanup_unregisters_an_inbox_key_of_the_wrong_redis_type(shard: Shard) -> None:
     shard.redis.set(shard.key("inbox:ann.1"), "mine")
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": 1})
-    assert shard.drain("ann.1", "x") == ("ok", 0, 0)
+    assert shard.drain("ann.1") == ("ok", 0, 0)
     assert set(shard.dump()) == {"inbox:ann.1"}
     shard.redis.delete(shard.key("inbox:ann.1"))
 
@@ -132,12 +130,12 @@ def test_inbox_cleanup_unregisters_an_inbox_key_of_the_wrong_redis_type(shard: S
 def test_retry_directed_at_a_dead_agent_moves_to_the_shared_queue(shard: Shard) -> None:
     shard.new("a", to="ann.1")
     shard.settle("ann.1", fail(shard.take("ann.1")))
-    assert shard.drain("ann.1", "x") == ("ok", 0, 0)
+    assert shard.drain("ann.1") == ("ok", 0, 0)
     assert shard.fire(ahead=LEASE) == (1, "")
     assert shard.sweep("bob.2")[1] == [], "its agent may just be starting"
     shard.redis.zadd(shard.key("inboxes"), {"ann.1": 1})
     assert shard.sweep("bob.2")[1] == ["ann.1"]
-    assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+    assert shard.drain("ann.1") == ("ok", 1, 0)
     assert shard.take("bob.2").failures == 1
 
 
@@ -145,7 +143,7 @@ def test_rejoining_agent_has_its_inbox_registered_again(shard: Shard) -> None:
     ann = shard.join("ann", "x")
     shard.open(ann)
     shard.crash(ann)
-    shard.drain(ann, "x")
+    shard.drain(ann)
     assert shard.beat(ann, "x") == "back"
     shard.claim(ann)
     shard.new("a", to=ann)
@@ -167,7 +165,7 @@ def test_task_addressed_to_an_agent_is_dead_lettered_after_a_third_agent_crash(s
     shard.new("a", to="ann.1", extra={"waiters": "cli"})
     one = shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), "deaths", "2")
-    assert shard.drain("ann.1", "x") == ("ok", 0, 1)
+    assert shard.drain("ann.1") == ("ok", 0, 1)
     assert (shard.state("a"), shard.record("a")["reason"], shard.record("a")["deaths"]) == ("dead", "poison", "3")
     assert [letter["id"] for letter in shard.letters()] == ["a"]
     assert [reply["state"] for reply in shard.replies("cli")] == ["dead"]
@@ -178,7 +176,7 @@ def test_long_running_task_is_requeued_instead_of_dead_lettered_after_a_third_ag
     shard.new("a", to="ann.1")
     shard.take("ann.1")
     shard.redis.hset(shard.key("task:a"), mapping={"deaths": "2", "started_at": "2024-01-01T00:00:00.000Z"})
-    assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+    assert shard.drain("ann.1") == ("ok", 1, 0)
     assert (shard.state("a"), shard.record("a")["deaths"]) == ("queued", "3")
 
 

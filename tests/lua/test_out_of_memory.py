@@ -28,7 +28,8 @@ failure_hook_put inbox_drain inbox_hand_on index_sweep letter_remove limit_act l
 outbox_advance outbox_note_loss outbox_report outbox_request
 prune_records run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork
 run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel task_find_orphans
-task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take value_forget
+task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take
+topic_trim value_forget
 value_release value_sweep vote_cast vote_close write_when_full
 """
 READS = "agent_list erase_index_check look run_retry_check schedule_read"
@@ -118,7 +119,7 @@ def test_heartbeats_and_agent_expiry_work_when_memory_is_full(shard: Shard) -> N
         shard.open("bob.2")
         shard.crash("ann.1")
         assert shard.bury_agents() == (["ann.1"], ["bob.2"])
-        assert shard.drain("ann.1", "x") == ("ok", 1, 0)
+        assert shard.drain("ann.1") == ("ok", 1, 0)
         assert shard.leave("bob.2", "x") == "ok"
     assert shard.take("cal.3").id == "a"
 

@@ -59,6 +59,14 @@ def inbox_running(shard: Shard) -> None:
     shard.take("ann.1")
 
 
+def drained_with(**fields):
+    def drain(shard: Shard) -> None:
+        shard.redis.hset(shard.key("task:a"), mapping=fields)
+        shard.drain("ann.1")
+
+    return drain
+
+
 def claimed_and_unknown(shard: Shard) -> None:
     shard.running("a")
     shard.age("ann.1")
@@ -177,8 +185,11 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("gone", "running", "task_claim"): (raw, lambda shard: shard.take()),
     ("gone", "queued", "task_claim"): (raw_behind_another, lambda shard: shard.claim()),
     ("gone", "expired", "task_claim"): (lambda shard: raw(shard, deadline="1"), lambda shard: shard.claim()),
-    ("gone", "queued", "inbox_drain"): (raw_inbox, lambda shard: shard.drain("ann.1", "x")),
-    ("gone", "dead", "inbox_drain"): (raw_inbox, lambda shard: shard.drain("ann.1")),
+    ("gone", "queued", "inbox_drain"): (raw_inbox, lambda shard: shard.drain("ann.1")),
+    ("gone", "dead", "inbox_drain"): (
+        lambda shard: shard.raw("inbox:ann.1", id="a", payload="{}"),
+        lambda shard: shard.drain("ann.1"),
+    ),
     ("gone", "queued", "task_retry"): (
         letter_without_record,
         lambda shard: shard.replay(next(iter(shard.entries("dead:x")))),
@@ -195,12 +206,12 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("queued", "cancelled", "task_claim"): (to_be_cancelled_and_back, lambda shard: shard.claim()),
     ("queued", "cancelled", "task_cancel"): (lambda shard: shard.new("a"), lambda shard: shard.cancel("a")),
     ("queued", "queued", "task_renew"): (read_and_unknown, lambda shard: shard.renew()),
-    ("queued", "queued", "inbox_drain"): (inbox, lambda shard: shard.drain("ann.1", "x")),
+    ("queued", "queued", "inbox_drain"): (inbox, lambda shard: shard.drain("ann.1")),
     ("queued", "queued", "inbox_hand_on"): (
         inbox_chosen,
         lambda shard: shard.hand_on("ann.1", *shard.waiting("ann.1")[0][:2], ""),
     ),
-    ("queued", "dead", "inbox_drain"): (inbox, lambda shard: shard.drain("ann.1")),
+    ("queued", "dead", "inbox_drain"): (inbox, drained_with(capability="inbox")),
     ("delayed", "queued", "due_fire"): (lambda shard: shard.new("a", when="1"), lambda shard: shard.fire()),
     ("delayed", "cancelled", "task_cancel"): (lambda shard: shard.new("a", when="1"), lambda shard: shard.cancel("a")),
     ("delayed", "expired", "due_fire"): (
@@ -221,8 +232,8 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("running", "expired", "due_fire"): (late_orphan, lambda shard: shard.fire(ahead=2000)),
     ("running", "cancelled", "task_claim"): (cancelled_orphan, take_over),
     ("running", "queued", "task_renew"): (claimed_and_unknown, lambda shard: shard.renew()),
-    ("running", "queued", "inbox_drain"): (inbox_running, lambda shard: shard.drain("ann.1", "x")),
-    ("running", "dead", "inbox_drain"): (inbox_running, lambda shard: shard.drain("ann.1")),
+    ("running", "queued", "inbox_drain"): (inbox_running, lambda shard: shard.drain("ann.1")),
+    ("running", "dead", "inbox_drain"): (inbox_running, drained_with(deaths="5")),
     ("succeeded", "queued", "task_retry"): retries(complete),
     ("failed", "queued", "task_retry"): retries(reject),
     ("cancelled", "queued", "task_retry"): retries(cancelled),

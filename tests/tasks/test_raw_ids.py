@@ -98,7 +98,7 @@ async def test_task_in_the_wrong_shard_is_dead_lettered_when_the_inbox_of_a_dead
         add = ("XADD", mesh.keys.inbox("gone.1", 1), "*", "id", id, "capability", "read", "payload", '{"page": 1}')
         await mesh.store.command(*add)
         sweep = Sweep(mesh.store, mesh.keys, Registry(mesh.store, mesh.keys), 10.0)
-        assert await sweep.drain(1, "gone.1", ["read"]) == (0, 1)
+        assert await sweep.drain(1, "gone.1") == (0, 1)
         (letter,) = [one async for one in DeadLetters(mesh.store, mesh.keys).letters()]
         assert letter.reason == "other_shard"
         assert f"ID {id} belongs to shard 0" in letter.error

@@ -31,6 +31,7 @@ from streammesh.wire.error_text import error_text, exc_info
 
 #: The time between checks for runs that wait for something that no longer exists, and between index sweeps.
 AUDIT_INTERVAL_S = 2.0
+TOPIC_TRIM_INTERVAL_S = 60.0
 #: How long one shard, whose server may be unavailable, may delay work on the others.
 MAX_SHARD_WAIT_S = 0.25
 #: A slower round trip means that the agent's event loop is busy.
@@ -84,7 +85,7 @@ class Maintenance:
         self._releasing: set[int] = set()
         #: The monotonic time of the loop's last progress.
         self.tick = time.monotonic()
-        self._next_audit = time.monotonic() + AUDIT_INTERVAL_S
+        self._next_audit = self._next_trim = time.monotonic() + AUDIT_INTERVAL_S
         #: Recently logged messages, with their monotonic times.
         self._logged_at: dict[str, float] = {}
 
@@ -118,6 +119,9 @@ class Maintenance:
                     if self.archiver:
                         await self._on_each_shard(ARCHIVE_JOB, shards, self.archiver.archive)
                     await self._on_each_shard("delete large values", shards, self._mesh.queue.values.sweep)
+                if now >= self._next_trim:
+                    self._next_trim = now + TOPIC_TRIM_INTERVAL_S
+                    await self._on_each_shard("trim topics", [0], lambda _: self._mesh.topics.trim())
                 if time.monotonic() >= wakeup.due_at:
                     wakeup.due_at = float("inf")
                     await self._on_each_shard("fire due timers", shards, self._fire)

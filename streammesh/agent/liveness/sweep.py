@@ -117,12 +117,9 @@ class Sweep:
     async def _drain_all(self, shard: int, agents: Sequence[str]) -> list[Exception]:
         """Empty the inboxes of departed agents, and return the errors."""
         failures: list[Exception] = []
-        offered: tuple[str, ...] | None = None
         for agent in agents:
             try:
-                if offered is None:
-                    offered = await self._registry.offered()
-                await self.drain(shard, agent, offered)
+                await self.drain(shard, agent)
             except StoreUnavailable:
                 raise
             except MeshError as error:
@@ -137,7 +134,7 @@ class Sweep:
         off = now - (self._began + time.monotonic()) * 1000
         return abs(off) < abs(off - leap) / 2
 
-    async def drain(self, shard: int, agent: str, offered: Sequence[str]) -> tuple[int, int]:
+    async def drain(self, shard: int, agent: str) -> tuple[int, int]:
         """Empty a departed agent's inbox. Return the number of reassigned tasks and of new dead letters."""
         if shard and await self._store.command("EXISTS", self._keys.agent(agent)):
             # The agent has rejoined. The script can check that only on the first shard, which holds the registry.
@@ -147,7 +144,7 @@ class Sweep:
             status, moved_now, dead_now, letters = await self._store.run(
                 "inbox_drain",
                 [self._keys.prefix(shard)],
-                [agent, 200, raw_tag(self._keys.inbox(agent, shard), shard), POISON, self._keys.shards, *offered],
+                [agent, 200, raw_tag(self._keys.inbox(agent, shard), shard), POISON, self._keys.shards],
             )
             for letter in letters:
                 log_dead(agent, *letter)

@@ -39,6 +39,8 @@ STARVATION_BACKLOG = 100
 LONG_HOLD_MS = 300_000
 #: A member of a topic's consumer group counts as gone after being idle for this long.
 MEMBER_IDLE_MS = 60_000
+#: A group with more unread messages is reported even if it has members.
+TOPIC_LAG = 1000
 _INSPECT_KEY = (
     "inspect it with redis-cli TYPE KEY and XINFO STREAM KEY; if it has the wrong type or has run out of IDs, DEL it"
 )
@@ -440,7 +442,7 @@ async def _blocked_limit(store: Store, keys: Keys, limit: LimitState, now_ms: in
 
 
 async def _topics(store: Store, keys: Keys) -> list[Finding]:
-    """Find consumer groups with unread messages and no members. A topic keeps only about 10,000 messages."""
+    """Find consumer groups with unread messages and no members, or with a long backlog."""
     found = []
     offsets = fields_of(await store.look("HGETALL", keys.topics))
     for name, read in offsets.items():
@@ -456,6 +458,9 @@ async def _topics(store: Store, keys: Keys) -> list[Finding]:
             text = f"{_waiting(waiting, 'message')} in topic {topic} for the group {group}, which has no live member"
             cure = f"start an agent that reads it, or delete the group: redis-cli XGROUP DESTROY '{stream}' {group}"
             found.append(Finding("topic", "fault", text, cure))
+        elif members is not None and waiting > TOPIC_LAG:
+            text = f"{_waiting(waiting, 'message')} in topic {topic} for the group {group}, which lags behind"
+            found.append(Finding("topic", "note", text, "check that its agents are running, and start more of them"))
     return found
 
 

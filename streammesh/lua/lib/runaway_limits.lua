@@ -51,8 +51,9 @@ end
 
 -- Counts `what` ('message <type>' | 'task <capability>') against the limits of its flow. `values.bounds` is 'hops count
 -- fan_out', where a fan-out of 0 is unlimited. A flow's first message is not counted, because most flows have no other.
+-- Messages that are `published` to topics have the limit of tasks, and a separate count.
 -- Returns nil, or 'refused <guard> <limit>'.
-local function check_flow(values, what, now)
+local function check_flow(values, what, now, published)
   local hops, count, fan_out = string.match(values.bounds or '', '^(%d+) (%d+) (%d+)$')
   if not hops or not values.correlation then return end
   if (finite(values.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, values, what, now) end
@@ -61,8 +62,8 @@ local function check_flow(values, what, now)
   end
   if values.id == values.correlation and count ~= '0' then return end
   local key = TAG .. 'corr:' .. values.correlation
-  local kind = string.match(what, '^%a+') .. 's'
-  if (soft('HINCRBY', key, kind, 1) or 0) > tonumber(count) then
+  local kind = published and 'tasks' or string.match(what, '^%a+') .. 's'
+  if (soft('HINCRBY', key, published and 'published' or kind, 1) or 0) > tonumber(count) then
     return refuse_publish(kind, count, values, what, now)
   end
   if fan_out ~= '0' and values.causation

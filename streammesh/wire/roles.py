@@ -1,0 +1,24 @@
+"""Names the capabilities through which a role answers collections and votes. A role is an agent's name."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha1
+from typing import Literal
+
+#: The decorator that declares the handler.
+Verb = Literal["on", "votes"]
+
+#: The gateways of all releases hide this prefix, so a wildcard never exposes a message handler.
+_ROLE_CAPABILITY = re.compile(r"streammesh\..+\.(on|votes)\.")
+
+
+def role_capability(role: str, verb: Verb, subject: str) -> str:
+    """Return the capability of a role for a message type or vote topic. Queued tasks depend on the result."""
+    name = f"streammesh.{role}.{verb}.{subject}"
+    valid = name.lower().replace(":", "-")
+    return name if name == valid[:128] else f"{valid[:119]}.{sha1(name.encode()).hexdigest()[:8]}"
+
+
+def is_role_capability(name: str) -> bool:
+    return _ROLE_CAPABILITY.match(name) is not None
