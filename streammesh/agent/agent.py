@@ -15,15 +15,17 @@ import tenacity
 
 from streammesh.agent.declared_schedule import DeclaredSchedule, check_terms, interval
 from streammesh.agent.declared_topic import DeclaredTopic
-from streammesh.agent.inclusion import descendants, own_lifespans, search_orders
+from streammesh.agent.inclusion import add_listeners, descendants, own_lifespans, search_orders
 from streammesh.agent.process import AgentProcess, check_start
 from streammesh.client.settings import wants_json_logs
 from streammesh.declarations.declaration_checks import check_decorator, check_takes
 from streammesh.declarations.declared import Declaration, declare
+from streammesh.declarations.signature import injected
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around, ThreadHook, Work
-from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, TaskDecorator
+from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, RoleFunction, TaskDecorator
 from streammesh.handlers.lifespan import Lifespan, Resources, given_by
+from streammesh.handlers.role_handlers import RoleOptions, renamed, resources_of, role_handler
 from streammesh.handlers.thread_hooks import check_hook
 from streammesh.limits.limit import Limit
 from streammesh.messaging.messages import check_type
@@ -37,6 +39,7 @@ from streammesh.text.printable import is_set_up, logger, to_stderr
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_id, check_name
 from streammesh.wire.retention import RUN_RETENTION
+from streammesh.wire.roles import Verb
 
 if TYPE_CHECKING:
     from streammesh.agent.assembly import Declared
@@ -122,6 +125,7 @@ class Agent:
         self.schedules: dict[str, DeclaredSchedule] = {}
         self.topics: list[DeclaredTopic] = []
         self.limits: dict[str, Limit] = {}
+        self._roles: dict[str, Handler] = {}
         self._included: list[Agent] = []
         self._serving: AgentRuntime | None = None
         self._stop_pending = False
@@ -546,10 +550,22 @@ class Agent:
 
         return declared
 
-    def on(self, type: str) -> Callable[[_Function], _Function]:
+    def on(
+        self,
+        type: str,
+        *,
+        retries: int = 0,
+        timeout: float | timedelta | None = None,
+        limits: Iterable[str] = (),
+        isolation: Literal["inline", "thread", "process"] | None = None,
+    ) -> Callable[[_Function], _Function]:
         """Declare a handler for messages of the given type.
 
-        The handler receives the `Message`. If the message is a request, the return value is the reply.
+        The handler receives the `Message`. If the message is a request, the return value is the reply. Further
+        parameters receive resources, as in `lifespan`.
+
+        If a collection has ``roles``, the handler runs as a task of this agent's name, and uses a slot. ``retries``,
+        ``timeout``, ``limits`` and ``isolation`` then work as in `capability`. They do not apply to other messages.
 
         A handler for the special type ``broadcast.gap`` is called when broadcasts were trimmed before this agent read
         them. The payload has the fields ``lost`` (the count), ``after`` and ``first`` (the entry IDs around the gap)
@@ -557,8 +573,35 @@ class Agent:
         """
         check_decorator("on", type)
         where, takes = f"messages of type {type!r}", "one parameter of type Message, as in async def f(message)"
-        check = partial(check_takes, where, count=1, takes=takes)
-        return self._registering(self.listeners, check_type(type), where, check)
+        options = RoleOptions(retries=retries, timeout=timeout, limits=limits, isolation=isolation)
+        return self._answering("on", check_type(type), where, takes, options)
+
+    def _answering(
+        self, verb: Verb, subject: str, where: str, takes: str, options: RoleOptions
+    ) -> Callable[[_Function], _Function]:
+        """Return a decorator that declares a function for this agent's role, and for messages to its processes."""
+
+        def declare(function: _Function) -> _Function:
+            gives = given_by(self.lifespans)
+            defaults = {name: injected for name, (_, required) in resources_of(function, gives).items() if required}
+            listener = partial(function, **defaults) if defaults else function
+            check_takes(where, listener, 1, takes)
+            handler = role_handler(self.name, RoleFunction(verb, subject, function), gives, **options)
+            if handler.capability in self._role_handlers():
+                raise ConfigError(f"agent {self.name!r} already has a function for {where}; declare only one function")
+            self._roles[handler.capability] = handler.declared_by(self.name)
+            add_listeners(self.listeners if verb == "on" else self.voters, {subject: listener})
+            return function
+
+        return declare
+
+    def _role_handlers(self) -> dict[str, Handler]:
+        """Return the handlers of the roles' tasks by capability. ``--name`` renames an agent after its declarations."""
+        included = {other.name for other in descendants([self])}
+        for handler in [item for item in self._roles.values() if item.agent not in (self.name, *included)]:
+            moved = renamed(self._roles.pop(handler.capability), self.name)
+            self._roles[moved.capability] = moved
+        return self._roles
 
     def on_join(self, function: _Function) -> _Function:
         """Declare a callback that receives a `Membership`, in order, for each agent that joins while this agent
@@ -581,6 +624,7 @@ class Agent:
         """Declare this agent's auction strategy for a capability: ``f(call: CallForBids) -> Bid | Refusal``.
 
         The function is called only while a slot is free. Without a strategy, the agent bids according to its load.
+        If no bid wins, the function is called again before this agent runs the task, and may refuse it.
         Raises `ConfigError` if the function has the wrong form or the capability already has a strategy.
         """
         check_decorator("bids", capability)
@@ -589,16 +633,27 @@ class Agent:
         takes = "one parameter of type CallForBids, as in async def f(call)"
         return self._registering(self.bidders, capability, where, partial(check_takes, where, count=1, takes=takes))
 
-    def votes(self, topic: str = "default") -> Callable[[_Function], _Function]:
+    def votes(
+        self,
+        topic: str = "default",
+        *,
+        retries: int = 0,
+        timeout: float | timedelta | None = None,
+        limits: Iterable[str] = (),
+        isolation: Literal["inline", "thread", "process"] | None = None,
+    ) -> Callable[[_Function], _Function]:
         """Declare this agent's voter for a topic: ``async def f(ballot: Ballot)``.
 
         Return an option, a list of options for an approval or ranked vote, or None to abstain. An exception or any
         other return value is recorded as an invalid ballot.
+
+        Resources and options work as in `on`. With ``roles``, an exception counts only after the last retry.
         """
         check_decorator("votes", topic)
         topic = check_id(topic, "topic of votes")
         where, takes = f"votes on topic {topic!r}", "one parameter of type Ballot, as in async def f(ballot)"
-        return self._registering(self.voters, topic, where, partial(check_takes, where, count=1, takes=takes))
+        options = RoleOptions(retries=retries, timeout=timeout, limits=limits, isolation=isolation)
+        return self._answering("votes", topic, where, takes, options)
 
     def include(self, other: Agent) -> None:
         """Add all current declarations of another agent to this agent, so that one process serves both.
@@ -606,6 +661,9 @@ class Agent:
         Each handler gets the resources of the agent that declared it. If that agent has none of a type, the handler
         gets the one of the agents that it includes, and then of the agents that include it. Middleware and thread
         hooks wrap the work of all agents. An agent that is included several times counts once.
+
+        An included agent keeps its role. If several roles in one process handle the same message type or vote topic,
+        callers must pass ``roles``.
 
         Raises `ConfigError` if both agents declare the same name, or if ``other`` already includes this agent.
         """
@@ -627,6 +685,8 @@ class Agent:
                     )
         for theirs, mine in registries:
             mine.update(theirs)
+        add_listeners(self.listeners, other.listeners)
+        add_listeners(self.voters, other.voters)
         # Prefix the keys, because included handlers hold their own bridges even for the same URL.
         bridges = {url: bridge for url, bridge in other.bridges.items() if bridge not in self.bridges.values()}
         self.bridges.update({f"{other.name} {url}": bridge for url, bridge in bridges.items()})
@@ -641,17 +701,16 @@ class Agent:
     def _registries(self) -> list[dict[str, Any]]:
         return [
             self.handlers,
-            self.listeners,
+            self._role_handlers(),
             self.workflows,
             self.bidders,
-            self.voters,
             self.predicates,
             self.schedules,
         ]
 
     def _declarations(self) -> list[object]:
         named = (declaration for registry in self._registries() for declaration in registry.values())
-        return [*named, *self.lifespans, *self.surroundings]
+        return [*named, *self.listeners.values(), *self.voters.values(), *self.lifespans, *self.surroundings]
 
     async def serve(self, mesh: Mesh, *, burst: bool = False, ready_file: Path | str | None = None) -> None:
         """Run the agent on an open `Mesh` in the current event loop, until `stop` is called.
@@ -700,7 +759,7 @@ class Agent:
         tracing = [mesh.spans.middleware(mesh.journal)] if mesh.spans else []
         return Declared(
             self.name,
-            dict(self.handlers),
+            self.handlers | self._role_handlers(),
             self.listeners,
             self.workflows,
             self.bidders,

@@ -34,6 +34,7 @@ from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.agent.messages.message_threads import MAIL_SLOTS, MessageThreads
 from streammesh.agent.offered_capabilities import OfferedCapabilities
 from streammesh.agent.runs.run_executor import RunExecutor, RunMemory
+from streammesh.agent.tasks.placement import Placement
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
 from streammesh.agent.tasks.task_executor import TaskExecutor
 from streammesh.agent.tasks.task_handover import TaskHandover
@@ -183,8 +184,9 @@ def assemble(
     gossip = GossipLoop(mesh, id, declared.gossip, detection, card.now, beat_now.set)
     refused = RefusedTasks(mesh, id, declared.predicates, card.slots, clock, lanes.closed)
     environment = declared.resources, declared.around, Workers(id, declared.grace, declared.recycling)
-    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, clock, wakeup, *environment)
-    bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
+    placement = Placement(mesh, id, clock, declared.bids, lambda claim, auction: bidder.refusal(claim, auction))
+    task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, placement, wakeup, *environment)
+    bidder: Bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
 
     def full_card() -> Any:
         return card.now(gossip.root, mail_executor.deaf, _storing(claimers))

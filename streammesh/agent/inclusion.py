@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, Protocol
 
+from streammesh.errors import ConfigError
 from streammesh.handlers.lifespan import Lifespan, SearchOrder
 
 
 class Declaring(Protocol):
     """An agent. Its declarations include those that it has copied from the agents in ``_included``."""
+
+    name: str
 
     @property
     def lifespans(self) -> Sequence[Lifespan]: ...
@@ -26,6 +30,19 @@ def descendants(agents: Iterable[Declaring]) -> list[Declaring]:
     for agent in found:
         found += [child for child in agent._included if child not in found]
     return found
+
+
+def add_listeners(mine: dict[str, Callable[..., Any]], theirs: Mapping[str, Callable[..., Any]]) -> None:
+    """Merge the handlers for messages or ballots that are addressed to a process, and not to one of its roles."""
+    for subject, function in theirs.items():
+        mine[subject] = function if mine.get(subject, function) is function else partial(_ambiguous, subject)
+
+
+async def _ambiguous(subject: str, _: object) -> None:
+    raise ConfigError(
+        f"several included agents handle {subject!r} in this process; ask them with roles=, or run them in separate "
+        "processes"
+    )
 
 
 def own_lifespans(agent: Declaring) -> list[Lifespan]:

@@ -83,7 +83,9 @@ class OfferedCapabilities:
 
     async def describe(self, workflows: Iterable[Workflow] = ()) -> None:
         """Publish the descriptions and schemas of the capabilities and of ``workflows``."""
-        interfaces = [_interface("capability", name, handler) for name, handler in self._handlers.items()]
+        interfaces = [
+            _interface("capability", name, handler) for name, handler in self._handlers.items() if not handler.adapts
+        ]
         interfaces += (_interface("workflow", workflow.stream, workflow) for workflow in workflows)
         # A hosted server may refuse every write when it is full. Descriptions must not keep an agent from starting.
         with contextlib.suppress(ServerFull):

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 def names_of(agent: Agent) -> set[str]:
     """Return the names of an agent's capabilities and workflows."""
-    return {*agent.handlers, *(workflow.name for workflow in agent.workflows.values())}
+    return {*agent.handlers, *agent._role_handlers(), *(workflow.name for workflow in agent.workflows.values())}
 
 
 def _matching(names: Collection[str], *patterns: str) -> set[str]:

@@ -29,7 +29,7 @@ from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.start_options import start_pairs
 from streammesh.runtime.callers_thread import draw
 from streammesh.serialization import codec
-from streammesh.tasks.chosen_agent import Chosen
+from streammesh.tasks.chosen_agent import ChosenByName
 from streammesh.tasks.handle import Task
 from streammesh.tasks.queue import unconfirmed
 from streammesh.tasks.record import TaskRecord, TaskState
@@ -203,7 +203,7 @@ class Mesh(Services):
     async def _resolve_agent(self, to: str) -> str:
         """Return the ID of the live agent whose ID or name is ``to``. Raises UnknownAgent."""
         id = (await self.registry.resolve(addressee(to))).id
-        return id if id == to else Chosen(id)
+        return id if id == to else ChosenByName(id)
 
     @overload
     async def call(self, capability: Callee[P, R], /, *args: P.args, **fields: P.kwargs) -> R: ...
@@ -648,7 +648,8 @@ class Mesh(Services):
         """Publish a message to a topic and return the message ID.
 
         The message is stored when the call returns, even if the topic has no subscribers. A topic retains about 10,000
-        messages. ``id`` is an idempotency key: a repeat on the same topic within a minute is ignored.
+        messages, and all that an `Agent.topic` subscription has not read, for a week.
+        ``id`` is an idempotency key: a repeat on the same topic within a minute is ignored.
 
         With ``require_subscriber=True``, raises `NoCapableAgent` if the topic has no consumer group and no live
         subscriber. Raises `BoundaryError` if a flow limit is reached.
@@ -736,6 +737,7 @@ class Mesh(Services):
         question: str,
         options: Sequence[str],
         *,
+        roles: Sequence[str] | Mapping[str, int] | None = None,
         voters: Voters = None,
         id: str | None = None,
         **rules: Unpack[VoteOptions],
@@ -744,44 +746,55 @@ class Mesh(Services):
 
         The vote reaches exactly one decision by its deadline, even if voters or the caller crash.
 
-        - ``voters``: A capability name, a list of agents, or a mapping from agent to integer weight. The default is
-          every agent that declares the vote's ``topic``. The electorate is fixed when the vote opens.
+        - ``roles``: A list of agent names, or a mapping from name to integer weight. Each role casts one ballot, as a
+          task that any of its replicas may run.
+        - ``voters``: Asks single processes instead: a capability name, a list of agents, or a mapping from agent to
+          weight. The default is every live agent that declares the vote's ``topic``.
         - ``id``: An idempotency key. The same ID refers to the same vote.
         - ``method``: ``"majority"`` (the default), ``"plurality"``, ``"weighted"``, ``"supermajority"``,
           ``"unanimity"``, ``"approval"`` or ``"ranked"``.
         - ``threshold``: The share that a supermajority needs. The default is 2/3.
         - ``basis``: Whether shares are measured against the votes ``"cast"`` (the default) or the ``"electorate"``.
         - ``quorum``: The minimum number of voters. The default is more than half.
-        - ``deadline``: Seconds until the vote closes. The default is 30.
+        - ``deadline``: Seconds until the vote closes. The default is no deadline with ``roles``, and otherwise 30.
         - ``tie``: The tie-breaker: ``"no_decision"``, ``"priority"``, ``"hash"``, ``"runoff"``,
           ``"status_quo:<option>"`` or ``"chair:<agent>"``.
         - ``veto``: If True, a voter can exclude an option by returning ``Veto(option)``.
-        - ``barred``: A mapping from agent ID to the options which that agent may not choose.
+        - ``barred``: A mapping from role or agent ID to the options which that voter may not choose.
         - ``change``: Whether a voter's ``"first"`` or ``"last"`` ballot counts.
         - ``payload``: Data to pass to the voters.
 
         Raises `InvalidVote`, `NoVoters`, `UnknownAgent` or `VoteConflict`.
         """
-        return await self.votes.vote(question, options, voters=voters, id=id, **rules)
+        return await self.votes.vote(question, options, roles=roles, voters=voters, id=id, **rules)
 
     #: An alias of `vote`. Despite the name, it does not run a consensus protocol among the agents.
     reach_consensus = vote
 
     async def collect(
-        self, type: str, payload: Any = None, *, to: Voters = None, **limits: Unpack[CollectOptions]
+        self,
+        type: str,
+        payload: Any = None,
+        *,
+        roles: Sequence[str] | None = None,
+        to: Voters = None,
+        **limits: Unpack[CollectOptions],
     ) -> Collected:
         """Send a message to several agents and collect their handlers' return values (scatter-gather).
 
-        ``to`` defaults to every agent that handles ``type``. Collection stops when any of these happens:
+        ``roles`` lists agent names. Each role answers once, in a task that any of its replicas may run. Without
+        ``roles``, the processes in ``to`` are asked, by default every live agent that handles ``type``.
+
+        Collection stops when any of these happens:
 
         - All agents have replied, or ``expected`` agents if that option is set.
         - ``at_least`` replies (default 1) have arrived, followed by ``stall`` seconds without a reply.
-        - ``timeout`` seconds (default 30) have passed.
+        - ``timeout`` seconds have passed. The default is no timeout with ``roles``, and otherwise 30.
 
-        Raises `TooFewAnswers`, which lists the agents that did not reply, or `NoVoters`, `UnknownAgent` or
-        `InvalidVote`.
+        Raises `TooFewAnswers`, which lists the missing replies and the handlers' errors, or `NoVoters`,
+        `UnknownAgent` or `InvalidVote`.
         """
-        return await self.votes.collect(type, payload, to=to, **limits)
+        return await self.votes.collect(type, payload, roles=roles, to=to, **limits)
 
     # -- agents and capabilities
 

@@ -327,7 +327,7 @@ class Services:
         """Votes and scatter-gather requests."""
         from streammesh.voting.votes import Votes
 
-        return Votes(self.store, self.keys, self.replies, self.registry)
+        return Votes(self.store, self.keys, self.replies, self.registry, self.boundaries)
 
     @cached_property
     def edges(self) -> PeerStats:

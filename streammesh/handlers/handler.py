@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.util import find_spec
-from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, overload
 
 import tenacity
 
@@ -24,6 +24,7 @@ from streammesh.handlers.retry_delay import DEFAULT_WAIT
 from streammesh.registry.a2a_card import Skill
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
+from streammesh.wire.roles import Verb
 from streammesh.wire.text_checks import is_text
 
 Isolation = Literal["inline", "thread", "process", "rq"]
@@ -100,6 +101,14 @@ class TaskDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> DeclaredFunction[Callable[P, R], P, R]: ...
 
 
+class RoleFunction(NamedTuple):
+    """A function that `Agent.on` or `Agent.votes` has declared for a message type or vote topic."""
+
+    verb: Verb
+    subject: str
+    function: Callable[..., Any]
+
+
 @dataclass(frozen=True, slots=True)
 class Handler:
     """A capability with its function and options."""
@@ -129,6 +138,8 @@ class Handler:
     thread_hooks: tuple[ThreadHook, ...] = ()
     #: The capability that gets a task when one of this capability ends as dead or expired, or ''.
     on_failure: str = ""
+    #: Set if ``function`` only adapts the declared function to the tasks of a role.
+    adapts: RoleFunction | None = None
 
     @staticmethod
     def make(
@@ -206,6 +217,11 @@ class Handler:
     def bind(self, payload: dict[str, Any]) -> dict[str, Any]:
         """Convert ``payload`` to keyword arguments. Raises InvalidPayload."""
         return self.takes.bind(payload, "payload", self.capability)
+
+    @property
+    def declared(self) -> Callable[..., Any]:
+        """The user's function, by which another process finds the handler."""
+        return self.adapts.function if self.adapts else self.function
 
     @property
     def apart(self) -> bool:
@@ -416,6 +432,12 @@ def _is_being_imported(module: str) -> bool:
     """Return whether the top-level code of ``module`` is on the call stack."""
     frames = (frame for frame, _ in traceback.walk_stack(None))
     return any(frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == module for frame in frames)
+
+
+def check_apart(where: str, isolation: str, function: Callable[..., Any], takes: Arguments) -> None:
+    """Raise ConfigError unless a function that does not yield can run in a separate process."""
+    _check_importable(where, isolation, function)
+    _check_isolated(where, isolation, takes, yields=False)
 
 
 def _check_importable(where: str, isolation: str, function: Callable[..., Any]) -> None:

@@ -16,6 +16,7 @@ from streammesh.registry.registry import Registry
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+from streammesh.wire.roles import is_role_capability
 
 #: How many timers per shard one script call reads. If there are more, it takes a sample of this size.
 DELAYED_SEEN = 1000
@@ -54,7 +55,9 @@ class CapabilityStatus:
     @property
     def idle(self) -> bool:
         """Whether the capability has no tasks and no agents, and is not paused."""
-        return not (self.waiting or self.running or self.delayed or self.dead or self.agents or self.paused_by)
+        # Every message handler has a queue, even if no caller uses roles.
+        served = self.agents and (self.left or not is_role_capability(self.capability))
+        return not (self.waiting or self.running or self.delayed or self.dead or served or self.paused_by)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,11 +17,12 @@ from streammesh.inspection.run_listing import RunListing, offered_by, stream_of
 from streammesh.inspection.run_waits import Wait, in_words, signals_of, waited
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.registry.registry import Registry
-from streammesh.runs.engine.journal_records import of_kind
+from streammesh.runs.engine.journal_records import AGENT_LOOKUP, COMMANDS, of_kind
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runs.record import RunRecord
-from streammesh.store.lenient_replies import entries_of, number
+from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.store import Store
+from streammesh.voting.record import role_tasks
 from streammesh.wire.keys import Keys
 from streammesh.wire.rewording import current_wording
 from streammesh.wire.text_checks import truncated
@@ -182,9 +183,27 @@ class RunExplainer:
                 parts.append(await self._calls(list(waits)))
                 continue
             for wait in waits:
-                why = await self._child(wait.id) if wait.kind == "child" and len(parts) < _MAX_CHILDREN else ""
+                explain = {"child": self._child, "vote": self._roles, "collect": self._roles}.get(wait.kind)
+                why = await explain(wait.id) if explain and len(parts) < _MAX_CHILDREN else ""
                 parts.append(waited(wait, now) + why)
-        return run.waits[0].kind, f"waits for {in_words(parts)}{_unread(run)}"
+        return run.waits[0].kind, f"waits for {in_words(parts)}{_lookup_note(run)}{_unread(run)}"
+
+    async def _roles(self, id: str) -> str:
+        """Name the roles that have not answered a vote, and explain their tasks."""
+        vote, ballots = await self._store.commands(
+            [("HGET", self._keys.vote(id), "tasks"), ("HGETALL", self._keys.ballots(id))]
+        )
+        tasks = role_tasks({"tasks": vote} if isinstance(vote, str) else {})
+        missing = [role for role in tasks if role not in fields_of(ballots)]
+        parts = [f"role {role}, {await self._task(tasks[role])}" for role in missing[:_MAX_CHILDREN]]
+        return f": {in_words(parts, len(missing) - len(parts))}" if parts else ""
+
+    async def _task(self, id: str) -> str:
+        try:
+            cause = await self._tasks.explain(id)
+        except TaskNotFound:
+            return "its record no longer exists"
+        return f"{cause.state}: {cause.text}"
 
     async def _child(self, id: str) -> str:
         """Explain a child run if it needs an operator. Otherwise return an empty string."""
@@ -197,15 +216,26 @@ class RunExplainer:
     async def _calls(self, calls: Sequence[Wait]) -> str:
         """Describe the tasks that the run waits for, and explain the oldest."""
         oldest = min(calls, key=lambda wait: wait.since or 0)
-        try:
-            cause = await self._tasks.explain(oldest.id)
-            why = f"{cause.state}: {cause.text}"
-        except TaskNotFound:
-            why = "its record no longer exists"
+        why = await self._task(oldest.id)
         if len(calls) == 1:
             return f"{oldest.name} (task {oldest.id}), {why}"
         counts = ", ".join(f"{count} {name}" for name, count in Counter(wait.name for wait in calls).items())
         return f"{len(calls)} tasks ({counts}); the first, {oldest.id}, {why}"
+
+
+def _lookup_note(run: RunSteps) -> str:
+    """Explain the timer of a run that sleeps between two lookups of the agents to ask."""
+    commands = [record for record in run.records if record["what"] in COMMANDS]
+    if (
+        len(commands) < 2
+        or commands[-1]["what"] != "timer"
+        or not commands[-2].get("name", "").startswith(AGENT_LOOKUP)
+    ):
+        return ""
+    previous = commands[-2]
+    first = previous["name"].removeprefix(AGENT_LOOKUP).strip() or previous["path"].rpartition("/")[0]
+    error = next((step.get("error") for step in of_kind("step", run.records) if step["path"] == first), None)
+    return f", and then looks again for the agents to ask: {error or 'too few are running'}"
 
 
 def _unread(run: RunSteps) -> str:

@@ -38,6 +38,7 @@ from streammesh.runs.token_usage import NO_USAGE, TokenUsage, UsageCounter, usag
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, list_of, whole
 from streammesh.store.store import Store
+from streammesh.voting.roles import MAX_VOTE_ID_CHARS
 from streammesh.wire.keys import Keys
 from streammesh.wire.rewording import current_wording
 
@@ -277,6 +278,8 @@ class _JournalSteps:
                 return record["task"]
             case "call":
                 return child_id(run, path, life, generation, retry=record.get("retry", 0))
+            case "vote" | "collect" if "roles" in record:
+                return child_id(run, path, life, generation, MAX_VOTE_ID_CHARS, retries)
             case "vote" | "collect":
                 return child_id(run, path, life, generation, retry=retries)
             case "auction":

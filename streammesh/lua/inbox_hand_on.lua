@@ -6,7 +6,7 @@
 -- ARGV 1 agent  2 minimum wait in ms  3 maximum number of entries to scan
 --      4.. three values per task to move: entry, ID, target agent ('' for the capability's queue)
 -- Returns the number of tasks moved. Without ARGV 4, returns {entry, ID, capability, agents that refused it} per
---      movable task. A task that has started or disappeared in the meantime is skipped.
+--      movable task, followed by `named` if it has that field. A task that has started or disappeared is skipped.
 -- Called by agent.tasks.task_handover.TaskHandover
 local agent, now = ARGV[1], clock()
 local function is_movable(id, entry)
@@ -20,8 +20,8 @@ if #ARGV < 4 then
   for _, e in ipairs(got.err and {} or got) do
     local id = #e[2] <= WIDEST and fields(e[2]).id
     if id and is_movable(id, e[1]) then
-      local task = redis.call('HMGET', TAG .. 'task:' .. id, 'capability', 'refused')
-      candidates[#candidates + 1] = {e[1], id, task[1], task[2] or ''}
+      local task = redis.call('HMGET', TAG .. 'task:' .. id, 'capability', 'refused', 'named')
+      candidates[#candidates + 1] = {e[1], id, task[1], task[2] or '', task[3] or nil}
     end
   end
   return candidates
@@ -31,7 +31,8 @@ local done = {}
 for i = 4, #ARGV, 3 do
   local entry, id, to = ARGV[i], ARGV[i + 1], ARGV[i + 2]
   if is_movable(id, entry) and (to == '' or redis.call('EXISTS', TAG .. 'inbox:' .. to) == 1) then
-    hand_on(id, fields(redis.call('HGETALL', TAG .. 'task:' .. id)), agent, to, agent .. ' has no free slot', now)
+    hand_on(id, fields(redis.call('HGETALL', TAG .. 'task:' .. id)), agent, to, agent .. ' has no free slot', now,
+      true)
     done[#done + 1] = entry
   end
 end

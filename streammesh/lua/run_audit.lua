@@ -2,7 +2,7 @@
 -- Scans the next batch of runs for waits that can never end, such as open commands without a target or lost wake-ups.
 -- Repairs each wait or fails its step. Scripts are atomic, so only data loss or manual deletion causes such waits.
 -- Also checks the next lines of limits on runs.
--- Uses journal, tasks, run_lines, run_limits, run_line_checks
+-- Uses journal, replies, tasks, run_lines, run_limits, run_line_checks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of keys to scan  2 minimum ms since any agent's last scan  3 maximum number of open
 --      commands to check  4.. IDs of the live agents
@@ -53,6 +53,18 @@ local function check_task(id, path, task)
   end
 end
 
+-- The scripts of earlier releases end a role's task without telling its vote.
+local function check_role_tasks(id, path, vote)
+  for role, task in string.gmatch(soft('HGET', TAG .. 'vote:' .. vote, 'tasks') or '', '(%S+) (%S+)') do
+    local state = soft('HGET', TAG .. 'task:' .. task, 'state')
+    if state == 'queued' or state == 'delayed' or state == 'running' then
+      check_task(id, path, task)
+    elseif soft('HEXISTS', TAG .. 'ballots:' .. vote, role) == 0 then
+      wake_vote(task, now)
+    end
+  end
+end
+
 -- Checks that the target of the open command at `path` still exists.
 local function check_command(id, path, target)
   local kind, rest = string.match(target, '^(%a+) ?(.*)$')
@@ -75,6 +87,7 @@ local function check_command(id, path, target)
     if not state then fail_lost_step(id, path, 'run ' .. child) end
   elseif kind == 'vote' or kind == 'auction' then
     if redis.call('EXISTS', TAG .. kind .. ':' .. rest) == 0 then fail_lost_step(id, path, kind .. ' ' .. rest) end
+    if kind == 'vote' then check_role_tasks(id, path, rest) end
   end
 end
 

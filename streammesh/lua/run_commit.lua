@@ -302,6 +302,10 @@ local function apply_effect(id, key, effect_at, flow)
     redis.call('HSET', key, 'open ' .. path, 'vote ' .. vote_id)
     local terms = {run = id, step = path, traceparent = traceparent or nil}
     for j = arg + 1, arg + count - 1, 2 do terms[ARGV[j]] = ARGV[j + 1] end
+    if terms.roles then
+      for j, name in ipairs(TRACE_HEADERS) do terms[name] = terms[name] or flow[3 + j] or nil end
+      if bounds then terms.hops, terms.bounds = text((tonumber(run_hops) or 0) + 1), bounds end
+    end
     local status = open_vote(vote_id, terms, now)[1]
     if status ~= 'ok' then
       tell_run(id, path, outcome(path, 'dead', 'vote ' .. vote_id .. ' already exists', at), now)

@@ -24,8 +24,8 @@ from typing import Any
 from streammesh.errors import VoteError
 from streammesh.runs.run import Run
 from streammesh.serialization import codec
-from streammesh.voting.motion import VoteOptions
-from streammesh.voting.scatter_gather import Collected
+from streammesh.voting.motion import DEFAULT_DEADLINE, VoteOptions
+from streammesh.voting.scatter_gather import Collected, errors_of
 from streammesh.wire.rewording import error_message
 
 
@@ -33,13 +33,14 @@ async def solve(
     run: Run,
     problem: Any,
     *,
+    roles: list[str] | None = None,
     brainstorm: str = "brainstorm",
     critique: str | None = "critique",
     topic: str = "solve",
     implement: str | None = None,
     at_least: int = 1,
     critiques: int = 1,
-    timeout: float = 30.0,
+    timeout: float = DEFAULT_DEADLINE,
     stall: float | None = None,
     method: str = "plurality",
     tie: str = "hash",
@@ -48,6 +49,8 @@ async def solve(
 ) -> dict[str, Any]:
     """Solve ``problem`` with all participating agents. Declare it as a workflow, or call it from your own workflow.
 
+    - ``roles``: the agent names that take part in every phase. Authors and the owner are then roles, and there is no
+      ``timeout`` unless you pass one. Without ``roles``, each live process takes part.
     - ``brainstorm``, ``critique``: the message types of those phases. ``critique=None`` skips the critique.
     - ``topic``: the topic of the vote. ``method``, ``tie`` and ``quorum`` are as in `Run.vote`.
     - ``implement``: the capability that implements the winning idea. With None, the idea is the result.
@@ -64,7 +67,7 @@ async def solve(
     Raises TooFewAnswers, StepFailed if there is no agent to ask, or VoteError if there is no idea or no decision.
     """
     phases: list[dict[str, Any]] = []
-    collect = partial(_collect_phase, run, phases, timeout, stall)
+    collect = partial(_collect_phase, run, phases, roles, timeout, stall)
     answers = await collect("brainstorm", brainstorm, {"problem": problem}, at_least)
     ideas = [{"id": f"idea-{n}", "author": author, "idea": idea} for n, (author, idea) in enumerate(answers, 1)]
     if not ideas:
@@ -82,14 +85,15 @@ async def solve(
     remarks = [{"author": author, "said": text} for author, text in responses]
     material = {"problem": problem, "ideas": ideas, "critiques": remarks}
     rules = VoteOptions(topic=topic, method=method, tie=tie, quorum=quorum, deadline=timeout)
-    chosen = await _vote_phase(run, phases, material, rules, own=own)
-    owner, result = await _implement_phase(run, phases, material, chosen, implement)
+    chosen = await _vote_phase(run, phases, material, rules, roles, own=own)
+    owner, result = await _implement_phase(run, phases, material, chosen, implement, by_roles=roles is not None)
     return {"idea": chosen, "ideas": ideas, "critiques": remarks, "owner": owner, "result": result, "phases": phases}
 
 
 async def _collect_phase(
     run: Run,
     phases: list[dict[str, Any]],
+    roles: list[str] | None,
     timeout: float,
     stall: float | None,
     phase: str,
@@ -99,13 +103,19 @@ async def _collect_phase(
 ) -> list[tuple[str, Any]]:
     """Ask all agents, and return the (agent, answer) pairs whose answer is not None."""
     run.set_status(phase=phase)
-    collected = await run.collect(type, payload, at_least=at_least, timeout=timeout, stall=stall)
+    collected = await run.collect(type, payload, roles=roles, at_least=at_least, timeout=timeout, stall=stall)
     phases.append({"phase": phase, "inputs": _input_hash(payload), **_participation(collected)})
     return [(agent, answer) for agent, answer in collected.responses if answer is not None]
 
 
 async def _vote_phase(
-    run: Run, phases: list[dict[str, Any]], material: dict[str, Any], rules: VoteOptions, *, own: bool
+    run: Run,
+    phases: list[dict[str, Any]],
+    material: dict[str, Any],
+    rules: VoteOptions,
+    roles: list[str] | None,
+    *,
+    own: bool,
 ) -> dict[str, Any]:
     """Hold the vote, and return the winning idea."""
     run.set_status(phase="vote")
@@ -115,7 +125,7 @@ async def _vote_phase(
     barred = {} if own else {str(idea["author"]): [str(idea["id"])] for idea in ideas}
     options = [str(idea["id"]) for idea in ideas]
     rules["payload"], rules["barred"] = material, barred
-    decision = await run.vote("Which idea is to be implemented?", options, **rules)
+    decision = await run.vote("Which idea is to be implemented?", options, roles=roles, **rules)
     phases.append(
         {
             "phase": "vote",
@@ -132,22 +142,31 @@ async def _vote_phase(
         }
     )
     if decision.winner is None:
-        raise VoteError(
+        error = VoteError(
             error_message(
                 "solve-vote",
                 "run {run} could not choose an idea, because vote {vote} has no winner: it ended with the outcome "
-                "{outcome} ({reason})",
+                "{outcome} ({reason}{errors})",
                 run=run.id,
                 vote=decision.id,
                 outcome=decision.outcome,
                 reason=decision.reason,
+                errors=errors_of(decision.invalid),
             )
         )
+        run.blame(error, run.last_path)
+        raise error
     return next(idea for idea in ideas if idea["id"] == decision.winner)
 
 
 async def _implement_phase(
-    run: Run, phases: list[dict[str, Any]], material: dict[str, Any], chosen: dict[str, Any], implement: str | None
+    run: Run,
+    phases: list[dict[str, Any]],
+    material: dict[str, Any],
+    chosen: dict[str, Any],
+    implement: str | None,
+    *,
+    by_roles: bool,
 ) -> tuple[str, Any]:
     """Implement the idea, and return the owner and the result. Without a capability, return '' and the idea."""
     if implement is None:
@@ -156,7 +175,10 @@ async def _implement_phase(
     work = {"problem": material["problem"], "idea": chosen["idea"], "critiques": material["critiques"]}
     candidates = await run.agents(implement)
     author = str(chosen["author"])
-    owner = author if author in candidates else run.random().choice(candidates) if candidates else ""
+    if by_roles:
+        owner = author if any(id.rpartition(".")[0] == author for id in candidates) else ""
+    else:
+        owner = author if author in candidates else run.random().choice(candidates) if candidates else ""
     phases.append({"phase": "implement", "inputs": _input_hash(work), "owner": owner})
     return owner, await run.call(implement, work, to=owner or None)
 

@@ -16,6 +16,7 @@ raised here, use `wire.rewording.error_message`.
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
@@ -29,7 +30,8 @@ from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.declarations.declaration_checks import check_options, check_uncalled
 from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many
 from streammesh.declarations.signature import Arguments, asked_shape, returned_by_call
-from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed
+from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed, TooFewAnswers
+from streammesh.runs.agent_lookup import AgentLookup, found_no_agent, may_wait
 from streammesh.runs.ask import ask
 from streammesh.runs.child_ids import MAX_ID_CHARS, child_id, named_child
 from streammesh.runs.engine import input_digest
@@ -59,15 +61,17 @@ from streammesh.runtime.argument_copies import as_drawn
 from streammesh.runtime.protected_tasks import running_loop
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
+from streammesh.tasks.chosen_agent import ChosenByName, target_pairs
 from streammesh.voting.decision import Decision
-from streammesh.voting.motion import Motion, VoteOptions, Voters
+from streammesh.voting.motion import DEFAULT_DEADLINE, Motion, VoteOptions, Voters, invalid_options
+from streammesh.voting.roles import MAX_VOTE_ID_CHARS, role_fields
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire import option_checks
 from streammesh.wire.deduplication import Deduplication
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.limit_options import TaskKey, check_key
-from streammesh.wire.names import check_id, check_name
+from streammesh.wire.names import check_id, check_name, is_agent_name
 from streammesh.wire.option_checks import Close, Priority
 from streammesh.wire.rewording import current_wording, error_message
 from streammesh.wire.task_options import RUN_CALL_KEYWORDS, RUN_CALL_OPTIONS, TaskOptions, take_options
@@ -167,7 +171,7 @@ class Run:
 
         - ``deadline``, ``priority``, ``headers``, ``key``, ``cost``, ``unique``, ``debounce``: as in `Mesh.enqueue`.
           The task also inherits the run's other headers.
-        - ``to``: the ID or name of a live agent, which is looked up in a separate step.
+        - ``to``: an agent's name, for which the task waits, or the ID of a live agent. A separate step looks it up.
         - ``emit_to="run"``: send the task's chunks to this run's stream.
 
         Raises StepFailed, TaskCancelled or TaskExpired, and InvalidPayload or InvalidName for invalid arguments.
@@ -196,9 +200,14 @@ class Run:
         elif to is not None:
             name = to
             commands.local(lookup_path, "to", self._resolve_agent, (name,), {}, False, 0)
-            to = await commands.outcome(lookup_path)
-            # As in `Mesh.enqueue`, a task addressed by name may move to another agent, and one addressed by ID waits.
-            options += ("to", to) if to == name else ("to", to, "chosen", "1")
+            try:
+                to = await commands.outcome(lookup_path)
+                options += target_pairs(name if to == name else ChosenByName(to))
+            except StepFailed as error:
+                if not (found_no_agent(error) and is_agent_name(name) and may_wait(commands, lookup_path)):
+                    raise
+                to = None
+                options += ("named", f"{name} required")
         path = commands.path(capability)
         record = input_digest.given(body, values, plain)
         commands.identify(path, "call", capability, record, digest)
@@ -322,7 +331,9 @@ class Run:
         lookup_path = commands.path(f"{capability}.bidders")
         named = list(option_checks.several(bidders, "bidders")) if bidders is not None else None
         commands.local(lookup_path, "bidders", self._eligible_agents, (capability, named), {}, False, 3)
-        eligible = await commands.outcome(lookup_path)
+        patience = terms.get("deadline", math.inf) / 1000 if named and all(map(is_agent_name, named)) else 0.0
+        lookup = AgentLookup(commands, lookup_path, partial(self._eligible_agents, capability, named))
+        eligible = await lookup.agents(commands.outcome(lookup_path), 1, patience)
         path = commands.path(capability)
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID, self._retries)
@@ -630,44 +641,107 @@ class Run:
     # -- votes and scatter-gather
 
     async def vote(
-        self, question: str, options: Sequence[str], *, voters: Voters = None, **rules: Unpack[VoteOptions]
+        self,
+        question: str,
+        options: Sequence[str],
+        *,
+        roles: Sequence[str] | Mapping[str, int] | None = None,
+        voters: Voters = None,
+        **rules: Unpack[VoteOptions],
     ) -> Decision:
-        """Hold a vote as `Mesh.vote` does, and return the journaled decision.
+        """Hold a vote as `Mesh.vote` does, and return the journaled decision. The vote is cancelled with the run.
 
-        Finding the voters is a separate step, which raises StepFailed if there are none. The vote survives agent
-        crashes, and is cancelled with the run.
+        With ``roles`` and no ``deadline``, the run waits for the ballots as it does for a task. Without ``roles``, it
+        first waits up to ``deadline`` seconds for enough live voters, and raises StepFailed if there are none.
         """
-        motion = Motion.make(question, options, **rules)
-        path = self._commands.path("vote")
-        electorate = await self._find_voters(voters, topic=motion.topic)
-        fields = motion.fields(
-            self._child_id(path, retry=self._retries), electorate, weighted=isinstance(voters, Mapping)
-        )
-        return Decision.of(
-            await self._open_vote("vote", motion.topic, path, fields, [question, *options]), motion.options
-        )
+        motion, commands = Motion.make(question, options, **rules), self._commands
+        if len(motion.options) == 1 and not commands.mark("one option", passed=commands.cursor.passed):
+            # An earlier release has already raised this error.
+            raise invalid_options(options)
+        path = commands.path("vote")
+        if roles is not None:
+            fields = role_fields(motion, self._role_vote_id(path), roles, voters=voters)
+            # A retry must break a tie in the same way.
+            fields["lots"] = motion.lots(f"{self.id} {commands.cursor.start.generation} {path}")
+            about = [question, motion.options, motion.payload]
+            result = await self._ask_roles("vote", motion.topic, path, fields, about)
+        else:
+            result = await self._ask_processes(motion, path, voters, [question, *options])
+        return Decision.of(result, motion.options)
 
     async def collect(
         self,
         type: str,
         payload: Any = None,
         *,
+        roles: Sequence[str] | None = None,
         to: Voters = None,
         expected: int | None = None,
         at_least: int = 1,
-        timeout: float = 30.0,
+        timeout: float = DEFAULT_DEADLINE,
         stall: float | None = None,
     ) -> Collected:
         """Ask many agents as `Mesh.collect` does, and return their journaled answers.
+
+        With ``roles``, there is no ``timeout`` unless you pass one, and a retry asks only the roles that have not
+        answered. Without ``roles``, the run first waits up to ``timeout`` seconds for ``at_least`` live agents.
 
         Raises TooFewAnswers, or StepFailed if there is no agent to ask.
         """
         collection = Collection.make(type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall)
         path = self._commands.path("collect")
-        fields = collection.fields(await self._find_voters(to, type=collection.type))
-        return collected(await self._open_vote("collect", collection.type, path, fields, payload), at_least)
+        if roles is not None:
+            fields = role_fields(collection, self._role_vote_id(path), roles, to=to)
+            result = await self._ask_roles("collect", collection.type, path, fields, payload)
+        else:
+            result = await self._ask_processes(collection, path, to, payload)
+        try:
+            return collected(result, at_least, by_roles=roles is not None)
+        except TooFewAnswers as error:
+            blame(error, [path])
+            raise
 
-    async def _find_voters(self, voters: Voters, **about: str) -> Mapping[str, int]:
+    def _role_vote_id(self, path: str, retry: int | None = None) -> str:
+        return self._child_id(path, MAX_VOTE_ID_CHARS, self._retries if retry is None else retry)
+
+    async def _ask_roles(self, what: Kind, name: str, path: str, fields: dict[str, Any], about: Any) -> Any:
+        id = self._role_vote_id(path)
+        record: Record = {**digested(about), "roles": fields["roles"].split()[::2]}
+        self._commands.identify(path, what, name, record, partial(value_digest, about, roles=fields["electorate"]))
+        # The tasks keep their idempotency keys in a retry.
+        fields["identity"] = record.get("identity") or self._role_vote_id(*record.get("first", (path, self._retries)))
+        if "resumes" in record:
+            fields["resumes"] = self._role_vote_id(*record["resumes"])
+        return await self._open_vote(what, name, path, id, record, fields | _header_dict(self._with_inherited(())))
+
+    async def _ask_processes(self, request: Motion | Collection, path: str, voters: Voters, about: Any) -> Any:
+        commands, id = self._commands, self._child_id(path, retry=self._retries)
+        what: Kind
+        if isinstance(request, Motion):
+            what, name, needed, patience = "vote", request.topic, request.quorum or 1, request.deadline
+            find = self._find_voters(voters, topic=name)
+            fields_for = partial(request.fields, id, weighted=isinstance(voters, Mapping))
+        else:
+            what, name, needed, patience = "collect", request.type, request.at_least or 1, request.timeout
+            find, fields_for = self._find_voters(voters, type=name), partial(request.fields)
+        lookup = AgentLookup(commands, commands.loop.path_scope.peek_path(find.__name__), find)
+
+        def is_sent() -> bool:
+            known, retry = commands.cursor.known, commands.cursor.retry
+            return path not in known and not (retry and retry.has_outcome((what, name), {**value_digest(about)}))
+
+        try:
+            fields = fields_for(await lookup.agents(self.step(find), needed, patience))
+            while lookup.is_repeated() or (lookup.is_outdated() and is_sent()):
+                fields = fields_for(await lookup.again(needed, patience))
+        except InvalidVote as error:
+            lookup.blame(error)
+            raise
+        record = digested(about)
+        commands.identify(path, what, name, record, partial(value_digest, about))
+        return await self._open_vote(what, name, path, id, record, fields)
+
+    def _find_voters(self, voters: Voters, **about: str) -> Callable[[], Coroutine[Any, Any, Mapping[str, int]]]:
         if voters is not None and not isinstance(voters, str):
             option_checks.several(voters, "to" if "type" in about else "voters", error=InvalidVote)
 
@@ -680,15 +754,16 @@ class Run:
                 )
             return await self._electorate(voters, **about)
 
-        return dict(await self.step(electorate))
+        return electorate
 
-    async def _open_vote(self, what: Kind, name: str, path: str, fields: Mapping[str, Any], about: Any) -> Any:
-        id = self._child_id(path, retry=self._retries)
+    async def _open_vote(
+        self, what: Kind, name: str, path: str, id: str, record: Record, fields: Mapping[str, Any]
+    ) -> Any:
         lineage = {"source": f"run-{self.id}"[:128], "correlation": self.id, "causation": self.id}
         flat = [item for pair in {**fields, **lineage}.items() for item in pair]
-        record = digested(about)
-        self._commands.identify(path, what, name, record, partial(value_digest, about))
         self._commands.issue(what, name, record, Effect("vote", path, (id, *flat)), path)
+        # For `last_path`, because the lookups were started after this path was allocated.
+        self._commands.loop.scope.last = path
         return await self._commands.outcome(path, (f"vote {id}",))
 
     # -- child runs, continue-as-new and Redis writes

@@ -461,20 +461,29 @@ class Mesh:
         question: str,
         options: Sequence[str],
         *,
+        roles: Sequence[str] | Mapping[str, int] | None = None,
         voters: Voters = None,
         id: str | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
         """Hold a vote among agents and return the `Decision`. See `streammesh.Mesh.vote` for options and errors."""
-        return self._portal.wait(partial(self._mesh.vote, question, options, voters=voters, id=id, **rules))
+        return self._portal.wait(
+            partial(self._mesh.vote, question, options, roles=roles, voters=voters, id=id, **rules)
+        )
 
     reach_consensus = vote
 
     def collect(
-        self, type: str, payload: Any = None, *, to: Voters = None, **limits: Unpack[CollectOptions]
+        self,
+        type: str,
+        payload: Any = None,
+        *,
+        roles: Sequence[str] | None = None,
+        to: Voters = None,
+        **limits: Unpack[CollectOptions],
     ) -> Collected:
         """Send a message to several agents and collect their replies. See `streammesh.Mesh.collect`."""
-        return self._portal.wait(partial(self._mesh.collect, type, payload, to=to, **limits))
+        return self._portal.wait(partial(self._mesh.collect, type, payload, roles=roles, to=to, **limits))
 
     # -- agents and capabilities
 

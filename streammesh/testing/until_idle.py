@@ -250,7 +250,7 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     streams = {
         keys.tasks(name, lane, shard): name + ("" if lane == "normal" else f" ({lane})")
         for agent in agents
-        for name in agent.handlers
+        for name in agent.handlers | agent._role_handlers()
         if not capabilities.get(name, {}).get("paused")
         for lane in ("high", "normal", "low")
         for shard in range(keys.shards)
@@ -264,7 +264,12 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
             streams.update((keys.runs(name, shard), f"runs of {name}") for shard in range(keys.shards))
     lengths = await mesh.store.commands([("XLEN", stream) for stream in streams])
     pending = [f"{length} of {label}" for label, length in zip(streams.values(), lengths, strict=True) if length]
-    names = [name for agent in agents for name in agent.handlers if not capabilities.get(name, {}).get("paused")]
+    names = [
+        name
+        for agent in agents
+        for name in agent.handlers | agent._role_handlers()
+        if not capabilities.get(name, {}).get("paused")
+    ]
     queues = (await mesh.limits.lines(names)).items()
     pending += [f"{count} of {name} waiting for its limits" for name, (count, _) in queues if count]
     return [*pending, *filter(None, outside)]

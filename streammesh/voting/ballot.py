@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +23,7 @@ class Ballot:
     """The question that a voter receives.
 
     Return one of ``options``, a list of options (for approval and ranked votes), a `Veto`, or None to abstain.
+    ``voter`` is the role, or the agent's ID if the vote has no ``roles``.
     """
 
     vote: str
@@ -34,6 +35,13 @@ class Ballot:
     round: int
     voter: str
     correlation: str = ""
+
+
+def ballot_of(paper: Mapping[str, Any], eligible: Iterable[int], round: int, voter: str, correlation: str) -> Ballot:
+    """Build a voter's ballot from the vote's stored ``paper`` and the numbers of the options that it may choose."""
+    options = tuple(paper["options"][number - 1] for number in eligible)
+    about = paper["topic"], paper["method"], paper["payload"]
+    return Ballot(paper["vote"], paper["question"], options, *about, round, voter, correlation)
 
 
 def ballot_words(choice: Any, options: Sequence[str]) -> str:

@@ -36,6 +36,14 @@ MAX_OPTIONS, MAX_VOTERS, MAX_WEIGHT = 100, 1000, 10**9
 Voters = str | Sequence[str] | Mapping[str, int] | None
 
 
+class _UnsetSeconds(float):
+    """A duration that the caller has not set."""
+
+
+#: The deadline for asking processes. Roles have none, unless the caller sets one.
+DEFAULT_DEADLINE: float = _UnsetSeconds(30)
+
+
 class VoteOptions(TypedDict, total=False):
     """The options of `Mesh.vote` and `Run.vote`."""
 
@@ -76,6 +84,8 @@ class Motion:
     change: str
     #: The options that each agent may not choose, such as its own proposal.
     barred: Mapping[str, Sequence[str]]
+    #: Whether the caller has set the deadline.
+    has_deadline: bool = True
 
     @staticmethod
     def make(
@@ -88,7 +98,7 @@ class Motion:
         threshold: float | None = None,
         basis: str = "cast",
         quorum: int | None = None,
-        deadline: float = 30.0,
+        deadline: float = DEFAULT_DEADLINE,
         tie: str = "no_decision",
         veto: bool = False,
         change: str = "first",
@@ -117,6 +127,7 @@ class Motion:
             switch(veto, "veto", error=InvalidVote),
             one_of(change, "change", ("first", "last"), error=InvalidVote),
             _barred(barred, listed),
+            deadline is not DEFAULT_DEADLINE,
         )
 
     def fields(self, id: str, electorate: Mapping[str, int], *, weighted: bool = False) -> dict[str, str | bytes | int]:
@@ -134,7 +145,6 @@ class Motion:
                 )
             )
         numbers = range(1, len(self.options) + 1)
-        lots = sorted(numbers, key=lambda n: sha256(f"{id}\0{self.options[n - 1]}".encode()).digest())
         barred = [
             f"{agent} {self.options.index(option) + 1}" for agent, options in self.barred.items() for option in options
         ]
@@ -146,7 +156,7 @@ class Motion:
             "options": len(self.options),
             **{f"option.{n}": self.options[n - 1] for n in numbers},
             "eligible": " ".join(map(str, numbers)),
-            "lots": " ".join(map(str, lots)),
+            "lots": self.lots(id),
             "need": self.need,
             "of": self.of,
             "strict": int(self.strict),
@@ -162,6 +172,11 @@ class Motion:
             "paper": self._paper(id),
             "spec": self._spec(barred),
         }
+
+    def lots(self, seed: str) -> str:
+        """Return the option numbers in the arbitrary order that breaks ties."""
+        drawn = sorted(enumerate(self.options, 1), key=lambda item: sha256(f"{seed}\0{item[1]}".encode()).digest())
+        return " ".join(str(place) for place, _ in drawn)
 
     def _chair(self, electorate: Mapping[str, int]) -> str:
         """Return the agent that breaks ties, or '' if the tie rule has no chair."""
@@ -202,15 +217,8 @@ def _options(question: str, options: Iterable[str]) -> tuple[str, ...]:
                 "vote-question", "invalid question={question!r:.80}: expected a non-empty string", question=question
             )
         )
-    if not 2 <= len(listed) <= MAX_OPTIONS or not all(is_text(option) and option for option in listed):
-        raise InvalidVote(
-            error_message(
-                "vote-options",
-                "invalid options={options!r:.120}: expected a list of 2 to {limit} non-empty strings",
-                options=options,
-                limit=MAX_OPTIONS,
-            )
-        )
+    if not 1 <= len(listed) <= MAX_OPTIONS or not all(is_text(option) and option for option in listed):
+        raise invalid_options(options)
     duplicates = sorted({option for option in listed if listed.count(option) > 1})
     if duplicates:
         raise InvalidVote(
@@ -219,6 +227,17 @@ def _options(question: str, options: Iterable[str]) -> tuple[str, ...]:
             )
         )
     return listed
+
+
+def invalid_options(options: object) -> InvalidVote:
+    return InvalidVote(
+        error_message(
+            "vote-options",
+            "invalid options={options!r:.120}: expected a list of 1 to {limit} non-empty strings",
+            options=options,
+            limit=MAX_OPTIONS,
+        )
+    )
 
 
 def _threshold(method: str, threshold: float | None) -> tuple[int, int, bool]:

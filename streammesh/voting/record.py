@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from streammesh.serialization import codec
 from streammesh.voting import tally
 from streammesh.voting.decision import Decision
+from streammesh.voting.roles import ENDLESS_MS
 from streammesh.wire.times import iso
 
 
@@ -73,6 +74,17 @@ class Recount:
             self.record.winner,
             self.record.support,
         )
+
+
+def role_tasks(fields: Mapping[str, str]) -> dict[str, str]:
+    """Return the ID of each role's task in the current round of the vote with these hash fields."""
+    words = fields.get("tasks", "").split()
+    return dict(zip(words[::2], words[1::2], strict=False))
+
+
+def deadline_of(fields: Mapping[str, str]) -> str | None:
+    """Return a vote's deadline in Unix ms, or None if it has none."""
+    return None if fields.get("lasts") == str(ENDLESS_MS) else fields.get("deadline")
 
 
 def recount_from_audit(record: VoteRecord, decision: Decision) -> Recount:

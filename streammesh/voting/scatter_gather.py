@@ -8,14 +8,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
+from itertools import islice
 from typing import Any, TypedDict
 
 from streammesh.errors import InvalidVote, TooFewAnswers
 from streammesh.serialization import codec
-from streammesh.voting.motion import _seconds, roll
+from streammesh.voting.motion import DEFAULT_DEADLINE, _seconds, roll
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
 from streammesh.wire.rewording import error_message
+from streammesh.wire.text_checks import truncated
 
 
 class CollectOptions(TypedDict, total=False):
@@ -37,6 +39,8 @@ class Collection:
     at_least: int
     timeout: float
     stall: float | None
+    #: Whether the caller has set the timeout.
+    has_deadline: bool = True
 
     @staticmethod
     def make(
@@ -45,7 +49,7 @@ class Collection:
         *,
         expected: int | None = None,
         at_least: int = 1,
-        timeout: float = 30.0,
+        timeout: float = DEFAULT_DEADLINE,
         stall: float | None = None,
         **unknown: object,
     ) -> Collection:
@@ -53,7 +57,7 @@ class Collection:
         known_only(
             unknown, {*CollectOptions.__annotations__, "to", "id"} - unknown.keys(), "a collection", error=InvalidVote
         )
-        timeout = _seconds("timeout", timeout)
+        has_deadline, timeout = timeout is not DEFAULT_DEADLINE, _seconds("timeout", timeout)
         stall = None if stall is None else _seconds("stall", stall)
         at_least = whole(at_least, "at_least", error=InvalidVote)
         expected = None if expected is None else whole(expected, "expected", error=InvalidVote)
@@ -67,7 +71,9 @@ class Collection:
                     expected=expected,
                 )
             )
-        return Collection(check_id(type, "message type"), payload, expected, at_least, float(timeout), stall)
+        return Collection(
+            check_id(type, "message type"), payload, expected, at_least, float(timeout), stall, has_deadline
+        )
 
     def fields(self, asked: Mapping[str, int]) -> dict[str, str | bytes | int]:
         """Return the hash fields for `vote_open`. Raises `InvalidVote` if ``at_least`` exceeds the agents asked."""
@@ -102,8 +108,9 @@ class Collection:
 class Collected:
     """The result of `Mesh.collect` or `Run.collect`.
 
-    ``responses`` holds (agent, answer) pairs in the order in which the agents were asked. ``silent`` and ``dead`` list
-    the agents that did not answer, and ``refused`` maps each agent that refused to its reason.
+    ``responses`` holds (role, answer) pairs in the order of ``roles``. ``silent`` lists the roles that did not
+    answer, and ``refused`` maps each role that refused or failed to its error. Without ``roles``, these fields have
+    agent IDs, and ``dead`` lists the agents that stopped before they answered.
 
     ``reason`` says why collection ended: all, expected, stall or deadline.
     """
@@ -125,7 +132,7 @@ class Collected:
         )
 
 
-def collected(result: Mapping[str, Any], at_least: int) -> Collected:
+def collected(result: Mapping[str, Any], at_least: int, *, by_roles: bool = False) -> Collected:
     """Return the answers in a stored result, or raise `TooFewAnswers`."""
     outcome, answers = Collected.of(result)
     if outcome == "decided":
@@ -135,6 +142,10 @@ def collected(result: Mapping[str, Any], at_least: int) -> Collected:
         for name, agents in (("silent", answers.silent), ("refused", answers.refused), ("dead", answers.dead))
         if agents
     )
+    errors = errors_of(answers.refused)
+    if by_roles:
+        # No earlier release has given a workflow this text without the errors.
+        missing, errors = missing + errors, ""
     reason = (
         f"it was {answers.reason}"
         if outcome == "cancelled"
@@ -146,8 +157,20 @@ def collected(result: Mapping[str, Any], at_least: int) -> Collected:
         )
     )
     raise TooFewAnswers(
-        f"collection {answers.id}: {reason} ({missing})",
+        error_message(
+            "collect-failure",
+            "collection {id}: {reason} ({missing}{errors})",
+            id=answers.id,
+            reason=reason,
+            missing=missing,
+            errors=errors,
+        ),
         silent=answers.silent,
         refused=dict(answers.refused),
         dead=answers.dead,
     )
+
+
+def errors_of(refused: Mapping[str, str]) -> str:
+    """List the first few agents' errors, to be appended to a message."""
+    return "".join(f"; {agent}: {truncated(error, 300)}" for agent, error in islice(refused.items(), 5))

@@ -21,14 +21,19 @@ from streammesh.store.reply_listener import Replies
 from streammesh.store.store import Store
 from streammesh.voting.ballot import ballot_json, ballot_words
 from streammesh.voting.decision import Decision
-from streammesh.voting.motion import Motion, VoteOptions, Voters, weighed
+from streammesh.voting.motion import DEFAULT_DEADLINE, Motion, VoteOptions, Voters, weighed
 from streammesh.voting.record import Recount, VoteRecord, recount_from_audit
+from streammesh.voting.roles import Roles, role_fields
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
+from streammesh.wire.runaway_limits import FlowLimits
+
+#: A notification can be lost, and a vote among roles may have no deadline.
+MAX_POLL_INTERVAL_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +52,10 @@ class Receipt:
 class Votes:
     """The votes of one mesh."""
 
-    def __init__(self, store: Store, keys: Keys, replies: Replies, registry: Registry) -> None:
+    def __init__(
+        self, store: Store, keys: Keys, replies: Replies, registry: Registry, limits: FlowLimits | None = None
+    ) -> None:
+        self._limits = limits or FlowLimits()
         self._store = store
         self._keys = keys
         self._replies = replies
@@ -60,16 +68,26 @@ class Votes:
         question: str,
         options: Sequence[str],
         *,
+        roles: Roles | None = None,
         voters: Voters = None,
         id: str | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
         """Open a vote and wait for its decision. See `Mesh.vote`."""
         motion = Motion.make(question, options, **rules)
-        electorate = await self.electorate(voters, topic=motion.topic)
         id = check_id(id, "vote id") if id is not None else new_id()
-        result = await self._result(id, motion.fields(id, electorate, weighted=isinstance(voters, Mapping)))
-        return Decision.of(result, motion.options)
+        if roles is not None:
+            fields = role_fields(motion, id, roles, voters=voters)
+        else:
+            electorate = await self.electorate(voters, topic=motion.topic)
+            fields = motion.fields(id, electorate, weighted=isinstance(voters, Mapping))
+        return Decision.of(await self._result(id, fields), motion.options)
+
+    async def open_for_roles(self, motion: Motion, roles: Roles, *, id: str | None = None) -> str:
+        """Open a vote among roles, as `open` does among processes."""
+        id = check_id(id, "vote id") if id is not None else new_id()
+        await self._open(id, role_fields(motion, id, roles))
+        return id
 
     async def open(
         self, motion: Motion, electorate: Mapping[str, int], *, id: str | None = None, weighted: bool = False
@@ -93,6 +111,8 @@ class Votes:
         }
         if parent is not None:
             context["traceparent"] = parent.trace
+            if "roles" in fields:
+                context |= {"hops": str(parent.hops + 1), "bounds": self._limits.for_task()}
         flat = [item for pair in {**fields, **context}.items() for item in pair]
         status, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
         if status == "conflict":
@@ -154,7 +174,7 @@ class Votes:
             while not text:
                 if remaining_s > 0:
                     # Wait an extra millisecond so that the deadline has also passed on the Redis clock.
-                    await asyncio.wait((future,), timeout=remaining_s + 0.001)
+                    await asyncio.wait((future,), timeout=min(remaining_s + 0.001, MAX_POLL_INTERVAL_S))
                     if future.done():
                         text = future.result().value or ""
                         future = future if text else self._replies.expect(name)
@@ -272,11 +292,12 @@ class Votes:
         type: str,
         payload: Any = None,
         *,
+        roles: Roles | None = None,
         to: Voters = None,
         id: str | None = None,
         expected: int | None = None,
         at_least: int = 1,
-        timeout: float = 30.0,
+        timeout: float = DEFAULT_DEADLINE,
         stall: float | None = None,
         **unknown: object,
     ) -> Collected:
@@ -284,9 +305,12 @@ class Votes:
         collection = Collection.make(
             type, payload, expected=expected, at_least=at_least, timeout=timeout, stall=stall, **unknown
         )
-        asked = await self.electorate(to, type=collection.type)
         id = check_id(id, "collection id") if id is not None else new_id()
-        return collected(await self._result(id, collection.fields(asked)), collection.at_least)
+        if roles is not None:
+            fields = role_fields(collection, id, roles, to=to)
+        else:
+            fields = collection.fields(await self.electorate(to, type=collection.type))
+        return collected(await self._result(id, fields), collection.at_least)
 
 
 def _missing(id: str) -> VoteNotFound:

@@ -338,6 +338,7 @@ RELEASED_TEXTS = {
     "solve-ideas": "solving {run}: all who were asked answered, and none had an idea",
     "solve-vote": "solving {run}: the vote {vote} came to {outcome} ({reason})",
     # voting/scatter_gather.py
+    "collect-failure": "collection {id}: {reason} ({missing})",
     "collect-answers": "{count} of at least {at_least} answers came",
     # runs/user_redis_writes.py
     "redis-delete": "run.redis deletes one key with each DEL",

@@ -28,5 +28,7 @@ _COMMON = frozenset(
 )
 #: Reserved fields of a message.
 ENTRY_FIELDS = _COMMON | {"request", "source"}
+#: The agent name with which a task in a shared queue stays. No header can have this name.
+NAMED = "~named"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}

@@ -52,7 +52,7 @@ def test_open_collects_ballots_and_prints_the_decision(shop: Cli) -> None:
 
 def test_open_reports_invalid_arguments(cli: Cli) -> None:
     for words, code, output in (
-        (["?", "tea"], 2, "2 to 100"),
+        (["?", ""], 2, "1 to 100"),
         (["?", "tea", "tea"], 2, "twice"),
         (["?", "tea", "milk"], 4, "no live agent votes on topic 'default'"),
         (["?", "tea", "milk", "--voter", "nobody"], 4, "nobody"),
@@ -119,3 +119,14 @@ def test_votes_can_be_listed_and_cancelled(cli: Cli) -> None:
     assert cli("vote", "cancel", "second").code == 6
     for verb in ("show", "recount", "cancel", "close"):
         assert cli("vote", verb, "never").code == 4, verb
+
+
+def test_roles_are_asked_as_tasks_without_a_deadline(shop: Cli) -> None:
+    words = ("vote", "open", "?", "tea", "milk", "--topic", "taste", "-p", '"tea"', "--role", "shop=2")
+    assert shop.ok(*words, "--json").json["tally"] == {"tea": 2, "milk": 0}
+    assert "votes on taste as guest" in shop.ok(*words, "--role", "guest", "--id", "roles", "--no-wait").err
+    task = shop.ok("vote", "show", "roles", "--json").json["tasks"]["guest"]
+    lines = [line.split() for line in shop.ok("vote", "show", "roles").out.splitlines()]
+    assert ["deadline", "none"] in lines
+    assert ["guest", "1", task, "-"] in lines
+    shop.ok("vote", "cancel", "roles")

@@ -162,6 +162,8 @@ async def test_every_role_can_do_its_work_without_a_permission_error(
             assert await (await mesh.start("sale", id="r1")).result(30) == [4, "yes"]
             assert await mesh.request("hello", "you", timeout=30) == "hello you"
             assert (await mesh.vote("Which?", ["a", "b"], topic="taste", deadline=10)).winner == "a"
+            roles = [*{agent.name for agent in await mesh.agents()}]
+            assert (await mesh.vote("Which?", ["a", "b"], topic="taste", roles=roles)).winner == "a"
             assert await (await mesh.auction("measure", text="ab", window=1)).result(30) == 2
             await mesh.broadcast("hello", 1)
             for group in (None, "readers"):

@@ -15,6 +15,7 @@ import streammesh
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidName, InvalidPayload, NonDeterminism, RunFailed, UpdateFailed
 from streammesh.runs.engine import journal_records, recorded_errors
+from streammesh.runs.engine.commands import Commands
 from streammesh.runs.replay import Replay, read, replay
 from streammesh.testing import run_until_idle, working
 from streammesh.wire import rewording
@@ -75,6 +76,11 @@ async def test_new_run_that_catches_reworded_errors_journals_the_same_steps_as_t
     def commands(journal: list[dict[str, Any]]) -> list[tuple[Any, ...]]:
         return [(record["what"], record.get("path"), record.get("digest")) for record in journal]
 
+    def as_released(self, id, mark=Commands.mark, **options):
+        """Waiting for agents and voting on one option are new behavior, and not a matter of wording."""
+        return not id.startswith((journal_records.AGENT_LOOKUP, "one option")) and mark(self, id, **options)
+
+    monkeypatch.setattr(Commands, "mark", as_released)
     monkeypatch.setattr(rewording, "RELEASED_TEXTS", Tracked(RELEASED_TEXTS))
     for workflow in CATCHING_WORKFLOWS:
         assert commands(await workflows.journal_of(workflow)) == commands(read(JOURNALS / f"{workflow}.jsonl"))

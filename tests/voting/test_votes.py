@@ -182,8 +182,8 @@ async def test_electorate_is_selected_by_topic_or_explicit_voters(mesh: Mesh, se
 @pytest.mark.parametrize(
     ("options", "rules", "said"),
     [
-        (["a"], {}, "2 to 100"),
-        ("ab", {}, "2 to 100"),
+        ([], {}, "1 to 100"),
+        ("ab", {}, "1 to 100"),
         (["a", "b", "a"], {}, "'a' appears twice"),
         (["a", "b"], {"method": "acclamation"}, "plurality, majority"),
         (["a", "b"], {"threshold": 0.7}, "supermajority"),

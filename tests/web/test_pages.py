@@ -369,6 +369,9 @@ async def test_votes_and_auctions_are_shown_and_an_open_vote_can_be_cancelled(
         await auction.result(10)
     assert f"{shop} refusal" in (await browser.get("/auctions/a-1")).words
     assert "all_refused" in browser.page.words
+    await mesh.votes.open_for_roles(Motion.make("Sign?", ["yes"]), ["legal"], id="v-3")
+    assert "Deadline none Options yes Ballots Role Weight Response legal 1" in (await browser.get("/votes/v-3")).words
+    await mesh.votes.cancel("v-3")
     assert (await browser.get("/votes/none")).status == 404
     over.set()
 

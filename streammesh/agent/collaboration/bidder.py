@@ -16,12 +16,14 @@ from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.messages.message_threads import MessageThreads
+from streammesh.agent.tasks.refused_tasks import CAN_HANDLE_TIMEOUT_S
 from streammesh.auctions.bid import Bid, CallForBids, Refusal
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.messaging.message import Message
 from streammesh.runtime.guarded_call import Raised, in_own_task
-from streammesh.wire.error_text import error_text, exc_info
+from streammesh.serialization import codec
+from streammesh.wire.error_text import error_text, exc_info, reason_text
 
 BidFunction = Callable[[CallForBids], Bid | Refusal | Awaitable[Bid | Refusal]]
 
@@ -91,8 +93,7 @@ class Bidder:
         free = self._free()
         if free <= 0:
             return Refusal("full")
-        function = self._functions.get(capability)
-        if function is None:
+        if capability not in self._functions:
             return Bid()
         call = CallForBids(
             invitation["auction"],
@@ -104,8 +105,29 @@ class Bidder:
             self._slots.count,
             self._me,
         )
+        return await self._ask_function(call)
+
+    async def refusal(self, claim: TaskClaim, auction: str) -> str | None:
+        """Return why the bid function refuses a task that this agent has claimed without winning it, or None."""
+        # Decode a separate copy, so that the function cannot modify the handler's payload.
+        payload = codec.decode_object(claim.fields.get("payload", ""))
+        closes = int(self._clock.now() + 1000 * CAN_HANDLE_TIMEOUT_S)
+        deadline = None if claim.deadline is None else int(claim.deadline)
+        slots = self._slots.count
+        # The task's own slot would have been free during the bidding.
+        free = max(1, min(slots, slots - self._slots.running + self._slots.reserved + 1))
+        call = CallForBids(auction, claim.capability, payload, closes, deadline, free, slots, self._me)
         try:
-            answer = await in_own_task(self._threads.call(function, call))
+            async with asyncio.timeout(CAN_HANDLE_TIMEOUT_S):
+                answer = await self._ask_function(call)
+        except TimeoutError:
+            return f"the bid function took longer than {CAN_HANDLE_TIMEOUT_S:.0f} s"
+        return reason_text(answer.reason) if isinstance(answer, Refusal) else None
+
+    async def _ask_function(self, call: CallForBids) -> Bid | Refusal:
+        capability = call.capability
+        try:
+            answer = await in_own_task(self._threads.call(self._functions[capability], call))
         except Raised as raised:
             text = error_text(raised.error)
             _log.error(

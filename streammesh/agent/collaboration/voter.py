@@ -17,7 +17,7 @@ from streammesh.errors import VoteNotFound
 from streammesh.messaging.message import Message
 from streammesh.runtime.guarded_call import Raised, in_own_task
 from streammesh.serialization import codec
-from streammesh.voting.ballot import Ballot, ballot_json, ballot_words
+from streammesh.voting.ballot import ballot_json, ballot_of, ballot_words
 from streammesh.wire.error_text import error_text, exc_info
 
 _log = logging.getLogger("streammesh.agent")
@@ -55,17 +55,8 @@ class Voter:
             await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
         paper = message.payload
-        ballot = Ballot(
-            paper["vote"],
-            paper["question"],
-            tuple(paper["options"][int(n) - 1] for n in message.headers.get("eligible", "").split()),
-            topic,
-            paper["method"],
-            paper["payload"],
-            int(message.headers.get("round", "1")),
-            self._me,
-            message.correlation,
-        )
+        eligible = map(int, message.headers.get("eligible", "").split())
+        ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self._me, message.correlation)
         try:
             choice = await in_own_task(self._threads.call(voter, ballot))
         except Raised as raised:

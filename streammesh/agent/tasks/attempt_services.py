@@ -13,6 +13,7 @@ from streammesh.agent.claiming.suspects import Suspects
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
+from streammesh.agent.tasks.placement import Placement
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
 from streammesh.agent.tasks.runners import Runner
 from streammesh.client.mesh import Mesh
@@ -34,6 +35,7 @@ class AttemptServices:
     runners: Mapping[str, Runner]
     settler: Settler
     refused: RefusedTasks
+    placement: Placement
     clock: ServerClock
     wakeup: MaintenanceWakeup
     resources: Resources

@@ -33,6 +33,7 @@ from streammesh.runtime.guarded_call import Raised, call_function
 from streammesh.runtime.task_control_exceptions import Defer, Refuse
 from streammesh.serialization import codec
 from streammesh.wire.error_text import reason_text
+from streammesh.wire.reserved_entry_fields import NAMED
 from streammesh.wire.text_checks import truncated
 
 #: After this many refusals, a task returns to the queue instead of going to a chosen agent.
@@ -59,6 +60,11 @@ class Load:
 def can_handle_timeout(handler: Handler) -> float:
     """Return the time limit in seconds for a capability's ``can_handle`` predicate."""
     return CAN_HANDLE_TIMEOUT_S if handler.timeout is None else handler.timeout
+
+
+def reoffer_delay(offers: int) -> float:
+    """Return the seconds until a task that no agent accepts is offered again."""
+    return min(MAX_REOFFER_DELAY_S, 2.0 ** min(offers - 2, 10))
 
 
 class RefusedTasks:
@@ -141,16 +147,14 @@ class RefusedTasks:
             return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
         candidates = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
         if candidates and len(before) + 1 < MAX_REFUSALS:
-            to = two_choices(candidates)
+            to = self._choose(claim, candidates)
             _log.info("agent=%s task=%s was reassigned to %s: %s", self._me, claim.id, to.id, refuse.reason)
             return Delegate(reason, to.id)
         if claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
             # Any agent with a free slot claims it from the queue.
             return Delegate(reason, "")
         wait = refuse.retry_after
-        return self._defer(
-            claim, min(MAX_REOFFER_DELAY_S, 2.0 ** min(claim.attempt - 2, 10)) if wait is None else wait, reason
-        )
+        return self._defer(claim, reoffer_delay(claim.attempt) if wait is None else wait, reason)
 
     async def reassign(self, claim: TaskClaim, reason: str, *, anybody: bool = False) -> Outcome | None:
         """Reassign a task whose payload is invalid here, or whose handler cannot be loaded.
@@ -176,9 +180,15 @@ class RefusedTasks:
         candidates = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
         if not candidates:
             return None
-        to = two_choices(candidates)
+        to = self._choose(claim, candidates)
         _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self._me, claim.id, to.id, reason)
         return Delegate(truncated(f"{self._me} could not take it: {reason}"), to.id)
+
+    def _choose(self, claim: TaskClaim, candidates: list[AgentInfo]) -> AgentInfo:
+        """Prefer this agent's replicas for a task that may have been sent to their name."""
+        routed = NAMED in claim.fields or claim.stream == self._mesh.keys.inbox(self._me, claim.shard)
+        replicas = [peer for peer in candidates if routed and peer.name == self._me.rpartition(".")[0]]
+        return two_choices(replicas or candidates)
 
     def _defer(self, claim: TaskClaim, seconds: float, reason: str) -> Outcome:
         if not 0 <= seconds <= 10**10:

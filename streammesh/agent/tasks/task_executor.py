@@ -13,11 +13,12 @@ from typing import Any
 from streammesh.agent.claiming.claimed_entry import TaskClaim
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.suspects import Suspects
-from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
+from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.agent.tasks.attempt import Attempt
 from streammesh.agent.tasks.attempt_services import AttemptServices
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
+from streammesh.agent.tasks.placement import Placement
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
 from streammesh.agent.tasks.runners import BatchRunner, InlineRunner, ProcessRunner, RqRunner, ThreadRunner
 from streammesh.client.mesh import Mesh
@@ -49,7 +50,7 @@ class TaskExecutor:
         handlers: Mapping[str, Handler],
         settler: Settler,
         refused: RefusedTasks,
-        clock: ServerClock,
+        placement: Placement,
         wakeup: MaintenanceWakeup,
         resources: Resources,
         around: Around,
@@ -67,7 +68,7 @@ class TaskExecutor:
         self._reports: dict[asyncio.Task[None], str] = {}
         self._chunks = ChunkWriter(mesh, me)
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
-        hooks, tracing = around.thread_hooks, mesh.spans is not None
+        hooks, tracing, clock = around.thread_hooks, mesh.spans is not None, placement.clock
         self._services = AttemptServices(
             mesh=mesh,
             namespace=mesh.namespace,
@@ -82,6 +83,7 @@ class TaskExecutor:
             },
             settler=settler,
             refused=refused,
+            placement=placement,
             clock=clock,
             wakeup=wakeup,
             resources=resources,

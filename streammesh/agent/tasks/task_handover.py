@@ -1,9 +1,11 @@
 """Reassigns tasks that are waiting in the inbox of a busy agent.
 
-A task addressed to an agent ID waits for that agent. A task that was routed by name, strategy, affinity or refusal
+A task addressed to an agent ID waits for that agent. A task that was routed by strategy, affinity or refusal
 moves after 0.25 s to another agent with a free slot that has not had it before. That agent is the less loaded of two
 random candidates. The second move returns the task to its capability's queue. If no other agent offers the capability,
 the task stays.
+
+A task that was routed by name moves only among the agents of that name.
 """
 
 from __future__ import annotations
@@ -50,13 +52,18 @@ class TaskHandover:
         # Stale load figures would send work to agents that are full too.
         peers = await self._mesh.peers(fresh=True)
         moves: list[str] = []
-        for entry, id, capability, refused in waiting:
+        name = self._me.rpartition(".")[0]
+        for place, (entry, id, capability, refused, *named) in enumerate(waiting):
             before = refused.split()
             others = [
                 peer for peer in peers if capability in peer.capabilities and peer.willing and peer.id != self._me
             ]
             candidates = [peer for peer in others if not peer.full and peer.id not in before]
-            if candidates and len(before) + 1 < MAX_REFUSALS:
+            if named and (before or any(peer.name != name for peer in others)):
+                # An unsuitable agent would claim the task from the queue. This agent keeps half of the backlog.
+                if place % 2 == 0 and (replicas := [peer for peer in candidates if peer.name == name]):
+                    moves += (entry, id, two_choices(replicas).id)
+            elif candidates and not named and len(before) + 1 < MAX_REFUSALS:
                 moves += (entry, id, two_choices(candidates).id)
             elif others:
                 moves += (entry, id, "")

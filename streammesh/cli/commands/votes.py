@@ -13,6 +13,7 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, json_of
 from streammesh.cli.session import Noun, command
+from streammesh.wire.roles import role_capability
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -35,11 +36,18 @@ def vote_command() -> None:
     vote_command,
     name="open",
     unsafe=False,
-    epilog="Example: streammesh vote open 'Which summary?' first second --topic taste --quorum 3",
+    epilog="Example: streammesh vote open 'Which summary?' first second --topic taste --role critic --role editor",
 )
 @click.argument("question")
-@click.argument("options", metavar="OPTION OPTION...", nargs=-1, required=True)
+@click.argument("options", metavar="OPTION...", nargs=-1, required=True)
 @click.option("--topic", default="default", show_default=True, metavar="TOPIC", help="Ask the voters on this topic.")
+@click.option(
+    "--role",
+    "roles",
+    multiple=True,
+    metavar="NAME[=WEIGHT]",
+    help="Ask this role (agent name) once, as a task. Repeatable.",
+)
 @click.option("--voter", "voters", multiple=True, metavar="AGENT[=WEIGHT]", help="Ask this agent. Repeatable.")
 @click.option("--capability", metavar="NAME", help="Ask all agents that offer this capability.")
 @click.option(
@@ -54,7 +62,9 @@ def vote_command() -> None:
     help="Compute shares of the ballots cast or of the whole electorate.",
 )
 @click.option("--quorum", type=int, metavar="N", help="Minimum number of voters (default: more than half).")
-@click.option("--deadline", type=DURATION, default=30.0, metavar="DURATION", help="Time limit (default: 30s).")
+@click.option(
+    "--deadline", type=DURATION, metavar="DURATION", help="Time limit (default: none with --role, otherwise 30s)."
+)
 @click.option(
     "--tie",
     default="no_decision",
@@ -77,6 +87,7 @@ async def open_(
     question: str,
     options: tuple[str, ...],
     topic: str,
+    roles: tuple[str, ...],
     voters: tuple[str, ...],
     capability: str | None,
     payload: str | None,
@@ -86,21 +97,32 @@ async def open_(
 ) -> int:
     """Open a vote and print the decision. Exit with 1 if there is none."""
     from streammesh.voting.motion import Motion
+    from streammesh.voting.roles import role_weights
 
     if voters and capability:
         raise click.UsageError("--voter cannot be combined with --capability")
+    if roles and (voters or capability):
+        raise click.UsageError("--role cannot be combined with --voter or --capability, which ask single processes")
+    if rules["deadline"] is None:
+        del rules["deadline"]
     value = json_of(payload, "payload") if payload is not None else None
     motion = Motion.make(question, options, topic=topic, payload=value, **rules)
-    chosen = _weights(voters)
-    electorate = await mesh.votes.electorate(chosen or capability, topic=topic)
-    id = await mesh.votes.open(motion, electorate, id=id, weighted=isinstance(chosen, dict))
+    if chosen := _weights(roles, "--role"):
+        electorate, id = role_weights(chosen), await mesh.votes.open_for_roles(motion, chosen, id=id)
+        offered = {name for agent in await mesh.agents() for name in agent.capabilities}
+        if absent := [role for role in electorate if role_capability(role, "votes", topic) not in offered]:
+            out.note(f"vote {id}: no live agent votes on {topic} as {', '.join(absent)}; the ballots wait for one")
+    else:
+        chosen = _weights(voters, "--voter")
+        electorate = await mesh.votes.electorate(chosen or capability, topic=topic)
+        id = await mesh.votes.open(motion, electorate, id=id, weighted=isinstance(chosen, dict))
     if no_wait:
         out.object({"id": id, "voters": electorate}) if out.json else out.line(id)
         return 0
     return _report_decision(out, await mesh.votes.decision(id))
 
 
-def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
+def _weights(voters: Sequence[str], option: str) -> list[str] | dict[str, int] | None:
     """Parse AGENT or AGENT=WEIGHT arguments. If any voter has a weight, the others get the weight 1."""
     if not any("=" in voter for voter in voters):
         return list(voters) or None
@@ -109,10 +131,10 @@ def _weights(voters: Sequence[str]) -> list[str] | dict[str, int] | None:
         name, _, weight = voter.partition("=")
         if weight and not weight.isdigit():
             raise click.UsageError(
-                f"invalid --voter {voter!r}: the weight must be a non-negative integer, as in {name}=2"
+                f"invalid {option} {voter!r}: the weight must be a non-negative integer, as in {name}=2"
             )
         if name in weights:
-            raise click.UsageError(f"--voter {name!r} is given twice; list each voter once")
+            raise click.UsageError(f"{option} {name!r} is given twice; list each voter once")
         weights[name] = int(weight or 1)
     return weights
 
@@ -191,7 +213,10 @@ async def ls(mesh: Mesh, out: Output, limit: int) -> None:
 @click.argument("id")
 async def show(mesh: Mesh, out: Output, id: str) -> None:
     """Show a vote with its ballots and decision."""
+    from streammesh.voting.record import deadline_of, role_tasks
+
     record = await mesh.votes.record(id)
+    tasks = role_tasks(record.fields)
     if out.json:
         decision = record.decision
         out.object(
@@ -204,6 +229,7 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
                 "quorum": int(record.fields["quorum"]),
                 "electorate": dict(record.electorate),
                 "ballots": dict(record.ballots),
+                "tasks": tasks,
                 "decision": decision and _json(decision),
                 "audit": record.audit,
             }
@@ -219,7 +245,7 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
             ("method", record.method),
             ("quorum", f"{fields['quorum']} of {len(record.electorate)} voters"),
             ("opened", out.moment(fields["opened_at"], now)),
-            ("deadline", out.moment(fields["deadline"], now)),
+            ("deadline", out.moment(fields["deadline"], now) if deadline_of(fields) else "none"),
             ("refused", fields.get("refused", "")),
         ]
     )
@@ -227,7 +253,11 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
         out.line()
         _print_decision(out, record.decision)
     out.line()
-    out.table(("VOTER", "WEIGHT", "BALLOT"), _ballots(record), right=["WEIGHT"])
+    if "roles" in fields:
+        rows = [(role, weight, tasks.get(role, "-"), ballot) for role, weight, ballot in _ballots(record)]
+        out.table(("ROLE", "WEIGHT", "TASK", "BALLOT"), rows, right=["WEIGHT"])
+    else:
+        out.table(("VOTER", "WEIGHT", "BALLOT"), _ballots(record), right=["WEIGHT"])
 
 
 def _ballots(record: VoteRecord) -> list[tuple[str, str, str]]:
@@ -240,7 +270,7 @@ def _ballots(record: VoteRecord) -> list[tuple[str, str, str]]:
 @command(vote_command, unsafe=False, epilog="Example: streammesh vote cast v-17 second first --as critic.4")
 @click.argument("id")
 @click.argument("choice", nargs=-1)
-@click.option("--as", "agent", required=True, metavar="AGENT", help="ID of the voter, as `vote show` lists it.")
+@click.option("--as", "agent", required=True, metavar="AGENT", help="Role or ID of the voter, as `vote show` lists it.")
 @click.option("--abstain", is_flag=True, help="Take part without choosing an option.")
 @click.option("--veto", is_flag=True, help="Veto the option.")
 async def cast(
@@ -270,12 +300,14 @@ async def cast(
 async def close(mesh: Mesh, out: Output, id: str) -> int:
     """Close a vote that is due and print its decision. Exit with 5 if it stays open."""
     from streammesh.errors import VoteError
+    from streammesh.voting.record import deadline_of
 
     state, _, left = await mesh.votes.close(id, by="cli")
     record = await mesh.votes.record(id)
     if state == "open":
+        until = f"for another {left:.1f} s" if deadline_of(record.fields) else "until its roles have answered"
         raise Ended(
-            f"vote {id} is open for another {left:.1f} s, so it cannot be closed yet; wait, or cancel it with "
+            f"vote {id} is open {until}, so it cannot be closed yet; wait, or cancel it with "
             f"`streammesh vote cancel {id}`",
             5,
         )

@@ -15,6 +15,7 @@ end
 --   `waiters`, `priority`, `to`, `chosen`, `emit_to` and `inherited_deadline` are not copied to the entry, and
 --   `header.x` is copied as `x`.
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
+--   `named` is the agent name with which the task stays (see `hand_on`).
 --   `identity` replaces the task's default identity (see task_identity.lua).
 -- Returns a status and the stream's new kind. Only 'ok' means that the task was enqueued. The other statuses are:
 --   'duplicate <state>', 'conflict <state>' or 'conflict other <capability>': the ID exists
@@ -52,6 +53,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       local late = due and due - tonumber(deadline)
       if late and late >= 0 then return 'refused due ' .. text(late), kind end
     end
+    if limits and extra[j] == 'named' then return 'refused limits', kind end
     if extra[j] == 'bounds' then flow = fields(extra) end
   end
   if flow then
@@ -70,8 +72,9 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       record[#record + 1] = value
     end
     if name == 'to' or name == 'identity' then name, value = 'capability', capability end
+    if name == 'named' and string.find(stream, '^tasks:', #TAG + 1) then name = '~named' end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
-      and name ~= 'place' and name ~= 'inherited_deadline' then
+      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= 'named' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name
       entry[#entry + 1] = value

@@ -1,4 +1,4 @@
--- Delivers outcomes to waiting runs, clients and auctions.
+-- Delivers outcomes to waiting runs, clients, votes and auctions.
 -- Uses journal, debounce_order, gateway_calls
 -- Ends with auction_endings
 
@@ -55,6 +55,15 @@ function ENDINGS.forwarded(id, task, state, value, now)
   soft('ZADD', TAG .. 'due', text(now), 'forwarded ' .. task)
 end
 
+-- Makes the vote of a role's task due. A producer may cancel the task, but lacks the permissions to count ballots.
+local function wake_vote(task_id, now)
+  local id = string.match(task_id, '^(.+)/%x+$')
+  if not id or soft('HGET', TAG .. 'vote:' .. id, 'state') ~= 'open' then return end
+  soft('ZADD', TAG .. 'due', text(now), 'vote ' .. id)
+  ENDINGS.votes = ENDINGS.votes or {}
+  table.insert(ENDINGS.votes, id)
+end
+
 -- Notifies a task's run and all its waiters of the outcome. `task` has run, step and waiters. For clients, the
 -- notification is only a hint, and the record is authoritative.
 local function notify_waiters(id, task, state, value, now)
@@ -68,6 +77,8 @@ local function notify_waiters(id, task, state, value, now)
       -- A marker, not a client.
     elseif client == DEBOUNCE_WAITER then
       leave_debounce(id, now)
+    elseif client == 'vote' then
+      wake_vote(id, now)
     elseif client == 'auction' then
       ENDINGS.auction(string.gsub(id, '/work$', ''), state, value or '', now)
     elseif string.find(client, '=', 1, true) then

@@ -277,6 +277,9 @@ local function release_command(id, path, target, now)
     if soft('HGET', TAG .. 'vote:' .. rest, 'state') == 'open' then
       redis.call('HSET', TAG .. 'vote:' .. rest, 'cancel', 'its run')
       soft('ZADD', TAG .. 'due', text(now), 'vote ' .. rest)
+      for task in string.gmatch(redis.call('HGET', TAG .. 'vote:' .. rest, 'tasks') or '', '%S+ (%S+)') do
+        cancel_in_turn(id, 'task', task, '', now)
+      end
     end
   elseif kind == 'child' then
     local child, close = string.match(rest, '^(%S+) ?(%S*)')

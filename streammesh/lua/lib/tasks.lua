@@ -71,6 +71,9 @@ local function put_entry(id, task, now)
       args[#args + 1] = value
     end
   end
+  if task.named and not task.to and not gates_of(task.capability) then
+    args[#args + 1], args[#args + 2] = '~named', task.named
+  end
   local stream = lane_of(task)
   local kind = stream_kind(stream)
   if not kind then return bury_task(id, task, 'stream_unusable', "the task's stream key has the wrong type", now) end
@@ -116,13 +119,26 @@ end
 
 -- Reassigns a task from `agent` to the agent `to`, or to the capability's queue if `to` is ''. Counts no failure. The
 -- new agent may reassign the task again.
-local function hand_on(id, task, agent, to, why, now)
+-- The field `named` keeps a task with the agents of one name while one of them lives, or in any case if ' required'
+-- follows the name. A task keeps it if `agent` is only `busy`. An auctioned task gets the name of its next candidate.
+local function hand_on(id, task, agent, to, why, now, busy)
   local key = TAG .. 'task:' .. id
-  task.refused = (task.refused and task.refused .. ' ' or '') .. agent
+  local auctioned = string.find(string.match(task.waiters or '', 'forwarded=(%S+)') or id, '/work$')
+  if not (busy and task.named) then
+    if not (auctioned and string.find(' ' .. (task.refused or '') .. ' ', ' ' .. agent .. ' ', 1, true)) then
+      task.refused = (task.refused and task.refused .. ' ' or '') .. agent
+      redis.call('HSET', key, 'refused', task.refused)
+    end
+    local name = string.match(to, '^(.+)%.%d+$')
+    if name ~= string.match(task.named or '', '^%S+') then
+      task.named = auctioned and name
+      if task.named then redis.call('HSET', key, 'named', name) else redis.call('HDEL', key, 'named') end
+    end
+  end
   task.to = to ~= '' and to or nil
-  redis.call('HSET', key, 'refused', task.refused)
   if task.to then redis.call('HSET', key, 'to', to, 'chosen', '1') else redis.call('HDEL', key, 'to', 'chosen') end
-  requeue_task(id, task, now)
+  -- The wait queue of a limit cannot pick a suitable agent, so an auctioned task takes its slots along.
+  if auctioned and task.to and task.slots then put_entry(id, task, now) else requeue_task(id, task, now) end
   event('task.delegated', 'task', id, 'agent', agent, 'to', to, 'msg', why, 'at', iso(now))
 end
 

@@ -1,9 +1,12 @@
 -- The vote lifecycle. A collection of answers is a vote with the method `collect` and no tally.
 -- A stored ballot is a list of option numbers in order of preference, 'abstain', 'veto <option>', 'invalid <why>',
 -- 'dead' or, in a collection, 'answer <json>'. Weights are integers, so results never depend on rounding.
--- Uses streams, journal, replies, runaway_limits, tally
+-- Uses streams, journal, replies, runaway_limits, tally, role_tasks
 
 local VOTE_RETENTION_MS = 86400000
+
+-- Must match ENDLESS_MS in voting/roles.py.
+local function has_deadline(vote) return tonumber(vote.lasts) < 1e13 end
 
 local function vote_key(id) return TAG .. 'vote:' .. id end
 
@@ -32,8 +35,82 @@ local function options_for(vote, agent)
   return list
 end
 
+-- Returns why the ballot of `agent` is invalid, or nil.
+local function ballot_error(vote, agent, ballot)
+  if string.sub(ballot, 1, 8) == 'invalid ' then return nil end
+  if vote.method == 'collect' then
+    -- The answer is embedded in JSON verbatim, so anything but a single value could forge another voter's answer.
+    return not (string.sub(ballot, 1, 7) == 'answer ' and pcall(cjson.decode, string.sub(ballot, 8)))
+      and 'not an answer' or nil
+  end
+  if ballot == 'abstain' then return nil end
+  local places = {}
+  for _, k in ipairs(options_for(vote, agent)) do places[k] = true end
+  local veto = string.match(ballot, '^veto (%d+)$')
+  if veto then
+    if vote.veto ~= '1' then return 'this vote has no veto' end
+    return not places[tonumber(veto)] and 'no such option' or nil
+  end
+  local list = string.match(ballot, '^[%d ]+$') and numbers(ballot) or {}
+  if #list == 0 then return 'no option' end
+  if #list > 1 and vote.method ~= 'approval' and vote.method ~= 'ranked' then return 'more than one option' end
+  for _, k in ipairs(list) do
+    if not places[k] then return 'no such option' end
+    places[k] = nil
+  end
+end
+
+local function store_ballot(id, vote, agent, ballot, said, now)
+  redis.call('HSET', ballots_key(id), agent, ballot)
+  vote.last = text(now)
+  redis.call('HSET', vote_key(id), 'last', vote.last)
+  audit_vote(id, 'ballot', now, 'agent', agent, 'round', vote.round, 'ballot', ballot, 'said', said)
+end
+
+-- Enqueues a task for each role, unless the role answered before its run was retried.
+local function ask_roles(id, vote, now)
+  cancel_role_tasks(vote, now)
+  local earlier, started, n = earlier_ballots(vote), {}, 0
+  for role, capability in string.gmatch(vote.roles, '(%S+) (%S+)') do
+    n = n + 1
+    if earlier[role] and not ballot_error(vote, role, earlier[role][1]) then
+      store_ballot(id, vote, role, earlier[role][1], earlier[role][2], now)
+    else
+      local task_id, status = enqueue_role_task(id, vote, n, role, capability, options_for(vote, role), now)
+      if status == 'ok' then
+        started[#started + 1] = role .. ' ' .. task_id
+      else
+        store_ballot(id, vote, role, 'invalid its task could not be enqueued: ' .. status, 'null', now)
+      end
+    end
+  end
+  vote.tasks = table.concat(started, ' ')
+  redis.call('HSET', vote_key(id), 'tasks', vote.tasks)
+end
+
+-- Adds the results of the tasks that ended before the deadline to `ballots`. Returns whether a task is running.
+local function read_role_tasks(id, vote, ballots, now)
+  local running, closes = false, iso(tonumber(vote.deadline))
+  for role, task_id in string.gmatch(vote.tasks or '', '(%S+) (%S+)') do
+    local previous = ballots[role]
+    -- An operator may have replayed the dead letter of an invalid ballot.
+    if not previous or string.find(previous, '^invalid ') then
+      local ballot, said, ended = ballot_of_task(vote, task_id)
+      running = running or not ballot and said == 'running'
+      local why = ballot and ballot_error(vote, role, ballot)
+      if why then ballot = 'invalid ' .. why end
+      if ballot and ended < closes and not ((previous or vote.cancel) and string.find(ballot, '^invalid ')) then
+        ballots[role] = ballot
+        store_ballot(id, vote, role, ballot, said, now)
+      end
+    end
+  end
+  return running
+end
+
 -- Asks every voter that has not answered and is not known to be dead.
 local function ask_voters(id, vote, ballots, now)
+  if vote.roles then return ask_roles(id, vote, now) end
   for agent in string.gmatch(vote.electorate, '(%S+) %d+') do
     if not ballots[agent] then
       post_mail(agent, vote.method == 'collect' and 'collect.ask' or 'vote.open', 'vote.' .. id .. '.' .. vote.round,
@@ -68,11 +145,14 @@ local function close_vote(id, vote, counts, totals, verdict, winner, reason, by,
       text(top - others) .. ',"tally":[' .. table.concat(tally, ',') .. '],' .. lists
   end
   redis.call('HSET', key, 'state', verdict, 'result', result, 'closed_at', at, 'closed_by', by)
+  cancel_role_tasks(vote, now)
   soft('ZREM', TAG .. 'due', 'vote ' .. id)
   soft('ZADD', TAG .. 'votes', text(now + VOTE_RETENTION_MS), id)
   audit_vote(id, 'close', now, 'outcome', verdict, 'by', by, 'reason', reason)
+  -- A retry of the run needs the ballots, and a failed run is kept for a week by default.
+  local days = vote.roles and vote.run and (verdict == 'no_quorum' or verdict == 'cancelled') and 7 or 1
   for _, kind in ipairs({'vote:', 'ballots:', 'vote-audit:'}) do
-    redis.call('PEXPIRE', TAG .. kind .. id, VOTE_RETENTION_MS)
+    redis.call('PEXPIRE', TAG .. kind .. id, days * VOTE_RETENTION_MS)
   end
   if vote.run then tell_run(vote.run, vote.step, outcome(vote.step, 'succeeded', result, at), now, 'vote ' .. id) end
   notify_waiters('vote ' .. id, {waiters = vote.waiters}, verdict, result, now)
@@ -83,10 +163,13 @@ end
 -- until the next check.
 local function evaluate_vote(id, vote, final, by, now)
   local ballots = fields(redis.call('HGETALL', ballots_key(id)))
+  local running = vote.roles and read_role_tasks(id, vote, ballots, now)
   local counts = count_ballots(vote, ballots)
   local ends = tonumber(vote.deadline)
   final = final or now >= ends
-  if vote.method == 'collect' then
+  if running and vote.run and not (final or vote.cancel) and counts.cast + counts.out < tonumber(vote.quorum) then
+    -- The vote has failed, but a retry of its run will need the answers that are being computed.
+  elseif vote.method == 'collect' then
     local verdict, reason = judge_collection(vote, counts, final, now)
     if verdict then
       close_vote(id, vote, counts, nil, verdict, nil, reason, by, now)
@@ -114,19 +197,25 @@ local function evaluate_vote(id, vote, final, by, now)
       audit_vote(id, 'runoff', now, 'eligible', vote.eligible)
       vote_event('vote.runoff', id, vote, now)
       ask_voters(id, vote, ballots, now)
+      if vote.roles then return evaluate_vote(id, vote, false, by, now) end
     end
   end
-  soft('ZADD', TAG .. 'due', text(ends), 'vote ' .. id)
+  if has_deadline(vote) or ends < tonumber(vote.deadline) then
+    soft('ZADD', TAG .. 'due', text(ends), 'vote ' .. id)
+  else
+    soft('ZREM', TAG .. 'due', 'vote ' .. id)
+  end
   return 'open', ends - now
 end
 
 -- Opens a vote and asks its voters. Returns {status, state, result}, as described in vote_open.
 local function open_vote(id, vote, now)
   local key = vote_key(id)
-  local existing = soft('HMGET', key, 'state', 'spec', 'result', 'waiters')
+  local existing = soft('HMGET', key, 'state', 'spec', 'result', 'waiters', 'roles', 'electorate')
   if not existing or not soft('HLEN', ballots_key(id)) then return {'conflict', 'unusable', ''} end
   if existing[1] then
-    if existing[2] ~= vote.spec then return {'conflict', existing[1], ''} end
+    local other_roles = (vote.roles or existing[5]) and existing[6] ~= vote.electorate
+    if existing[2] ~= vote.spec or other_roles then return {'conflict', existing[1], ''} end
     if existing[1] == 'open' and vote.waiters
       and not string.find(' ' .. (existing[4] or '') .. ' ', ' ' .. vote.waiters .. ' ', 1, true) then
       redis.call('HSET', key, 'waiters', existing[4] and existing[4] .. ' ' .. vote.waiters or vote.waiters)
@@ -148,31 +237,6 @@ local function open_vote(id, vote, now)
   ask_voters(id, vote, {}, now)
   local state = evaluate_vote(id, vote, false, vote.source or '', now)
   return {'ok', state, state ~= 'open' and redis.call('HGET', key, 'result') or ''}
-end
-
--- Returns why the ballot of `agent` is invalid, or nil.
-local function ballot_error(vote, agent, ballot)
-  if string.sub(ballot, 1, 8) == 'invalid ' then return nil end
-  if vote.method == 'collect' then
-    -- The answer is embedded in JSON verbatim, so anything but a single value could forge another voter's answer.
-    return not (string.sub(ballot, 1, 7) == 'answer ' and pcall(cjson.decode, string.sub(ballot, 8)))
-      and 'not an answer' or nil
-  end
-  if ballot == 'abstain' then return nil end
-  local places = {}
-  for _, k in ipairs(options_for(vote, agent)) do places[k] = true end
-  local veto = string.match(ballot, '^veto (%d+)$')
-  if veto then
-    if vote.veto ~= '1' then return 'this vote has no veto' end
-    return not places[tonumber(veto)] and 'no such option' or nil
-  end
-  local list = string.match(ballot, '^[%d ]+$') and numbers(ballot) or {}
-  if #list == 0 then return 'no option' end
-  if #list > 1 and vote.method ~= 'approval' and vote.method ~= 'ranked' then return 'more than one option' end
-  for _, k in ipairs(list) do
-    if not places[k] then return 'no such option' end
-    places[k] = nil
-  end
 end
 
 -- Records a ballot for `round` ('' for the current one). Returns {status, state, ms}, as described in vote_cast.
@@ -200,10 +264,7 @@ local function cast(id, agent, round, ballot, reply, now)
     elseif previous and previous ~= 'dead' and string.sub(previous, 1, 8) ~= 'invalid ' and vote.change ~= 'last' then
       status = 'duplicate'
     else
-      redis.call('HSET', ballots_key(id), agent, ballot)
-      redis.call('HSET', key, 'last', text(now))
-      vote.last = text(now)
-      audit_vote(id, 'ballot', now, 'agent', agent, 'round', vote.round, 'ballot', ballot, 'said', reply)
+      store_ballot(id, vote, agent, ballot, reply, now)
       local state, left = evaluate_vote(id, vote, false, agent, now)
       return {string.sub(ballot, 1, 8) == 'invalid ' and 'invalid' or 'ok', state, left}
     end
@@ -225,4 +286,12 @@ local function voter_died(id, agent, now)
   redis.call('HSET', ballots_key(id), agent, 'dead')
   audit_vote(id, 'dead', now, 'agent', agent)
   evaluate_vote(id, vote, false, 'sweep', now)
+end
+
+-- Counts the ballots of the tasks that this script has ended, so that their votes need not wait for a timer.
+local function count_ended_tasks(by, now)
+  for _, id in ipairs(ENDINGS.votes) do
+    local vote = fields(soft('HGETALL', vote_key(id)) or {})
+    if vote.state == 'open' and soft('HLEN', ballots_key(id)) then evaluate_vote(id, vote, false, by, now) end
+  end
 end

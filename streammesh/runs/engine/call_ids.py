@@ -42,8 +42,8 @@ class CallIds:
 
     def assign(self, what: Kind, name: str, fields: Record, repeated: Record | None) -> None:
         """Add an ID to the record ``fields`` of a new command, unless the workflow or a retry has chosen one."""
-        if what == "auction":
-            # An auction needs a new ID in every retry, so only the identity of its task stays.
+        if what == "auction" or "roles" in fields:
+            # An auction or vote needs a new ID in every retry, so only the identity of its tasks stays.
             if not (repeated and "first" in fields):
                 fields["identity"] = self._new(what, name, fields)
             elif "identity" in repeated:

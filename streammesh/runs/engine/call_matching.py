@@ -13,7 +13,7 @@ from operator import attrgetter
 
 from streammesh.runs.engine.call_digest import Match, compare, main_part, parts_of
 from streammesh.runs.engine.earlier_calls import RecordedCall, is_task, parents_of, scope_of
-from streammesh.runs.engine.journal_records import Kind, Record
+from streammesh.runs.engine.journal_records import AGENT_LOOKUP, Kind, Record
 
 Name = tuple[Kind, str]
 
@@ -35,7 +35,9 @@ class CallMatcher:
 
     def __init__(self, calls: Sequence[RecordedCall], children: Mapping[str, bool], new_input: bool) -> None:
         self._children = children
-        available = [call for call in calls if call.is_available and call.name[0] != "timer"]
+        available = [
+            call for call in calls if call.is_available and call.name[0] != "timer" and call.name[1] != AGENT_LOOKUP
+        ]
         # An earlier attempt has left only the calls that the later ones did not reach.
         available.sort(key=attrgetter("attempt"), reverse=True)
         self._in_place = {call.path: call for call in available if call.is_fixed_in_place}
@@ -116,6 +118,11 @@ class CallMatcher:
                 self.note_change(
                     consumed, f"a result of {call.name[1]!r} that may belong to another call with the same arguments"
                 )
+
+    def has_outcome(self, name: Name, fields: Record) -> bool:
+        """Return whether the next command with this digest would get a recorded outcome."""
+        calls = _pruned(self._by_digest.get((name, main_part(fields))))
+        return bool(calls) and all(call.repeated or call.outcome is not None for call in calls)
 
     def unfinished_namesake(self, name: Name, drew_at: int) -> str:
         """Return the path of a failed call that an unmatched command may repeat with another time or random value."""

@@ -130,8 +130,8 @@ class Commands:
                 inherited = cursor.fork and cursor.fork.inherits(path)
                 ids = ("retry",) if inherited or "run" in fields else ("retry", "task", "run")
                 fields |= only(known, ids)
-            elif what == "auction" and not (cursor.fork and cursor.fork.inherits(path)):
-                fields |= only(known, ("identity",))
+            elif (what == "auction" or "roles" in fields) and not (cursor.fork and cursor.fork.inherits(path)):
+                fields |= only(known, ("identity", "resumes"))
             if cursor.retry and cursor.compares and known["name"] == name:
                 self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
             return

@@ -134,6 +134,17 @@ class AuctionCommand(CommandRecord, total=False):
     identity: str
 
 
+class VoteCommand(CommandRecord, total=False):
+    """A vote or a collection. These fields are present only with roles."""
+
+    #: As for an auction.
+    first: tuple[str, int]
+    identity: str
+    roles: list[str]
+    #: In a retried run: the path and the retry count of the vote whose answers are reused.
+    resumes: tuple[str, int]
+
+
 class AskCommand(CommandRecord, total=False):
     """A question. Its name is the first line of its text."""
 
@@ -256,6 +267,7 @@ class Record(
     CallCommand,
     ChildCommand,
     AuctionCommand,
+    VoteCommand,
     AskCommand,
     TimerCommand,
     HoldCommand,
@@ -296,8 +308,8 @@ KINDS: dict[Kind, KindTraits] = {
     "ask": KindTraits(AskCommand, is_command=True, is_reissued=True, wait_rank=2, label="question"),
     "timer": KindTraits(TimerCommand, is_command=True, wait_rank=4),
     "call": KindTraits(CallCommand, is_command=True, is_reissued=True, outlives_wait=True, wait_rank=5, label="task"),
-    "vote": KindTraits(CommandRecord, is_command=True, is_reissued=True, wait_rank=6),
-    "collect": KindTraits(CommandRecord, is_command=True, is_reissued=True, wait_rank=7),
+    "vote": KindTraits(VoteCommand, is_command=True, is_reissued=True, wait_rank=6),
+    "collect": KindTraits(VoteCommand, is_command=True, is_reissued=True, wait_rank=7),
     "auction": KindTraits(AuctionCommand, is_command=True, is_reissued=True, outlives_wait=True, wait_rank=8),
     "child": KindTraits(ChildCommand, is_command=True, outlives_wait=True, wait_rank=9, label="run"),
     "begin": KindTraits(BeginCommand, is_command=True),
@@ -334,6 +346,8 @@ _ENGINE_MARK = re.compile(
     r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"
     r"|cancel-passed-on|cancelled-first|keeps-signals|large-values|streammesh-llm(\..*)?|.* .*"
 )
+#: The name of the steps with which a run waits for agents. A retry never reuses their results.
+AGENT_LOOKUP = "agent lookup"
 
 INVALID_UTF8 = "the recorded result is not valid UTF-8, so the journal record is damaged"
 

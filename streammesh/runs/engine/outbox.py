@@ -162,10 +162,10 @@ class Outbox:
         return given_up
 
     def unordered_cancellations(self) -> list[Effect]:
-        """Return the new cancellations of existing tasks and children, if the effects may need several commits."""
+        """Return the new cancellations of existing tasks, children and votes, if they may need several commits."""
         if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
             return []
-        starts = [effect for effect in self.effects if effect.verb in ("task", "child")]
+        starts = [effect for effect in self.effects if effect.verb in ("task", "child", "vote")]
         paths, children = {start.path for start in starts}, {start.args[0] for start in starts if start.verb == "child"}
         return [
             effect
@@ -173,7 +173,7 @@ class Outbox:
             if effect.verb in ("drop", "stop")
             and effect.after is not None
             and effect.after > self._ordered_after
-            and effect.args[0].startswith(("task ", "child "))
+            and effect.args[0].startswith(("task ", "child ", "vote "))
             and effect.path not in paths
             and effect.args[0].split()[1] not in children
         ]

@@ -74,6 +74,9 @@ class RetryHistory:
             for call in calls
             if call.record["what"] != "superseded" and call.index < last_index and "args" in call.record
         }
+        self._kept_paths = {
+            call.path for call in calls if call.record["what"] != "superseded" and call.index < last_index
+        }
         self._displaced: dict[tuple[Name, str], str] = {}
         self._signals = Counter(signal["name"] for signal in of_kind("signal", records[:last_index]))
         self._answered = {record["of"] for record in records if "of" in record and record["what"] != "superseded"}
@@ -118,6 +121,10 @@ class RetryHistory:
         """Return whether the call ``known`` was recorded before the last retry."""
         return ((kind_of(known), known["name"]), main_part(known)) in self._recorded
 
+    def predates(self, path: str) -> bool:
+        """Return whether the local step at ``path`` has its result from before the last retry."""
+        return path in self._kept_paths or (path in self._repeated and self._repeated[path].succeeded)
+
     def given(self, known: Record, effect: Effect | None) -> None:
         """Note the effect of the recorded command ``known``, in case it has to be sent again."""
         if effect is None or known["what"] == "step" or not self.may_send(known["path"]) or _is_detached(effect):
@@ -133,6 +140,10 @@ class RetryHistory:
 
     # -- new commands
 
+    def has_outcome(self, name: Name, fields: Record) -> bool:
+        """Return whether a new command with this digest would get its outcome from before the retry."""
+        return self._matcher.has_outcome(name, fields)
+
     def displaced_from(self, name: Name, fields: Record) -> str:
         """Return the path at which the journal has this call, if the code has issued another call there."""
         return self._displaced.get((name, main_part(fields)), "")
@@ -144,7 +155,9 @@ class RetryHistory:
         call = self._matcher.match(path, name, fields, consumed, once, others)
         if call is not None:
             self._repeated[path], fields["repeats"] = call, call.index
-            if name[0] == "auction" and compare(call.record, fields) is not Match.DIFFERENT:
+            if "roles" in fields:
+                fields["resumes"] = call.path, call.attempt
+            if (name[0] == "auction" or "roles" in fields) and compare(call.record, fields) is not Match.DIFFERENT:
                 fields["first"] = call.record.get("first") or (call.path, call.attempt)
         if name[0] in ("call", "step"):
             # A failed call may have taken effect, and a new idempotency key would repeat that effect.

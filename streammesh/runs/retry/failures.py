@@ -41,6 +41,8 @@ class JournalIndex:
         record, command = self.records[index], self.work[self.path(index)]
         if record["what"] == "fired":
             return command["what"] == "ask" or command.get("wait") == "timeout"
+        if command["what"] in ("vote", "collect") and isinstance(result := record.get("result"), dict):
+            return result.get("outcome") == "no_quorum"
         return "error" in record and "detached" not in command
 
 

@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
+from streammesh.voting.record import deadline_of, role_tasks
 from streammesh.voting.votes import Votes
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
@@ -49,11 +50,14 @@ async def _votes(votes: Votes) -> list[dict[str, str]]:
 
 async def show_vote(console: Console, request: Request) -> Response:
     id, mesh = request.path_params["id"], console.mesh
+    vote = await console.read(("vote", id), lambda: mesh.votes.record(id))
     return await console.page(
         request,
         "vote.html",
         title=f"Vote {id}",
-        vote=await console.read(("vote", id), lambda: mesh.votes.record(id)),
+        vote=vote,
+        role_tasks=role_tasks(vote.fields),
+        deadline=deadline_of(vote.fields),
         command=["vote", "show", id],
         redis=["HGETALL", mesh.keys.ballots(id)],
     )

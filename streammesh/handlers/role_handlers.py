@@ -1,0 +1,141 @@
+"""Adapts the functions of `Agent.on` and `Agent.votes` to the tasks of their role. See lua/lib/role_tasks.lua."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any, Literal, TypedDict, Unpack
+
+from streammesh.declarations.declaration_checks import is_async, signature_of
+from streammesh.declarations.signature import Arguments, annotation_of, injected
+from streammesh.errors import ConfigError
+from streammesh.handlers.context import TaskContext
+from streammesh.handlers.handler import Handler, RoleFunction, check_apart
+from streammesh.messaging.message import FORWARDED, Message
+from streammesh.runtime.task_control_exceptions import Refuse, Reject
+from streammesh.voting.ballot import ballot_json, ballot_of, ballot_words
+from streammesh.wire.roles import role_capability
+
+#: The payload's only field. No parameter can have this name, so it never collides with a resource.
+_REQUEST = "role-request"
+_FIELDS = frozenset((_REQUEST,))
+
+
+class RoleOptions(TypedDict, total=False):
+    retries: int
+    timeout: float | timedelta | None
+    limits: Iterable[str]
+    isolation: Literal["inline", "thread", "process"] | None
+
+
+def resources_of(function: Callable[..., Any], gives: Collection[Any]) -> dict[str, tuple[Any, bool]]:
+    """Return the type of each parameter that takes a resource, and whether the parameter lacks a default."""
+    try:
+        _, *parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):
+        return {}
+    kinds = [(parameter, annotation_of(function, parameter.annotation)) for parameter in parameters]
+    return {
+        parameter.name: (kind, parameter.default is not injected)
+        for parameter, kind in kinds
+        if parameter.default is injected
+        or (parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD and kind in gives)
+    }
+
+
+def role_handler(
+    role: str, declared: RoleFunction, gives: Collection[Any] = (), **options: Unpack[RoleOptions]
+) -> Handler:
+    """Build the handler of the role's tasks. ``gives`` lists the lifespan types. Raises ConfigError."""
+    verb, subject, function = declared
+    where, isolation = f"@agent.{verb}({subject!r})", options.get("isolation")
+    if isolation not in (None, "inline", "thread", "process"):
+        raise ConfigError(f"{where}: invalid isolation={isolation!r}; expected 'inline', 'thread' or 'process'")
+    resources = tuple((name, kind) for name, (kind, _) in resources_of(function, gives).items())
+    takes = Arguments("~context", _FIELDS, _FIELDS, False, (), resources)
+    if isolation == "process":
+        check_apart(where, isolation, function, takes)
+        options["isolation"] = None
+
+    async def on_loop(**arguments: Any) -> Any:
+        return await _RoleCall(declared, arguments).run()
+
+    def in_thread(**arguments: Any) -> Any:
+        return _RoleCall(declared, arguments).run()
+
+    adapter = on_loop if is_async(function) else in_thread
+    adapter.__doc__ = f"Answers for a role, through {where}."
+    handler = Handler.make(role_capability(role, verb, subject), adapter, **options)
+    if verb == "on":
+        # An answer is serialized by the function's return annotation.
+        vars(adapter)["__wrapped__"] = function
+    return replace(handler, takes=takes, isolation=isolation or handler.isolation, adapts=declared, agent=role)
+
+
+def renamed(handler: Handler, role: str) -> Handler:
+    """Return the handler for another role."""
+    assert handler.adapts is not None
+    verb, subject, _ = handler.adapts
+    return replace(handler, capability=role_capability(role, verb, subject), agent=role)
+
+
+@dataclass(frozen=True, slots=True)
+class _RoleCall:
+    """One call of the declared function. ``arguments`` has the task's payload, its context and the resources."""
+
+    declared: RoleFunction
+    arguments: dict[str, Any]
+
+    def run(self) -> Any:
+        """Return the task's result, or an awaitable of it."""
+        resources = {name: value for name, value in self.arguments.items() if name.isidentifier()}
+        with _refusing():
+            reply = self.declared.function(self._request(), **resources)
+        return self._awaited(reply) if inspect.isawaitable(reply) else self._result(reply)
+
+    async def _awaited(self, reply: Awaitable[Any]) -> Any:
+        with _refusing():
+            return self._result(await reply)
+
+    def _request(self) -> object:
+        task = self.arguments[_REQUEST]
+        context: TaskContext = self.arguments["~context"]
+        if self.declared.verb == "votes":
+            return ballot_of(task["paper"], task["eligible"], task["round"], task["role"], context.correlation)
+        return Message(
+            context.id,
+            self.declared.subject,
+            task["paper"],
+            task["source"],
+            correlation=context.correlation,
+            headers={**context.headers, "vote": task["vote"]},
+            causation=task["vote"],
+            hops=context.line.hops,
+            traceparent=context.line.trace,
+            to=context.agent,
+            mesh=context.mesh,
+        )
+
+    def _result(self, reply: Any) -> Any:
+        if reply is FORWARDED:
+            raise Reject("the handler forwarded the message, but a role must answer a collection itself")
+        if self.declared.verb == "on":
+            return reply
+        return {
+            "ballot": ballot_words(reply, self.arguments[_REQUEST]["paper"]["options"]),
+            "said": ballot_json(reply).decode(),
+        }
+
+
+@contextmanager
+def _refusing() -> Iterator[None]:
+    """Make a refusal the role's answer, unless it is temporary. The role's other replicas would refuse too."""
+    try:
+        yield
+    except Refuse as refusal:
+        if refusal.retry_after is not None:
+            raise
+        raise Reject(refusal.reason) from refusal

@@ -1,0 +1,71 @@
+-- The tasks that answer a vote or collection among roles. In the vote's hash, `roles` is 'role capability …', and
+-- `tasks` is 'role task …' for the current round. A task that ends makes its vote due (see lib/replies.lua). The vote
+-- then reads the task's record, so a repeated or late notification is harmless.
+-- Uses streams, tasks, enqueue
+
+-- Returns the ballot that a task has produced, the handler's choice as JSON, and when the task ended. Returns nil and
+-- the state of an unfinished task.
+local function ballot_of_task(vote, task_id)
+  local task = soft('HMGET', TAG .. 'task:' .. task_id, 'state', 'result', 'error', 'finished_at') or {}
+  local state, result, ended = task[1], task[2] or 'null', task[4] or ''
+  if state == 'queued' or state == 'delayed' or state == 'running' then return nil, state end
+  if not state then return 'invalid its task ' .. task_id .. ' no longer exists', 'null', ended end
+  if state ~= 'succeeded' then return 'invalid ' .. (task[3] or state), 'null', ended end
+  if string.find(result, '^{"%$large value, upgrade') then
+    return 'invalid the answer is larger than 1 MiB; store it elsewhere and return a reference', 'null', ended
+  end
+  if vote.method == 'collect' then return 'answer ' .. result, 'null', ended end
+  local readable, reply = pcall(cjson.decode, result)
+  if not (readable and type(reply) == 'table' and type(reply.ballot) == 'string') then
+    return 'invalid not a ballot', 'null', ended
+  end
+  return reply.ballot, tostring(reply.said), ended
+end
+
+-- Returns role -> {ballot, choice} from the vote that a retried run has left without a result, if it asked the same.
+-- Deletes the dead letters of that vote, because their roles are asked again.
+local function earlier_ballots(vote)
+  local found = {}
+  local earlier = fields(vote.resumes and soft('HGETALL', TAG .. 'vote:' .. vote.resumes) or {})
+  local unfinished = earlier.state == 'open' or earlier.state == 'cancelled' or earlier.state == 'no_quorum'
+  local same = earlier.spec == vote.spec or earlier.topic == vote.topic and earlier.paper == vote.paper
+  if not (unfinished and same) or vote.round ~= '1' and earlier.eligible ~= vote.eligible then return found end
+  for role, task_id in string.gmatch(earlier.round == vote.round and earlier.tasks or '', '(%S+) (%S+)') do
+    -- The task may have succeeded after the vote had closed.
+    local ballot, said = ballot_of_task(vote, task_id)
+    if ballot and not string.find(ballot, '^invalid ') then found[role] = {ballot, said} end
+    local dead = soft('HMGET', TAG .. 'task:' .. task_id, 'capability', 'letter') or {}
+    if dead[2] and dead[2] ~= '' then soft('XDEL', TAG .. 'dead:' .. dead[1], dead[2]) end
+  end
+  for _, e in ipairs(soft('XRANGE', TAG .. 'vote-audit:' .. vote.resumes, '-', '+') or {}) do
+    local entry = fields(e[2])
+    if entry.type == 'ballot' and entry.round == vote.round and not string.find(entry.ballot, '^invalid ') then
+      found[entry.agent] = {entry.ballot, entry.said}
+    end
+  end
+  return found
+end
+
+-- Enqueues the task of the vote's `n`th role, which may choose among `options`. Returns its ID and the status of
+-- `enqueue`.
+local function enqueue_role_task(id, vote, n, role, capability, options, now)
+  -- A dead task outlives its vote, whose ID may then be used again.
+  local task_id = string.format('%s/%s%03x%s', id, vote.round, n, string.sub(redis.sha1hex(vote.began), 6, 8))
+  local payload = '{"role-request":{"vote":"' .. id .. '","role":"' .. role .. '","source":' ..
+    cjson.encode(vote.source or '') .. ',"round":' .. vote.round .. ',"eligible":[' .. table.concat(options, ',') ..
+    '],"paper":' .. vote.paper .. '}}'
+  local extra = {'waiters', 'vote', 'correlation', vote.correlation or id, 'causation', id}
+  for name, value in pairs(vote) do
+    if name == 'identity' then value = value .. ' ' .. vote.round end
+    if name == 'identity' or name == 'run' or name == 'hops' or name == 'bounds' or name == 'traceparent'
+      or string.sub(name, 1, 7) == 'header.' then
+      extra[#extra + 1], extra[#extra + 2] = name, value
+    end
+  end
+  local stream = TAG .. 'tasks:' .. capability
+  return task_id, (enqueue(stream, stream_kind(stream), capability, task_id, payload, '', extra, now, iso(now)))
+end
+
+local function cancel_role_tasks(vote, now)
+  for task_id in string.gmatch(vote.tasks or '', '%S+ (%S+)') do cancel_task(task_id, 'its vote', '3600000', now) end
+end
