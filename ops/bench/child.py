@@ -68,10 +68,11 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import fleet
 
         roles = fleet.ROLES
-    elif role in ("voter", "ask"):
+    elif role in ("voter", "ask", "replica", "panels"):
         from ops.bench import votes
+        from ops.bench.roles import ROLES
 
-        roles = votes.ROLES
+        roles = votes.ROLES | ROLES
     else:
         from ops.bench import timing_clients
 

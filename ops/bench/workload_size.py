@@ -58,6 +58,7 @@ class Size:
     dbos_flows: int = 500
     auctions: int = 100
     votes: int = 200
+    panels: int = 120
     answers: int = 110
     words: int = 300
     readers: int = 1_000
@@ -113,6 +114,7 @@ TINY = Size(
     auctions=3,
     dbos_flows=10,
     votes=5,
+    panels=3,
     answers=2,
     words=4,
     readers=5,
