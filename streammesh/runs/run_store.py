@@ -33,6 +33,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, VALUE_FIELDS, LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.confirmations import UnconfirmedReply
+from streammesh.store.lenient_replies import fields_of
 from streammesh.store.pending_write import PendingReply, PendingWrite
 from streammesh.store.storage.checked_references import WithReference, uploading_again
 from streammesh.store.storage.external_storage import ExternalStorage
@@ -276,20 +277,32 @@ class Journal:
         return await self._closed_if_archived(id, reply)
 
     async def started_among(self, targets: Sequence[str]) -> set[str]:
-        """Return the running tasks and claimed children among targets such as 'task <id>' and 'child <id> <close>'."""
+        """Return those of the targets 'task <id>', 'vote <id>' and 'child <id> <close>' that may hold a slot."""
         started: set[str] = set()
+        #: The work that ends in the same script as its target.
+        owned: dict[str, list[str]] = {}
         for first in range(0, len(targets), 1000):
             part = targets[first : first + 1000]
-            keys = [
-                (self._keys.task if kind == "task" else self._keys.run)(id) for kind, id, *_ in map(str.split, part)
-            ]
-            records = await self._store.commands([("HMGET", key, "state", "agent") for key in keys])
-            for target, record in zip(part, records, strict=True):
+            reads = {"task": self._keys.task, "vote": self._keys.vote, "child": self._keys.run}
+            keys = [reads[kind](id) for kind, id, *_ in map(str.split, part)]
+            records = await self._store.commands([("HMGET", key, "state", "agent", "lines", "tasks") for key in keys])
+            terminated = {}
+            for target, key, record in zip(part, keys, records, strict=True):
                 # A key of the wrong type is no running work.
-                state, agent = record if isinstance(record, list) else (None, None)
-                if state == "running" or (agent and target.startswith("child ")):
+                state, agent, lines, tasks = record if isinstance(record, list) else (None,) * 4
+                is_claimed = agent and target.startswith("child ")
+                if is_claimed and not lines and "terminate" in target.split()[2:]:
+                    terminated[target] = key
+                elif state == "running" or is_claimed:
                     started.add(target)
-        return started
+                elif tasks:
+                    owned[target] = [f"task {id}" for id in tasks.split()[1::2]]
+            heads = await self._store.commands([("HGETALL", key) for key in terminated.values()])
+            for target, head in zip(terminated, heads, strict=True):
+                waits = RunRecord("", fields_of(head)).open.values()
+                owned[target] = [wait for wait in waits if wait.partition(" ")[0] in reads]
+        below = await self.started_among([work for some in owned.values() for work in some]) if owned else set()
+        return started | {target for target, some in owned.items() if not below.isdisjoint(some)}
 
     async def has_releases(self, id: str) -> bool:
         """Return whether ended runs in the shard of the run ``id`` have tasks or children left to cancel."""

@@ -36,6 +36,10 @@ def campaigns():
     async def limited(run: Run, n: int):
         await run.call("mail", n=n)
 
+    @agent.workflow("single")
+    async def single(run: Run, n: int):
+        await run.call("mail", n=n, priority="high" if n % 77 == 40 else "low")
+
     @agent.workflow("part")
     async def part(run: Run, first: int):
         await asyncio.gather(*(run.call("mail", n=n) for n in range(first, WIDTH, 4)))
@@ -45,6 +49,10 @@ def campaigns():
         async def send(n):
             if work == "limited children":
                 await run.child("limited", n=n)
+            elif work == "terminated children":
+                await run.child("single", n=n, close="terminate")
+            elif work == "roles":
+                await run.collect("ask" if n % 77 == 40 else "unserved", n, roles=["mailer"])
             # The running tasks are neither the oldest nor the newest, and belong to two queues.
             await run.call(("mail", "text")[n % 2], n=n, priority="high" if n % 77 == 40 else "low")
 
@@ -107,6 +115,7 @@ def mailer(started):
 
     agent.capability("mail")(send)
     agent.capability("text")(send)
+    agent.on("ask")(lambda message: send(message.payload))
     return agent
 
 
@@ -129,6 +138,9 @@ async def wait_for_tasks(mesh, count):
             for ending in ("cancel", "cleanup", "terminate")
             for work in ("limited children", "grandchildren")
         ),
+        ("cancel", "terminated children"),
+        ("cancel", "roles"),
+        ("terminate", "roles"),
     ],
 )
 async def test_no_ending_of_a_wide_run_starts_its_waiting_work(mesh, monkeypatch, ending, work):
