@@ -43,7 +43,7 @@ local what = 'message ' .. (message.type or '')
 if ARGV[4] == 'forward' and string.find(' ' .. (message.via or '') .. ' ', ' ' .. name .. ' ', 1, true) then
   return refuse_publish('cycle', name, message, what, now)
 end
-local refused = check_flow(message, what, now, target == 'topic')
+local refused = check_flow(message, what, now)
 if refused then return refused end
 args[#args + 1] = 'at'
 args[#args + 1] = at

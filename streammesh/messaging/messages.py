@@ -34,6 +34,7 @@ from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, new_id
 from streammesh.wire.option_checks import seconds_left
 from streammesh.wire.runaway_limits import FlowLimits, rebuild_refusal, refusal
+from streammesh.wire.text_checks import plain
 
 if TYPE_CHECKING:
     from streammesh.store.reply_listener import Replies
@@ -56,7 +57,7 @@ def check_type(type: str) -> str:
             f"message type {type!r} is reserved for streammesh; choose a type that does not start with "
             f"{type.partition('.')[0] + '.'!r}"
         )
-    return type
+    return plain(type)
 
 
 class Messages:
@@ -92,7 +93,7 @@ class Messages:
         for name, value in pairs.items():
             entry += (name, value)
         kept = self.boundaries.mail if where.startswith("agent ") else kept
-        bounds = self.boundaries.for_task() if where.startswith("topic ") else self.boundaries.for_message()
+        bounds = self.boundaries.for_topic() if where.startswith("topic ") else self.boundaries.for_message()
         args = [where, kept, bounds, mode, *entry]
         try:
             status = await self._store.run("message_send", [self._keys.prefix()], args)

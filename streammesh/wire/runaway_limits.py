@@ -17,7 +17,7 @@ class _Default(int):
     """A limit that the program has not set."""
 
 
-_DEFAULT_HOPS = _Default(16)
+_DEFAULT_HOPS, _DEFAULT_MESSAGES, _DEFAULT_FAN_OUT = _Default(16), _Default(1000), _Default(256)
 
 
 @dataclass(slots=True)
@@ -31,13 +31,13 @@ class FlowLimits:
     - ``messages``: the messages in one flow, excluding the first. The count resets after an hour without messages.
     - ``fan_out``: the messages that one task or message may cause.
     - ``tasks``: the tasks that the handlers of one flow may enqueue, per shard. Tasks from clients do not count.
-      A flow may also publish this many topic messages, to which ``messages`` and ``fan_out`` do not apply.
+      A flow may also publish this many topic messages. ``messages`` and ``fan_out`` limit them only if you set them.
     - ``mail``: the messages that may wait for one agent. Sending more raises `Backpressure`.
     """
 
     hops: int = _DEFAULT_HOPS
-    messages: int = 1000
-    fan_out: int = 256
+    messages: int = _DEFAULT_MESSAGES
+    fan_out: int = _DEFAULT_FAN_OUT
     tasks: int = 100_000
     mail: int = 10_000
 
@@ -47,6 +47,12 @@ class FlowLimits:
 
     def for_message(self) -> str:
         return f"{self.hops} {self.messages} {self.fan_out}"
+
+    def for_topic(self) -> str:
+        fan_out = 0 if type(self.fan_out) is _Default else self.fan_out
+        if type(self.messages) is _Default:
+            return f"{self.hops} {self.tasks} {fan_out} published"
+        return f"{self.hops} {self.messages} {fan_out}"
 
     def for_task(self, *, prepaid: bool = False) -> str:
         return f"{self.hops} {10**14 if prepaid else self.tasks} 0"

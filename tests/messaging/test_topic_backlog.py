@@ -88,9 +88,9 @@ async def test_a_removed_subscription_releases_its_backlog(mesh, how):
 
 
 async def test_publishing_has_the_budget_of_tasks_and_each_message_starts_all_its_tasks(mesh):
-    mesh.boundaries.messages, mesh.boundaries.fan_out, mesh.boundaries.tasks = 5, 5, 20
+    mesh.boundaries.tasks = 260
     async with working(mesh, indexer(indexed := []), indexer(indexed, "archive")):
-        await mesh.call("scan", count=20)
-        await eventually(lambda: len(indexed) == 40)
+        await mesh.call("scan", count=260)
+        await eventually(lambda: len(indexed) == 520)
         with pytest.raises(TaskDead, match=r"raise mesh\.boundaries\.tasks"):
-            await mesh.call("scan", count=21)
+            await mesh.call("scan", count=261)

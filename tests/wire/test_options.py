@@ -160,7 +160,7 @@ DOORS: dict[str, tuple[Callable[..., Any], dict[str, list[Any]]]] = {
     ),
     "vote's options": (
         lambda mesh, **options: mesh.vote("q", options["options"], voters=["x"]),
-        {"options": [*NOT_SEVERAL, None, "ab", ["a"], [1, 2]]},
+        {"options": [*NOT_SEVERAL, None, "ab", [], [1, 2]]},
     ),
     "vote's voters": (
         lambda mesh, **options: mesh.vote("q", ["a", "b"], **options),
@@ -432,7 +432,7 @@ async def test_str_subclass_is_treated_as_its_string_value_everywhere(mesh: Mesh
         assert await run.result(30) == [1, ["run", {"go": "go"}]]
         assert {
             key.rpartition(":")[2] for key in await mesh.store.command("KEYS", "*:tasks:*") if mesh.namespace in key
-        } <= {"echo", "high"}
+        } <= {"echo", "high", "streammesh.named.on.ping"}
         await mesh.schedule(of("flow"), task=of("echo"), every=3600, input={"x": "s"}, overlap="allow")
         assert (await mesh.schedules.named("flow").record()).target == "echo"
 

@@ -51,11 +51,12 @@ end
 
 -- Counts `what` ('message <type>' | 'task <capability>') against the limits of its flow. `values.bounds` is 'hops count
 -- fan_out', where a fan-out of 0 is unlimited. A flow's first message is not counted, because most flows have no other.
--- Messages that are `published` to topics have the limit of tasks, and a separate count.
+-- A fourth word, 'published', means that `count` is the limit of tasks, applied separately to topic messages.
 -- Returns nil, or 'refused <guard> <limit>'.
-local function check_flow(values, what, now, published)
-  local hops, count, fan_out = string.match(values.bounds or '', '^(%d+) (%d+) (%d+)$')
+local function check_flow(values, what, now)
+  local hops, count, fan_out, counter = string.match(values.bounds or '', '^(%d+) (%d+) (%d+) ?(%a*)$')
   if not hops or not values.correlation then return end
+  local published = counter == 'published'
   if (finite(values.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, values, what, now) end
   if values.deadline and (tonumber(values.deadline) or now + 1) <= now then
     return refuse_publish('deadline', values.deadline, values, what, now)
