@@ -161,9 +161,9 @@ async def test_dead_letter_not_caused_by_a_handler_is_logged_as_error(
     await mesh.store.command("XREADGROUP", "GROUP", "agents", "gone.1", "STREAMS", stream, ">")
     past = ("attempt", 9, "deaths", 9, "tried", 9)
     await mesh.store.command("HSET", record, "state", "running", "agent", "gone.1", *past)
-    # And one that waits for an agent that is gone.
+    # And one without a capability, in the inbox of an agent that is gone.
     orphan = next(id for id in map(str, range(1000)) if mesh.keys.shard_of(id) == 0)
-    await mesh.store.command("XADD", mesh.keys.inbox("gone.2", 0), "*", "id", orphan, "capability", "rare")
+    await mesh.store.command("XADD", mesh.keys.inbox("gone.2", 0), "*", "id", orphan)
     await mesh.store.command("ZADD", mesh.keys.prefix(0) + "inboxes", 0, "gone.2")
     await serve(agent)
 

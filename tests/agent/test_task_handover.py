@@ -32,15 +32,16 @@ async def busy(mesh: Mesh, *ids: str) -> None:
     await eventually(full, what=f"{ids} are full")
 
 
-async def test_task_addressed_to_a_full_agent_goes_to_an_agent_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
+async def test_task_addressed_to_a_full_agent_goes_to_a_replica_with_a_free_slot(mesh: Mesh, serve: Serve) -> None:
     go = asyncio.Event()
     ann = await serve(digger("ann", go))
     await serve(digger("bob", go))
     deep = await mesh.enqueue("dig", deep=True, to="ann")
     await busy(mesh, ann)
     named, strict = await mesh.enqueue("dig", to="ann"), await mesh.enqueue("dig", to=ann)
-    assert await named.result(timeout=10) == "bob"
-    assert (await named.record()).fields["refused"] == ann
+    await serve(digger("ann", go))
+    assert await named.result(timeout=10) == "ann"
+    assert (await named.record()).fields["agent"] != ann
     assert (await named.record()).attempt == 1
     record = await strict.record()
     assert (record.state, record.fields["to"]) == ("queued", ann), "what is for an id waits for that agent"

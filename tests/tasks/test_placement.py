@@ -123,3 +123,14 @@ async def test_an_auctioned_task_that_all_refuse_waits_for_a_suitable_agent_unti
     # The refusal also holds for a restarted agent, which has another ID.
     async with working(mesh, server("small"), server("large")):
         assert await auction.result(60) == "large"
+
+
+async def test_a_refused_task_does_not_use_up_a_rate_limit(mesh):
+    small, large = (server(name, limits=["calls"]) for name in ("small", "large"))
+    for agent in (small, large):
+        agent.limit("calls", rate=(2, 3600), burst=2)
+    async with working(mesh, small):
+        auction = await mesh.auction("generate", wanted="large")
+        await eventually(lambda: small.serving.parts.tasks.settler.settled >= 3)
+        async with working(mesh, large):
+            assert await auction.result(60) == "large"
