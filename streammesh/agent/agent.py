@@ -597,8 +597,9 @@ class Agent:
 
     def _role_handlers(self) -> dict[str, Handler]:
         """Return the handlers of the roles' tasks by capability. ``--name`` renames an agent after its declarations."""
-        included = {other.name for other in descendants([self])}
-        for handler in [item for item in self._roles.values() if item.agent not in (self.name, *included)]:
+        included = {id(item.adapts) for other in self._included for item in other._roles.values()}
+        own = [item for item in self._roles.values() if id(item.adapts) not in included]
+        for handler in [item for item in own if item.agent != self.name]:
             moved = renamed(self._roles.pop(handler.capability), self.name)
             self._roles[moved.capability] = moved
         return self._roles

@@ -13,8 +13,6 @@ from streammesh.handlers.lifespan import Lifespan, SearchOrder
 class Declaring(Protocol):
     """An agent. Its declarations include those that it has copied from the agents in ``_included``."""
 
-    name: str
-
     @property
     def lifespans(self) -> Sequence[Lifespan]: ...
 

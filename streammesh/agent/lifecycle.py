@@ -151,11 +151,11 @@ class AgentRuntime:
             declared = self._declared
             resources = declared.resources
             async with opened(declared.lifespans, resources, self._mesh, self._stop, declared.grace):
-                resources.check(declared.handlers.values())
                 listeners, voters, bids, predicates = (
                     {name: resources.inject(function) for name, function in functions.items()}
                     for functions in (declared.listeners, declared.voters, declared.bids, declared.predicates)
                 )
+                resources.check(declared.handlers.values())
                 self._declared = replace(
                     declared,
                     listeners=listeners,

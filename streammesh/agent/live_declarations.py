@@ -18,7 +18,7 @@ from streammesh.errors import ScheduleNotFound
 from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.limits.limit_store import declared_as
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.tasks.failure_hooks import FailureHooks
 from streammesh.text.printable import logger
 
@@ -104,7 +104,7 @@ class LiveDeclarations:
     def _own_handlers(self) -> tuple[list[Handler], set[str]]:
         """Return the handlers whose declarations this agent restores, and the capabilities of newer agents."""
         newer = self._newer()
-        offered = {name for peer in newer or () for name in peer.capabilities}
+        offered = {name for peer in newer or () for name in queues_of(peer)}
         own = [handler for name, handler in self._declared.handlers.items() if name not in offered]
         return [] if newer is None else own, offered
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.registry.registry import Registry
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
@@ -149,7 +149,7 @@ class MeshOverview:
         if complete and len(found) <= limit:
             return sorted(found), len(found)
         alive = agents if agents is not None else await self._registry.seen()
-        offered = list(dict.fromkeys(name for agent in alive for name in agent.capabilities))[:limit]
+        offered = list(dict.fromkeys(name for agent in alive for name in queues_of(agent)))[:limit]
         registered = await self._store.commands([("SISMEMBER", self._keys.caps(), name) for name in offered])
         first = [name for name, known in zip(offered, registered, strict=True) if known == 1]
         sizes = await self._store.commands([("SCARD", self._keys.caps(shard)) for shard in shards])
@@ -192,7 +192,7 @@ class MeshOverview:
         )
         now = int(replies[0][0])
         agents = tuple(_agent(card, now) for card in reversed(replies[0][2]))
-        offered = Counter(name for agent in agents if agent.state != "draining" for name in agent.capabilities)
+        offered = Counter(name for agent in agents if agent.state != "draining" for name in queues_of(agent))
         delayed = _delayed(reply[4] for reply in replies)
         capabilities = _capabilities([reply[3] for reply in replies], delayed, offered, now)
         total = sum(reply[4][0] for reply in replies)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from streammesh.inspection.run_listing import offered_by
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -71,7 +71,7 @@ async def recent_calls(store: Store, keys: Keys, agents: Sequence[AgentInfo], no
     Takes two round trips, and reads at most `MAX_RECORDS` plus `MAX_RUNS` records.
     """
     workflows = sorted({name for agent in agents for name in offered_by(agent)})
-    capabilities = sorted({name for agent in agents for name in agent.capabilities})
+    capabilities = sorted({name for agent in agents for name in queues_of(agent)})
     lists = [*((name, "") for name in workflows), *((name, state) for state in _ENDS for name in capabilities)]
     sources = [_Source(name, state, shard) for name, state in lists for shard in range(keys.shards)][:MAX_LISTS]
     size = min(MAX_PER_LIST, MAX_RECORDS // max(1, len(sources)))

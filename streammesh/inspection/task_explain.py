@@ -12,7 +12,7 @@ from typing import Any
 from streammesh.errors import TaskNotFound
 from streammesh.inspection.limit_explain import explain_line
 from streammesh.inspection.overview import MeshOverview
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.registry.registry import Registry
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
@@ -224,7 +224,7 @@ class TaskExplainer:
         return f"addressed to {to}, which is {agent.state} with {free} free slots; it should start shortly"
 
     async def _capable_agents(self, record: TaskRecord) -> list[AgentInfo]:
-        return [agent for agent in await self._registry.seen() if record.capability in agent.capabilities]
+        return [agent for agent in await self._registry.seen() if record.capability in queues_of(agent)]
 
     async def _since(self, capability: str, now: int) -> str:
         actions = await self._store.look("XREVRANGE", self._keys.control, "+", "-", "COUNT", EVENTS_SEARCHED)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from streammesh.registry.a2a_card import Skill, read_skills
 from streammesh.store.lenient_replies import number, whole
+from streammesh.wire.roles import without_roles
 
 #: Agents send four heartbeats per lease, so this fraction corresponds to three missed heartbeats.
 SUSPECT_LEASE_FRACTION = 0.75
@@ -41,16 +42,18 @@ class AgentInfo:
     fields: Mapping[str, str] = field(default_factory=dict, hash=False, compare=False)
     #: The time of the snapshot on this process's monotonic clock.
     seen: float = field(default_factory=time.monotonic, compare=False)
+    _queues: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     @staticmethod
     def of(id: str, fields: Mapping[str, str], silent: float = 0.0, *, whole_card: bool = False) -> AgentInfo:
         """Build a snapshot from a card's fields. ``silent`` is the number of seconds since the last heartbeat."""
         lease = number(fields.get("lease"), 10.0)
+        queues = tuple(fields.get("capabilities", "").split())
         return AgentInfo(
             id,
             fields.get("name", ""),
             whole(fields.get("epoch")),
-            tuple(fields.get("capabilities", "").split()),
+            without_roles(queues),
             tuple(fields.get("types", "").split()),
             fields.get("state", ""),
             whole(fields.get("slots")),
@@ -60,6 +63,7 @@ class AgentInfo:
             read_skills(fields.get("skills", "")),
             fields if whole_card else {},
             time.monotonic() - silent,
+            queues,
         )
 
     def skill(self, capability: str) -> Skill:
@@ -100,3 +104,8 @@ class AgentInfo:
     def behind(self) -> tuple[str, ...]:
         """The abandoned tasks whose code is still running after it was asked to stop. Each occupies a slot."""
         return tuple(self.fields.get("behind", "").split())
+
+
+def queues_of(agent: AgentInfo) -> tuple[str, ...]:
+    """Return the agent's capabilities together with those of its roles."""
+    return agent._queues or agent.capabilities

@@ -10,6 +10,7 @@ from typing import Any
 from streammesh.runtime.guarded_call import Raised, call_function, in_own_task
 from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.roles import without_roles
 
 _log = logger("streammesh.peers")
 
@@ -42,7 +43,7 @@ class Membership:
             fields.get("agent", ""),
             fields.get("reason", ""),
             fields.get("at", ""),
-            tuple(fields.get("capabilities", "").split()),
+            without_roles(fields.get("capabilities", "").split()),
         )
 
 

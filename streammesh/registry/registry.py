@@ -17,7 +17,6 @@ from streammesh.registry.agent_info import AgentInfo
 from streammesh.store.lenient_replies import fields_of, list_of, number
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
-from streammesh.wire.roles import is_role_capability
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import iso_now
 
@@ -186,7 +185,7 @@ class Registry:
     async def card(self, agent: str) -> dict[str, Any]:
         """Return the A2A AgentCard of a live agent, given by ID or name. Raises `UnknownAgent`."""
         info = await self.resolve(agent)
-        names = [name for name in info.capabilities if not is_role_capability(name)]
+        names = info.capabilities
         hashes = await self._store.commands([("HGETALL", self._keys.cap(name)) for name in names])
         skills = [(name, fields_of(flat)) for name, flat in zip(names, hashes, strict=True)]
         workflows = info.fields.get("workflows", "").split()

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 
 from streammesh.errors import Forbidden, MeshError
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.lenient_replies import fields_of, number
@@ -66,7 +66,7 @@ class Roster:
         return [
             peer if (status := self._status(peer)) == peer.status else replace(peer, status=status)
             for peer in self._peers.values()
-            if capability is None or capability in peer.capabilities
+            if capability is None or capability in queues_of(peer)
         ]
 
     def cached(self) -> list[AgentInfo]:

@@ -11,6 +11,7 @@ import math
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
+from streammesh.registry.agent_info import queues_of
 from streammesh.text.printable import logger
 from streammesh.wire.times import iso_now
 
@@ -180,7 +181,7 @@ class MeshClock:
                 streams.add(keys.inbox(agent.id, shard))
                 streams.update(keys.runs(name, shard) for name in agent.fields.get("workflows", "").split())
                 streams.update(
-                    keys.tasks(name, lane, shard) for name in agent.capabilities for lane in ("high", "normal", "low")
+                    keys.tasks(name, lane, shard) for name in queues_of(agent) for lane in ("high", "normal", "low")
                 )
         listed = sorted(streams)
         lengths = await self._mesh.store.commands([("XLEN", stream) for stream in listed])

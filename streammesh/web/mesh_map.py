@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from streammesh.inspection.recent_calls import Call, Traffic
 from streammesh.inspection.run_listing import offered_by
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 
 #: Lengths are in SVG units.
 CARD_WIDTH, CLIENTS_WIDTH, COLUMN_GAP, ROW_GAP, MARGIN = 204, 84, 76, 18, 18
@@ -122,7 +122,7 @@ def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Mesh
 
 def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> MapCard:
     offers = sorted({(workflow, True) for agent in agents for workflow in offered_by(agent)})
-    offers += sorted({(capability, False) for agent in agents for capability in agent.capabilities})
+    offers += sorted({(capability, False) for agent in agents for capability in queues_of(agent)})
     used = {(call.target, call.is_run) for call in calls if call.agent == name}
     used |= {(call.workflow, True) for call in calls if call.caller == name}
     shown = sorted(offers, key=lambda offer: offer not in used)[:MAX_ROWS]

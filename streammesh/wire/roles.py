@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from hashlib import sha1
 from typing import Literal
 
@@ -22,3 +23,13 @@ def role_capability(role: str, verb: Verb, subject: str) -> str:
 
 def is_role_capability(name: str) -> bool:
     return _ROLE_CAPABILITY.match(name) is not None
+
+
+def without_roles(capabilities: Iterable[str]) -> tuple[str, ...]:
+    """Return the capabilities that a program has declared as such."""
+    return tuple(name for name in capabilities if not is_role_capability(name))
+
+
+def is_about(name: str, verb: Verb, subject: str) -> bool:
+    """Return whether ``name`` is any role's capability for this message type or vote topic."""
+    return name == role_capability(name.removeprefix("streammesh.").partition(f".{verb}.")[0], verb, subject)

@@ -90,7 +90,7 @@ async def test_shell_completion_offers_names_from_the_mesh(cli: Cli) -> None:
         await mesh.schedule("morning", workflow="judge", every=3600)
         for words, found in {
             ("call", "re"): ["review"],
-            ("task", "ls", "--capability", ""): ["review"],
+            ("task", "ls", "--capability", ""): ["review", "streammesh.critic.on.ask", "streammesh.critic.votes.taste"],
             ("task", "show", "t-"): ["t-17"],
             ("run", "show", "r"): ["r-17"],
             ("run", "start", ""): ["judge"],

@@ -85,10 +85,10 @@ def test_no_script_builds_a_command_name_dynamically() -> None:
 @pytest.mark.everywhere
 @pytest.mark.full
 def test_permission_table_has_every_command_that_python_code_calls(users: Users) -> None:
-    # LATENCY is also the head of a column, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
+    # LATENCY and ROLE are column heads, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
     # and WAIT for those who ask for a level of durability.
     known = {name.decode().upper() for name in users.client.execute_command("COMMAND LIST")} - {
-        *("AUTH", "LATENCY", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF")
+        *("AUTH", "LATENCY", "ROLE", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF")
     }
     called: dict[str, str] = {}
     for path in sorted(PACKAGE.rglob("*.py")):

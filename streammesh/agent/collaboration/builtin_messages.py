@@ -12,6 +12,7 @@ from streammesh.agent.collaboration.gossip import GossipLoop
 from streammesh.messaging.message import Message
 from streammesh.messaging.messages import BUILTIN
 from streammesh.registry.registry import Card
+from streammesh.wire.roles import without_roles
 
 
 def stops(me: str, obey: Callable[[Mapping[str, str]], Awaitable[None]]) -> dict[str, Callable[..., Any]]:
@@ -38,7 +39,8 @@ def builtin_handlers(
 
     async def info(_: Message) -> dict[str, Any]:
         current = card()
-        return {"agent": me, "lease": current.lease, "capabilities": list(current.capabilities), **current.fields}
+        capabilities = list(without_roles(current.capabilities))
+        return {"agent": me, "lease": current.lease, "capabilities": capabilities, **current.fields}
 
     async def stats(_: Message) -> dict[str, Any]:
         return {

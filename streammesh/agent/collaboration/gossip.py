@@ -26,6 +26,7 @@ from streammesh.registry.registry import Card
 from streammesh.serialization import codec
 from streammesh.store.stream_tail import Tail
 from streammesh.wire.names import check_id
+from streammesh.wire.roles import without_roles
 
 GOSSIP_INTERVAL_S = 2.0
 #: While nothing changes, the interval backs off up to this multiple.
@@ -151,7 +152,7 @@ class GossipLoop:
         }
         if self._lists_names:
             shared |= {name: card.fields.get(name) for name in ("workflows", "skills")}
-            shared["capabilities"] = list(card.capabilities)
+            shared["capabilities"] = list(without_roles(card.capabilities))
         self.state.set("mesh.card", shared)
 
     async def hear(self) -> None:

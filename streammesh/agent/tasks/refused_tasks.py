@@ -26,7 +26,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.client.mesh import Mesh
 from streammesh.handlers.handler import Handler
-from streammesh.registry.agent_info import AgentInfo
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.routing.strategies import two_choices
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, call_function
@@ -205,7 +205,7 @@ class RefusedTasks:
 
 def _parameter_hash(agent: AgentInfo, capability: str) -> str:
     """Return the hash of a capability's parameters from the agent's card, or '' if it does not offer it."""
-    if capability not in agent.capabilities:
+    if capability not in queues_of(agent):
         return ""
-    at = 4 * agent.capabilities.index(capability)
+    at = 4 * queues_of(agent).index(capability)
     return agent.fields.get("takes", "")[at : at + 4]

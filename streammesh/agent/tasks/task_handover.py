@@ -16,6 +16,7 @@ import logging
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.tasks.refused_tasks import MAX_REFUSALS
 from streammesh.client.mesh import Mesh
+from streammesh.registry.agent_info import queues_of
 from streammesh.routing.strategies import two_choices
 
 CHECK_INTERVAL_S = MAX_INBOX_WAIT_S = 0.25
@@ -55,9 +56,7 @@ class TaskHandover:
         name = self._me.rpartition(".")[0]
         for place, (entry, id, capability, refused, *named) in enumerate(waiting):
             before = refused.split()
-            others = [
-                peer for peer in peers if capability in peer.capabilities and peer.willing and peer.id != self._me
-            ]
+            others = [peer for peer in peers if capability in queues_of(peer) and peer.willing and peer.id != self._me]
             candidates = [peer for peer in others if not peer.full and peer.id not in before]
             if named and (before or any(peer.name != name for peer in others)):
                 # An unsuitable agent would claim the task from the queue. This agent keeps half of the backlog.

@@ -12,6 +12,7 @@ from streammesh.cli.exit_codes import Ended, code_of
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Noun, command
+from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import number, whole
 from streammesh.wire.times import duration
@@ -45,7 +46,7 @@ async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None
     """
     from streammesh.inspection.agent_versions import version_of
 
-    found = [info for info in await mesh.agents() if not capability or capability in info.capabilities]
+    found = [info for info in await mesh.agents() if not capability or capability in queues_of(info)]
     found.sort(key=lambda info: (info.name, whole(info.fields.get("epoch"))))
     past = await _departed(mesh, gone, capability) if gone else []
     if out.json:
@@ -192,7 +193,7 @@ async def _running_tasks(mesh: Mesh, info: AgentInfo, limit: int = 100) -> list[
     from streammesh.tasks.record import TaskState
 
     held: list[str] = []
-    for capability in info.capabilities:
+    for capability in queues_of(info):
         listed = await TaskListing(mesh.store, mesh.keys).tasks({TaskState.RUNNING}, capability, limit)
         held += [record.id for record in listed.records if record.agent == info.id]
     return held

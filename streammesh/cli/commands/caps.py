@@ -13,6 +13,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
 from streammesh.registry import interfaces
+from streammesh.registry.agent_info import queues_of
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -46,7 +47,7 @@ async def ls(mesh: Mesh, out: Output, limit: int, keda: bool) -> None:
     seen = await mesh.status.overview(limit)
     if keda:
         for status in seen.capabilities:
-            slots = max((agent.slots for agent in seen.agents if status.capability in agent.capabilities), default=8)
+            slots = max((agent.slots for agent in seen.agents if status.capability in queues_of(agent)), default=8)
             out.part(
                 TRIGGER.format(metric=f'streammesh_tasks_runnable{{capability="{status.capability}"}}', target=slots)
             )
@@ -121,7 +122,7 @@ async def unpublish(mesh: Mesh, out: Output, name: str) -> None:
     """
     for agent in await mesh.agents():
         workflows = [offered.partition("@")[0] for offered in agent.fields.get("workflows", "").split()]
-        if name in agent.capabilities or name in workflows:
+        if name in queues_of(agent) or name in workflows:
             raise WrongState(f"agent {agent.id} still offers {name}; stop that agent, or remove {name} from --expose")
     if not await interfaces.unpublish(mesh.store, mesh.keys, name):
         raise Missing(f"no capability or workflow named {name} is published; check the spelling")

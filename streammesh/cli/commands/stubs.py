@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import click
 
 from streammesh.cli.session import Session, command
-from streammesh.wire.roles import is_role_capability
 
 if TYPE_CHECKING:
     from streammesh.agent.agent import Agent
@@ -59,7 +58,7 @@ async def _live(mesh: Mesh) -> str:
     from streammesh.inspection.run_listing import offered_by
 
     agents = await mesh.agents()
-    names = sorted({name for agent in agents for name in agent.capabilities if not is_role_capability(name)})
+    names = sorted({name for agent in agents for name in agent.capabilities})
     if not agents:
         raise Ended(
             "no live agents to generate stubs from; start an agent, or generate the stubs from its code: streammesh "

@@ -13,6 +13,7 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, json_of
 from streammesh.cli.session import Noun, command
+from streammesh.registry.agent_info import queues_of
 from streammesh.wire.roles import role_capability
 
 if TYPE_CHECKING:
@@ -109,7 +110,7 @@ async def open_(
     motion = Motion.make(question, options, topic=topic, payload=value, **rules)
     if chosen := _weights(roles, "--role"):
         electorate, id = role_weights(chosen), await mesh.votes.open_for_roles(motion, chosen, id=id)
-        offered = {name for agent in await mesh.agents() for name in agent.capabilities}
+        offered = {name for agent in await mesh.agents() for name in queues_of(agent)}
         if absent := [role for role in electorate if role_capability(role, "votes", topic) not in offered]:
             out.note(f"vote {id}: no live agent votes on {topic} as {', '.join(absent)}; the ballots wait for one")
     else:

@@ -7,6 +7,7 @@ from starlette.responses import Response
 
 from streammesh.errors import UnknownAgent
 from streammesh.inspection.task_listing import TaskListing
+from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import entries_of, number
 from streammesh.tasks.record import TaskState
@@ -49,7 +50,7 @@ async def show(console: Console, request: Request) -> Response:
 
     async def running() -> list[str]:
         listing, held = TaskListing(mesh.store, mesh.keys), []
-        for capability in agent.capabilities:
+        for capability in queues_of(agent):
             listed = await listing.tasks({TaskState.RUNNING}, capability, LIMIT)
             held += [record.id for record in listed.records if record.agent == agent.id]
         return held

@@ -8,6 +8,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import NoCapableAgent
+from streammesh.registry.agent_info import queues_of
 from streammesh.serialization import codec
 from streammesh.web.console import CAPABILITIES, Console, unknown_action
 from streammesh.web.guard import form_of
@@ -47,7 +48,7 @@ async def show(console: Console, request: Request) -> Response:
         full=await full_limits(console, name) if capability.waiting else [],
         rate=rates(console.past).get(name),
         history=await task_chart(console, request, name),
-        agents=[agent for agent in overview.agents if name in agent.capabilities],
+        agents=[agent for agent in overview.agents if name in queues_of(agent)],
         command=["task", "ls", "-c", name],
         redis=["HGETALL", console.mesh.keys.cap(name)],
     )

@@ -19,6 +19,7 @@ from streammesh.web.console import Console
 from streammesh.web.guard import form_of
 from streammesh.web.schema_form import Field, fields_of_schema, value_of_form
 from streammesh.wire.names import check_name
+from streammesh.wire.roles import without_roles
 
 
 async def show(console: Console, request: Request, problem: str = "", status: int = 200) -> Response:
@@ -29,7 +30,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
             "start_choice.html",
             title="Start",
             workflows=sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)}),
-            capabilities=[status.capability for status in overview.capabilities if status.agents],
+            capabilities=without_roles(status.capability for status in overview.capabilities if status.agents),
             command=["caps", "ls"],
             redis=["SMEMBERS", console.mesh.keys.caps()],
         )
