@@ -15,7 +15,8 @@ from workers.summarizer import METHODS
 
 MAX_CONCURRENT_DOCUMENTS = 32
 AUCTION_ABOVE_WORDS = 1500  # a longer document is summarized only once, by the best bidder
-ANSWER_TIMEOUT_S = 30.0  # for proposals and ballots; dead agents do not delay the result
+ANSWER_TIMEOUT_S = 30.0  # for proposals; dead agents do not delay the result
+VOTE_DEADLINE_S = 30.0  # also how long a run waits if no critic is running
 PROPOSAL_STALL_S = 2.0  # stop collecting when no proposal has arrived for this long
 MAX_PREVIEW_CHARS = 1000  # per summary in a question to a person
 ENTRIES_PER_PART = 200  # keeps payloads and results within their size limits
@@ -169,7 +170,7 @@ async def voted(run: Run, text: str, title: str) -> dict[str, Any]:
             topic="best-summary",
             payload={"scores": scores},
             method="plurality",
-            deadline=ANSWER_TIMEOUT_S,
+            deadline=VOTE_DEADLINE_S,
         )
     except errors.StepFailed as error:
         how += f": {error}"

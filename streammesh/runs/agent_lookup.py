@@ -39,6 +39,8 @@ class AgentLookup:
     commands: Commands
     first: str
     find: Callable[[], Awaitable[Any]]
+    #: Replaces ``find`` during a wait, so that the first agent to return does not decide alone.
+    find_all: Callable[[], Awaitable[Any]] | None = None
     count: int = 0
 
     @property
@@ -67,7 +69,8 @@ class AgentLookup:
             if pause:
                 await asyncio.sleep(min(pause, patience - waited))
                 waited += pause
-            found = await self._look(final=waited >= patience)
+            read = self.find_all if self.find_all and 0 < waited < patience else self.find
+            found = await self._look(read, final=waited >= patience)
             if waited >= patience or len(found) >= needed:
                 return found
             pause = min(MAX_PAUSE_S, max(MIN_PAUSE_S, waited / 8))
@@ -85,10 +88,10 @@ class AgentLookup:
         """Make a retry after ``error`` look and wait again."""
         blame(error, dict.fromkeys((self.first, self.last)))
 
-    async def _look(self, *, final: bool) -> Any:
+    async def _look(self, read: Callable[[], Awaitable[Any]], *, final: bool) -> Any:
         async def find() -> Any:
             try:
-                return await self.find()
+                return await read()
             except (NoVoters, UnknownAgent):
                 if final:
                     raise

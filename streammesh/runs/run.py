@@ -725,6 +725,9 @@ class Run:
             what, name, needed, patience = "collect", request.type, request.at_least or 1, request.timeout
             find, fields_for = self._find_voters(voters, type=name), partial(request.fields)
         lookup = AgentLookup(commands, commands.loop.path_scope.peek_path(find.__name__), find)
+        if voters is None and self._electorate is not None:
+            subject = {"topic" if what == "vote" else "type": name}
+            lookup.find_all = partial(self._electorate, None, every_role=True, **subject)
 
         def is_sent() -> bool:
             known, retry = commands.cursor.known, commands.cursor.retry

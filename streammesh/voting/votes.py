@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Any, Unpack
 
 from streammesh.errors import BallotRefused, InvalidVote, NoVoters, VoteConflict, VoteError, VoteNotFound
+from streammesh.registry.agent_info import queues_of
 from streammesh.registry.registry import Registry
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of
@@ -30,6 +31,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
 from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
+from streammesh.wire.roles import is_about
 from streammesh.wire.runaway_limits import FlowLimits
 
 #: A notification can be lost, and a vote among roles may have no deadline.
@@ -112,7 +114,7 @@ class Votes:
         if parent is not None:
             context["traceparent"] = parent.trace
             if "roles" in fields:
-                context |= {"hops": str(parent.hops + 1), "bounds": self._limits.for_task()}
+                context |= {"hops": str(parent.hops + 1), "bounds": self._limits.for_task(), "latest": parent.until("")}
         flat = [item for pair in {**fields, **context}.items() for item in pair]
         status, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
         if status == "conflict":
@@ -121,11 +123,22 @@ class Votes:
             )
         return str(text), int(fields["lasts"]) / 1000 if status == "ok" else 0.0
 
-    async def electorate(self, voters: Voters, *, topic: str = "", type: str = "") -> dict[str, int]:
+    async def electorate(
+        self, voters: Voters, *, topic: str = "", type: str = "", every_role: bool = False
+    ) -> dict[str, int]:
         """Resolve ``voters`` against the current registry and return each agent's weight.
+
+        With ``every_role``, each agent name that has ever handled the topic or type must have a ready agent.
 
         Raises `NoVoters`, `UnknownAgent`, or `InvalidVote` for a duplicate agent or an invalid weight.
         """
+        if every_role:
+            known = await self._registry.capabilities()
+            served = {
+                name for info in await self._registry.agents() if info.state == "ready" for name in queues_of(info)
+            }
+            if any(is_about(name, "votes" if topic else "on", topic or type) for name in known.keys() - served):
+                raise NoVoters(f"a role that handles {topic or type!r} has no live agent; see `streammesh caps ls`")
         if voters is None or isinstance(voters, str):
             eligible = {
                 info.id: 1

@@ -101,3 +101,31 @@ async def test_a_fork_asks_the_living_agents(mesh, how):
         fork = await run.fork(f"{how}.0")
         async with working(mesh, judge()):
             assert await fork.result(30) == "a"
+
+
+async def test_the_first_voter_to_return_does_not_decide_alone(mesh):
+    def voter(name, choice):
+        agent = Agent(name)
+        agent.votes("deal")(lambda ballot: choice)
+        return agent
+
+    async def decide(run: Run):
+        return (await run.vote("Sign?", ["yes", "no"], topic="deal", deadline=600)).winner
+
+    async def lookups():
+        return sum(record.get("name") == "agent lookup" for record in await run.history())
+
+    async def looked_again():
+        return (await run.history())[-1]["what"] == "end" or await lookups() > before + 1
+
+    (agent := Agent("flows")).workflow("decide")(decide)
+    async with working(mesh, voter("legal", "no"), voter("risk", "no"), voter("sales", "yes")):
+        pass
+    async with working(mesh, agent):
+        run = await mesh.start("decide")
+        await eventually(lookups)
+        async with working(mesh, voter("sales", "yes")):
+            before = await lookups()
+            await eventually(looked_again)
+            async with working(mesh, voter("legal", "no"), voter("risk", "no")):
+                assert await run.result(30) == "no"

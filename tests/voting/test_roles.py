@@ -390,3 +390,31 @@ async def test_invalid_roles_open_nothing(mesh):
     with pytest.raises(InvalidVote, match="exceeds the number of roles"):
         await mesh.collect("answer", roles=ROLES, at_least=4)
     assert await mesh.votes.listed() == []
+
+
+async def test_a_retry_asks_the_role_whose_error_left_a_vote_undecided(mesh):
+    panel = Panel()
+    panel.down.add("risk")
+    async with working(mesh, flows(), panel.expert("legal"), panel.expert("risk"), panel.expert("sales", "yes")):
+        await reaches(run := await mesh.start("vote", options={}), "failed")
+        panel.down.clear()
+        await run.retry()
+        assert await run.result(30) == "no"
+    assert panel.asked == {"legal": 1, "risk": 2, "sales": 1}
+
+
+async def test_a_collection_ends_at_the_deadline_of_the_task_that_asks(mesh):
+    agent, clock = Agent("desk"), await MeshClock.take(mesh)
+
+    @agent.capability("ask")
+    async def ask():
+        with pytest.raises(TooFewAnswers):
+            await mesh.collect("answer", roles=ROLES)
+
+    async with working(mesh, agent):
+        task = await mesh.enqueue("ask", deadline=600)
+        vote = await open_vote(mesh)
+        assert vote.fields["deadline"] == (await task.record()).fields["deadline"]
+        await clock.jump(minutes=11)
+        await mesh.votes.close(vote.id, by="test")
+        assert (await mesh.votes.record(vote.id)).fields["state"] == "no_quorum"

@@ -104,7 +104,10 @@ async def test_no_vote_for_the_best_summary_is_held_if_only_one_summary_is_propo
     assert ", the only proposal\n" in made["markdown"]
 
 
-async def test_summary_is_chosen_by_score_if_no_agent_can_vote(url: str, namespace: str, folder: Path) -> None:
+async def test_summary_is_chosen_by_score_if_no_agent_can_vote(
+    url: str, namespace: str, folder: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(digest, "VOTE_DEADLINE_S", 0.1)
     dumb = Agent("dumb")
     dumb.capability("criticize")(critic.criticize)
     async with (

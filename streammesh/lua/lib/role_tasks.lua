@@ -27,7 +27,7 @@ end
 local function earlier_ballots(vote)
   local found = {}
   local earlier = fields(vote.resumes and soft('HGETALL', TAG .. 'vote:' .. vote.resumes) or {})
-  local unfinished = earlier.state == 'open' or earlier.state == 'cancelled' or earlier.state == 'no_quorum'
+  local unfinished = earlier.state == 'open' or earlier.resumable
   local same = earlier.spec == vote.spec or earlier.topic == vote.topic and earlier.paper == vote.paper
   if not (unfinished and same) or vote.round ~= '1' and earlier.eligible ~= vote.eligible then return found end
   for role, task_id in string.gmatch(earlier.round == vote.round and earlier.tasks or '', '(%S+) (%S+)') do

@@ -150,7 +150,10 @@ local function close_vote(id, vote, counts, totals, verdict, winner, reason, by,
   soft('ZADD', TAG .. 'votes', text(now + VOTE_RETENTION_MS), id)
   audit_vote(id, 'close', now, 'outcome', verdict, 'by', by, 'reason', reason)
   -- A retry of the run needs the ballots, and a failed run is kept for a week by default.
-  local days = vote.roles and vote.run and (verdict == 'no_quorum' or verdict == 'cancelled') and 7 or 1
+  local lacks_ballots = verdict == 'no_quorum' or (verdict == 'tie' or verdict == 'no_majority')
+    and (counts.invalid[1] or counts.silent[1] and reason ~= 'impossible')
+  local days = vote.roles and vote.run and (lacks_ballots or verdict == 'cancelled') and 7 or 1
+  if days > 1 then redis.call('HSET', key, 'resumable', '1') end
   for _, kind in ipairs({'vote:', 'ballots:', 'vote-audit:'}) do
     redis.call('PEXPIRE', TAG .. kind .. id, days * VOTE_RETENTION_MS)
   end
@@ -223,6 +226,8 @@ local function open_vote(id, vote, now)
     return {'known', existing[1], existing[3] or ''}
   end
   vote.state, vote.round, vote.opened_at, vote.began = 'open', '1', iso(now), text(now)
+  -- `latest` is the deadline of the task that asks.
+  if finite(vote.latest) then vote.lasts = text(math.max(0, math.min(tonumber(vote.lasts), vote.latest - now))) end
   vote.deadline = text(now + tonumber(vote.lasts))
   local flat = {}
   for name, value in pairs(vote) do

@@ -42,7 +42,10 @@ class JournalIndex:
         if record["what"] == "fired":
             return command["what"] == "ask" or command.get("wait") == "timeout"
         if command["what"] in ("vote", "collect") and isinstance(result := record.get("result"), dict):
-            return result.get("outcome") == "no_quorum"
+            # Must match `lacks_ballots` in lua/lib/votes.lua.
+            late = result.get("silent") and result.get("reason") != "impossible"
+            missing = late or result.get("invalid") or result.get("dead")
+            return result.get("outcome") in (("no_quorum", "tie", "no_majority") if missing else ("no_quorum",))
         return "error" in record and "detached" not in command
 
 
