@@ -31,21 +31,22 @@ async def fired(schedule: Schedule, count: int = 1) -> str:
     return await eventually(enough, what=f"{schedule.name} was fired")
 
 
-@pytest.mark.realtime
 async def test_a_workflow_is_started_at_set_times(mesh: Mesh, serve: Serve) -> None:
-    agent = library()
+    agent, clock = library(), await MeshClock.take(mesh)
 
     @agent.workflow("tick", version=2)
     async def tick(run: Run, shelf: str) -> str:
         return f"{shelf} is in order"
 
     await serve(agent)
-    schedule = await mesh.schedule("tidy", workflow=tick, every=1, input={"shelf": "A"})
-    first = datetime.fromisoformat((await schedule.record()).fields["next_at"])
+    first = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) + timedelta(hours=2)
+    schedule = await mesh.schedule("tidy", workflow=tick, every=3600, start=first, input={"shelf": "A"})
+    await clock.jump(seconds=(first - datetime.now(UTC)).total_seconds() + 1)
     id = await fired(schedule)
     assert id == f"tidy~{first:%Y%m%dT%H%M%SZ}"
     assert await mesh.run(id).result(10) == "A is in order"
-    await fired(schedule, 2)
+    await clock.jump(hours=1)
+    assert await mesh.run(await fired(schedule, 2)).result(10) == "A is in order"
     assert await schedule.remove()
 
 
