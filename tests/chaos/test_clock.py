@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from streammesh import Agent, Ballot, CallForBids, Mesh, Retry, Run, TaskContext
+from streammesh import Agent, Ballot, Bid, CallForBids, Mesh, Retry, Run, TaskContext
 from streammesh.store.lenient_replies import number
 from tests.support.eventually import eventually
 from tests.support.servers import FLAVOURS, Clock, Server, find_binary
@@ -90,9 +90,15 @@ def second(voice: asyncio.Event | None = None) -> Agent:
     async def abstain(ballot: Ballot) -> None:
         await voice.wait()
 
+    asked = set()
+
     @agent.bids("quick")
-    async def hesitate(call: CallForBids) -> None:
-        await voice.wait()
+    async def hesitate(call: CallForBids) -> Bid:
+        # Miss the bidding, but accept the task from the queue.
+        if call.auction not in asked:
+            asked.add(call.auction)
+            await voice.wait()
+        return Bid()
 
     return agent
 
