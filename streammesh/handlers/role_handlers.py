@@ -126,7 +126,7 @@ class _RoleCall:
             return reply
         return {
             "ballot": ballot_words(reply, self.arguments[_REQUEST]["paper"]["options"]),
-            "said": ballot_json(reply).decode(),
+            "choice": ballot_json(reply).decode(),
         }
 
 

@@ -3,12 +3,12 @@
 -- then reads the task's record, so a repeated or late notification is harmless.
 -- Uses streams, tasks, enqueue
 
--- Returns the ballot that a task has produced, the handler's choice as JSON, and when the task ended. Returns nil and
--- the state of an unfinished task.
+-- Returns the ballot that a task has produced, the handler's choice as JSON, and when the task ended. For an
+-- unfinished task, these are nil, and a fourth value says whether it is running.
 local function ballot_of_task(vote, task_id)
   local task = soft('HMGET', TAG .. 'task:' .. task_id, 'state', 'result', 'error', 'finished_at') or {}
   local state, result, ended = task[1], task[2] or 'null', task[4] or ''
-  if state == 'queued' or state == 'delayed' or state == 'running' then return nil, state end
+  if state == 'queued' or state == 'delayed' or state == 'running' then return nil, nil, nil, state == 'running' end
   if not state then return 'invalid its task ' .. task_id .. ' no longer exists', 'null', ended end
   if state ~= 'succeeded' then return 'invalid ' .. (task[3] or state), 'null', ended end
   if string.find(result, '^{"%$large value, upgrade') then
@@ -19,7 +19,7 @@ local function ballot_of_task(vote, task_id)
   if not (readable and type(reply) == 'table' and type(reply.ballot) == 'string') then
     return 'invalid not a ballot', 'null', ended
   end
-  return reply.ballot, tostring(reply.said), ended
+  return reply.ballot, tostring(reply.choice), ended
 end
 
 -- Returns role -> {ballot, choice} from the vote that a retried run has left without a result, if it asked the same.
@@ -32,8 +32,8 @@ local function earlier_ballots(vote)
   if not (unfinished and same) or vote.round ~= '1' and earlier.eligible ~= vote.eligible then return found end
   for role, task_id in string.gmatch(earlier.round == vote.round and earlier.tasks or '', '(%S+) (%S+)') do
     -- The task may have succeeded after the vote had closed.
-    local ballot, said = ballot_of_task(vote, task_id)
-    if ballot and not string.find(ballot, '^invalid ') then found[role] = {ballot, said} end
+    local ballot, choice = ballot_of_task(vote, task_id)
+    if ballot and not string.find(ballot, '^invalid ') then found[role] = {ballot, choice} end
     local dead = soft('HMGET', TAG .. 'task:' .. task_id, 'capability', 'letter') or {}
     if dead[2] and dead[2] ~= '' then soft('XDEL', TAG .. 'dead:' .. dead[1], dead[2]) end
   end

@@ -60,11 +60,11 @@ local function ballot_error(vote, agent, ballot)
   end
 end
 
-local function store_ballot(id, vote, agent, ballot, said, now)
+local function store_ballot(id, vote, agent, ballot, choice, now)
   redis.call('HSET', ballots_key(id), agent, ballot)
   vote.last = text(now)
   redis.call('HSET', vote_key(id), 'last', vote.last)
-  audit_vote(id, 'ballot', now, 'agent', agent, 'round', vote.round, 'ballot', ballot, 'said', said)
+  audit_vote(id, 'ballot', now, 'agent', agent, 'round', vote.round, 'ballot', ballot, 'said', choice)
 end
 
 -- Enqueues a task for each role, unless the role answered before its run was retried.
@@ -95,13 +95,13 @@ local function read_role_tasks(id, vote, ballots, now)
     local previous = ballots[role]
     -- An operator may have replayed the dead letter of an invalid ballot.
     if not previous or string.find(previous, '^invalid ') then
-      local ballot, said, ended = ballot_of_task(vote, task_id)
-      running = running or not ballot and said == 'running'
+      local ballot, choice, ended, is_running = ballot_of_task(vote, task_id)
+      running = running or is_running
       local why = ballot and ballot_error(vote, role, ballot)
       if why then ballot = 'invalid ' .. why end
       if ballot and ended < closes and not ((previous or vote.cancel) and string.find(ballot, '^invalid ')) then
         ballots[role] = ballot
-        store_ballot(id, vote, role, ballot, said, now)
+        store_ballot(id, vote, role, ballot, choice, now)
       end
     end
   end
