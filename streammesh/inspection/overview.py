@@ -54,7 +54,7 @@ class CapabilityStatus:
 
     @property
     def idle(self) -> bool:
-        """Whether the capability has no tasks and no agents, and is not paused."""
+        """Whether the capability has no tasks and no agents, and is not paused. An unused role queue is idle too."""
         # Every message handler has a queue, even if no caller uses roles.
         served = self.agents and (self.left or not is_role_capability(self.capability))
         return not (self.waiting or self.running or self.delayed or self.dead or served or self.paused_by)
