@@ -47,7 +47,13 @@ class Child:
 
 
 def child_of(
-    session: Session, app: str, url: str, namespace: str, options: dict[str, Any], pool: Sequence[str] = ()
+    session: Session,
+    app: str,
+    url: str,
+    namespace: str,
+    options: dict[str, Any],
+    pool: Sequence[str] = (),
+    index: int = 0,
 ) -> Child:
     """Return a child that serves ``app``. The URL goes in the environment, because any user can read a command line."""
     from streammesh.store.connections import URLInFile
@@ -66,7 +72,8 @@ def child_of(
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_AGENT_")}
     # A child that inherits STREAMMESH_REDIS_URL_FILE reads the file itself, and so notices a rotated password.
     url_variable = "" if isinstance(url, URLInFile) else url
-    return Child(command, inherited | {"STREAMMESH_REDIS_URL": url_variable, "PYTHONPATH": path}, app)
+    own = {"STREAMMESH_REDIS_URL": url_variable, "STREAMMESH_PROCESS_INDEX": str(index), "PYTHONPATH": path}
+    return Child(command, inherited | own, app)
 
 
 class Supervisor:

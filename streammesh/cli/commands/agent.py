@@ -143,9 +143,9 @@ def agent(
     url, namespace = session.settings()
     ready = options.pop("ready_file")
     children = [
-        child_of(session, app, url, namespace, options, pool.arguments(names[app]))
+        child_of(session, app, url, namespace, options, pool.arguments(names[app]), index)
         for app in apps
-        for _ in range(processes)
+        for index in range(processes)
         if pool.select(names[app]) or not (pool.only or names[app])
     ]
     return Supervisor(children, ready_file=ready, reload=reload).run()
@@ -165,6 +165,8 @@ def load_agent(
     from streammesh.agent.agent import Agent
     from streammesh.cli.app_loader import find_agent
 
+    # The app may read this during its import, which also happens in a supervisor and in a single process.
+    os.environ.setdefault("STREAMMESH_PROCESS_INDEX", "0")
     loaded = find_agent(app, verbose=bool(session.verbose))
     # A temporary Agent validates the overrides with the usual rules and messages.
     validated = Agent(

@@ -80,7 +80,11 @@ def dev(
         # The embedded server stops when its last client leaves, so keep this client open.
         async with session.mesh() as mesh, _console(mesh, web, folder) as link, _gateway(mesh, expose) as gateway:
             _announce(session.output, mesh.url, namespace, folder, port, link, gateway)
-            children = [child_of(session, app, mesh.url, namespace, options) for app in apps for _ in range(count)]
+            children = [
+                child_of(session, app, mesh.url, namespace, options, index=index)
+                for app in apps
+                for index in range(count)
+            ]
             return await Supervisor(children, reload=reload).supervise()
 
     try:
