@@ -63,6 +63,13 @@ class Router:
             (await self._choose(lambda peer: capability in peer.capabilities, failure, strategy, affinity)).id
         )
 
+    async def affine(self, capability: str, key: str) -> str:
+        """Return the ID of the agent for an affinity key, or '' if no agent can accept the task now."""
+        try:
+            return str(await self.for_task(capability, "affinity", key))
+        except NoCapableAgent:
+            return ""
+
     async def find(
         self,
         capability: str,

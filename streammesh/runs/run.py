@@ -57,11 +57,11 @@ from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
 from streammesh.runs.updates import answered_by
 from streammesh.runs.user_redis_writes import write
-from streammesh.runtime.argument_copies import as_drawn
+from streammesh.runtime.argument_copies import as_drawn, snapshot
 from streammesh.runtime.protected_tasks import running_loop
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
-from streammesh.tasks.chosen_agent import ChosenByName, target_pairs
+from streammesh.tasks.chosen_agent import Chosen, ChosenByName, target_pairs
 from streammesh.voting.decision import Decision
 from streammesh.voting.motion import DEFAULT_DEADLINE, Motion, VoteOptions, Voters, invalid_options
 from streammesh.voting.roles import MAX_VOTE_ID_CHARS, role_fields
@@ -105,6 +105,7 @@ class Run:
         electorate: Callable[..., Awaitable[Mapping[str, int]]] | None = None,
         resolve: Callable[[str], Awaitable[Any]] | None = None,
         takes: Arguments | None = None,
+        affine: Callable[[str, str], Awaitable[str]] | None = None,
     ) -> None:
         self._commands = execution.commands
         self._keys = keys
@@ -113,6 +114,7 @@ class Run:
         self._electorate = electorate
         self._resolve = resolve
         self._takes = takes
+        self._affine = affine
         self._emitted = -1
         self.id = execution.id
         self._shard = keys.shard_of(execution.id)
@@ -172,6 +174,9 @@ class Run:
         - ``deadline``, ``priority``, ``headers``, ``key``, ``cost``, ``unique``, ``debounce``: as in `Mesh.enqueue`.
           The task also inherits the run's other headers.
         - ``to``: an agent's name, for which the task waits, or the ID of a live agent. A separate step looks it up.
+        - ``affinity``: a key whose tasks go to the same agent, as in `Mesh.enqueue`. If no agent is running, the task
+          waits in its queue. Pass it after a payload mapping or through ``with_options``. Among keyword fields, it is
+          a field.
         - ``emit_to="run"``: send the task's chunks to this run's stream.
 
         Raises StepFailed, TaskCancelled or TaskExpired, and InvalidPayload or InvalidName for invalid arguments.
@@ -183,10 +188,13 @@ class Run:
         return fitted(self._commands, call.built, await self._call(call.name, call.payload, **call.options))
 
     async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
-        capability, values, body, priority, to, options, headers = self._calls.checked(capability, *args, **fields)
+        call = self._calls.checked(capability, *args, **fields)
+        capability, values, body, priority, to, options, headers, affinity = call
         commands = self._commands
         # While the agent is looked up, another task of the workflow may change the values.
-        unchanged = to is None
+        unchanged = to is None and affinity is None
+        if to is None and affinity is not None:
+            values = snapshot(values)
         plain = json_for_digests(body, values) if unchanged else None
         # These options make equal payloads different work.
         digest = partial(
@@ -208,6 +216,11 @@ class Run:
                     raise
                 to = None
                 options += ("named", f"{name} required")
+        elif affinity is not None:
+            lookup_path = commands.path(f"{capability}.affinity")
+            commands.local(lookup_path, "affinity", self._affine_agent, (capability, affinity), {}, False, 3)
+            if to := await commands.outcome(lookup_path):
+                options += target_pairs(Chosen(to))
         path = commands.path(capability)
         record = input_digest.given(body, values, plain)
         commands.identify(path, "call", capability, record, digest)
@@ -366,6 +379,9 @@ class Run:
                 "start the workflow with mesh.start(…) instead of creating the Run yourself"
             )
         return str((await self._resolve(to)).id)
+
+    async def _affine_agent(self, capability: str, key: str) -> str:
+        return await self._affine(capability, key) if self._affine else ""
 
     async def _eligible_agents(self, capability: object, bidders: list[str] | None) -> list[str]:
         if self._eligible is None:
@@ -1049,6 +1065,7 @@ class TaskCall(NamedTuple):
     to: str | None
     options: list[Any]
     headers: tuple[str, ...]
+    affinity: str | None = None
 
 
 class TaskCalls(NamedTuple):
@@ -1061,10 +1078,13 @@ class TaskCalls(NamedTuple):
     def checked(self, capability: str, payload: Mapping[str, Any] | None = None, /, **fields: Any) -> TaskCall:
         """Validate a call without sending it. Raises ConfigError, InvalidName, InvalidPayload or PayloadTooLarge."""
         named = {} if RUN_CALL_OPTIONS.isdisjoint(fields) else take_options(fields, RUN_CALL_KEYWORDS, payload)
+        affinity = None if payload is None else fields.pop("affinity", None)
+        if affinity is not None:
+            affinity = check_text(affinity, "affinity")
         values = codec.fields_of(codec.either(payload, fields))
         body, capability = self.encode(values), check_name(capability, "capability")
         if not named:
-            return TaskCall(capability, values, body, "normal", None, [], ())
+            return TaskCall(capability, values, body, "normal", None, [], (), affinity)
         emit_to, task = named.pop("emit_to", None), TaskOptions(**named)
         level, once = option_checks.priority_of(task.priority), task.deduplication(capability, values)
         options = [*(self._deduplication_option(once, emit_to) if once else ()), *task.record_pairs()]
@@ -1076,7 +1096,7 @@ class TaskCalls(NamedTuple):
             options += ("emit_to", option_checks.one_of(emit_to, "emit_to", ("run",), error=InvalidPayload))
         headers = option_checks.sent_headers(task.headers)
         to = None if task.to is None else option_checks.addressee(task.to)
-        return TaskCall(capability, values, body, level, to, options, headers)
+        return TaskCall(capability, values, body, level, to, options, headers, affinity)
 
     def _deduplication_option(self, once: Deduplication, emit_to: str | None) -> tuple[str, ...]:
         """Return the option of a unique or debounced task, which other callers may share."""

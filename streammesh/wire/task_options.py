@@ -26,7 +26,7 @@ ENQUEUE_KEYWORDS = ("id", "delay", "at", *_KEYWORDS, "durability")
 RUN_CALL_KEYWORDS = (*_KEYWORDS, "emit_to")
 # The options that `with_options` may set for these calls.
 ENQUEUE_OPTIONS = frozenset((*ENQUEUE_KEYWORDS, *RECORD_OPTIONS, "strategy", "affinity"))
-RUN_CALL_OPTIONS = frozenset((*RUN_CALL_KEYWORDS, *RECORD_OPTIONS))
+RUN_CALL_OPTIONS = frozenset((*RUN_CALL_KEYWORDS, *RECORD_OPTIONS, "affinity"))
 
 
 class RecordOptions(TypedDict, total=False):

@@ -71,9 +71,8 @@ class ActivationServices:
     def begin(self, workflow: Workflow, execution: Execution, input: dict[str, Any]) -> Any:
         """Create a workflow's coroutine."""
         mesh = self.mesh
-        run = Run(
-            execution, mesh.keys, mesh.auctions.eligible, mesh.votes.electorate, mesh.registry.resolve, workflow.takes
-        )
+        lookups = mesh.auctions.eligible, mesh.votes.electorate, mesh.registry.resolve
+        run = Run(execution, mesh.keys, *lookups, workflow.takes, mesh.asking.affine)
         return workflow.begin(execution, run, input)
 
     def report(self, run: str, what: str, error: BaseException | None, generation: int) -> None:
