@@ -195,6 +195,10 @@ class Saga:
         """Bind ``call(step, …)`` to a snapshot of the arguments, because a loop may reuse one dict for every step."""
         arguments: dict[Any, Any] = dict([*enumerate(args), *kwargs.items()])
         data = {key: value for key, value in arguments.items() if has_json_form(value, or_bytes=True)}
+        if call is self._call:
+            data |= {
+                key: value for key, value in arguments.items() if key not in data and codec.is_json(value, numpy=True)
+            }
         before, kept = _serialized(data), arguments | snapshot(data)
 
         def compensate() -> Any:

@@ -1,4 +1,4 @@
-"""Convert NumPy numbers and arrays in a task's result, without importing NumPy."""
+"""Convert NumPy numbers and arrays, without importing NumPy."""
 
 from __future__ import annotations
 
@@ -13,18 +13,28 @@ def is_array(value: Any) -> bool:
     return numpy is not None and isinstance(value, numpy.ndarray) and value.ndim > 0
 
 
+def is_convertible(value: Any) -> bool:
+    """Return whether ``value`` is a NumPy scalar or array whose ``tolist()`` keeps its meaning, unlike a datetime64."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or not isinstance(value, numpy.ndarray | numpy.generic):
+        return False
+    return bool(value.dtype.kind in "biuU" or (value.dtype.kind == "f" and value.dtype.itemsize <= 8))
+
+
+def is_finite(value: Any) -> bool:
+    """Return whether a convertible value has only finite numbers."""
+    return value.dtype.kind != "U" and bool(sys.modules["numpy"].isfinite(value).all())
+
+
 def without_numpy(value: Any) -> Any:
     """Return ``value`` with NumPy scalars and arrays replaced by Python numbers, strings and lists.
 
-    Containers without such values are returned as they are. Other dtypes, such as datetime64, are left for the codec
-    to reject, because ``tolist()`` would change their meaning.
+    Containers without such values are returned as they are.
     """
-    numpy = sys.modules.get("numpy")
-    if numpy is None:
+    if "numpy" not in sys.modules:
         return value
-    if isinstance(value, numpy.ndarray | numpy.generic):
-        lossless = value.dtype.kind in "biuU" or (value.dtype.kind == "f" and value.dtype.itemsize <= 8)
-        return value.tolist() if lossless else value
+    if is_convertible(value):
+        return value.tolist()
     if isinstance(value, list | tuple):
         items = [without_numpy(item) for item in value]
         return value if all(new is old for new, old in zip(items, value, strict=True)) else items

@@ -1,18 +1,22 @@
-"""NumPy numbers and arrays in a handler's result arrive as JSON numbers and lists."""
+"""NumPy numbers and arrays arrive as JSON numbers and lists."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
 import numpy as np
+import pydantic
 import pytest
 
-from streammesh import Agent, Mesh
+from streammesh import Agent, Mesh, Run, TaskContext
 from streammesh.errors import InvalidPayload
 from streammesh.handlers.results import Unfit, written_result
+from streammesh.runs.engine import input_digest
+from streammesh.runs.engine.call_digest import payload_digest
 from streammesh.serialization import codec
 from streammesh.testing import working
+from tests.support.eventually import eventually
 
 
 @dataclass
@@ -44,8 +48,55 @@ async def test_numpy_results_of_task_and_batch_handlers_arrive_as_floats_and_lis
 def test_values_without_a_json_form_are_rejected(value: Any) -> None:
     with pytest.raises(Unfit):
         written_result(lambda: None, {"values": value})
+    with pytest.raises(InvalidPayload, match="values"):
+        codec.encode({"values": value})
 
 
-def test_array_in_a_payload_raises_with_a_tolist_hint() -> None:
-    with pytest.raises(InvalidPayload, match="tolist"):
-        codec.encode({"vector": np.zeros(2)})
+async def test_numpy_values_pass_through_payloads_chunks_topics_and_steps(mesh: Mesh) -> None:
+    agent, received = Agent("models"), []
+    mesh.testing_hooks.replays_every_step = True
+
+    def match() -> Match:
+        return Match(np.float32(0.5), np.array([1, 0.25], dtype=np.float32))
+
+    @agent.topic("matches")
+    @agent.capability("store")
+    def store(ctx: TaskContext, found: Match) -> None:
+        ctx.emit({"row": np.eye(2, dtype=np.float16)[0], "label": None})
+        received.append(found)
+
+    @agent.workflow("child")
+    async def child(run: Run, vector: list[float]) -> list[float]:
+        return vector
+
+    @agent.workflow("search")
+    async def search(run: Run, vector: list[float]) -> list[Any]:
+        assert await run.step(match) == Match(0.5, [1.0, 0.25])
+        await run.call(store, match())
+        return [await run.step(lambda: np.arange(2)), await run.child(child, np.array(vector))]
+
+    async with working(mesh, agent):
+        task = await mesh.enqueue(store, match())
+        assert [chunk.value async for chunk in task.stream()] == [{"row": [1.0, 0.0], "label": None}]
+        await mesh.publish("matches", {"found": match()})
+        assert await (await mesh.start(search, np.ones(1, np.float32))).result(30) == [[0, 1], [1.0]]
+        await eventually(lambda: received == [Match(0.5, [1.0, 0.25])] * 3)
+
+
+def digests(values):
+    return {**payload_digest(values), **input_digest.given_to_child(values)}
+
+
+def test_an_array_has_the_digests_of_its_list() -> None:
+    assert digests({"id": 7, "found": Match(0.5, np.ones(2))}) == digests({"id": 7, "found": Match(0.5, [1.0, 1.0])})
+
+
+def test_a_model_that_serializes_its_array_keeps_the_digests_of_release_0_5() -> None:
+    as_text = pydantic.PlainSerializer(lambda array: array.tobytes().hex())
+    from_text = pydantic.PlainValidator(lambda text: np.frombuffer(bytes.fromhex(text)))
+    model = pydantic.create_model("Row", id=int, vector=Annotated[Any, from_text, as_text], label=(str, ""))
+    assert digests({"row": model(id=7, vector=np.ones(2).tobytes().hex())}) == {
+        "args": "CBeeM4TqkieLDXPR17w2pU",
+        "parts": "dc5ecaade208a29d4f",
+        "digest": "c9a788",
+    }

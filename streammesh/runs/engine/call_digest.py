@@ -144,7 +144,8 @@ def payload_digest(
         return _with_parts(args, [*map(_digest, plain.first_values)])
     if not SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
         with suppress(Exception):
-            if (main := _json_digest(without_defaults(dict(values)), **options)) != full:
+            core = codec.encode_sorted(without_defaults(dict(values)), part_of=values)
+            if (main := _digest_with(core, options)) != full:
                 args = f"{main} {full}"
     parts = _split(arguments := [*islice(values.values(), MAX_PARTS)])
     if len(parts) < 2:
@@ -152,7 +153,7 @@ def payload_digest(
     # A model or a subclass of dict may hold values that its JSON lacks.
     checked = checked and type(values) is dict and (len(arguments) > 1 or type(arguments[0]) is dict)
     try:
-        return _with_parts(args, [_digest(codec.encode_sorted(part, checked)) for part in parts])
+        return _with_parts(args, [_digest(codec.encode_sorted(part, checked, part_of=values)) for part in parts])
     except PayloadError as error:
         # Only its model can serialize a field such as bytes or an IP address. The other fields also keep the digests
         # that they have while that field is None.

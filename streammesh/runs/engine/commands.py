@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from streammesh.errors import ConfigError, NonDeterminism, PayloadTooLarge
+from streammesh.errors import ConfigError, InvalidPayload, NonDeterminism, PayloadTooLarge
 from streammesh.runs.engine.call_digest import (
     OPAQUE,
     Digest,
@@ -427,12 +427,17 @@ class Commands:
     def encode(self, value: Any, what: str = "payload") -> bytes:
         """Serialize a payload or input. Raises PayloadError.
 
-        Earlier releases raised PayloadTooLarge above 1 MiB. A run that went past this point gets that error again.
+        Earlier releases rejected NumPy arrays, and values above 1 MiB. A run that went past this point gets that error
+        again.
         """
         try:
-            return codec.encode(value, what=what)
+            return codec.encode(value, what=what, numpy=False)
         except PayloadTooLarge:
             if not self.mark("large-values", passed=self.cursor.passed):
+                raise
+        except InvalidPayload:
+            valid = codec.is_json(value, limit=codec.MAX_VALUE_BYTES, numpy=True)
+            if not (valid and self.mark("numpy-values", passed=self.cursor.passed)):
                 raise
         return codec.encode(value, what=what, limit=codec.MAX_VALUE_BYTES)
 

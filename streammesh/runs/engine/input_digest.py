@@ -69,7 +69,7 @@ def _core(values: Mapping[str, Any]) -> Record:
     if SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
         return {}
     with suppress(Exception):
-        return {"core": digested(without_defaults(dict(values)))["digest"]}
+        return {"core": _digest(codec.encode_sorted(without_defaults(dict(values)), part_of=dict(values)))}
     return {}
 
 

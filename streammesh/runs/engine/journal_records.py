@@ -344,7 +344,7 @@ RETRY_MARK, PIECES_MARK = FENCES = "retry/2", "resend/"
 #: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
 _ENGINE_MARK = re.compile(
     r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"
-    r"|cancel-passed-on|cancelled-first|keeps-signals|large-values|streammesh-llm(\..*)?|.* .*"
+    r"|cancel-passed-on|cancelled-first|keeps-signals|large-values|numpy-values|streammesh-llm(\..*)?|.* .*"
 )
 #: The name of the steps with which a run waits for agents. A retry never reuses their results.
 AGENT_LOOKUP = "agent lookup"

@@ -67,7 +67,7 @@ def _serialized(values: Iterable[tuple[Place, Any]]) -> list[list[Any]]:
     found = []
     for place, value in values:
         with suppress(PayloadError):
-            found.append([[*place], codec.decode_own(codec.encode(value))])
+            found.append([[*place], codec.decode_own(codec.encode(value, numpy=False))])
     return found
 
 
