@@ -90,7 +90,7 @@ LANES = [
     ),
     Lane(
         "python3.14",
-        [run_tests_in("3.14", f"{PARALLEL} --durations=50 --except-set gate --realtime omit")],
+        [run_tests_in("3.14", f"{PARALLEL} --durations=50 --models --except-set gate --realtime omit")],
         setup=INSTALL_3_14,
     ),
     # One process for each core. The setups of the earlier lanes have ended, so nothing else runs.

@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Literal, Never, TypeVar, Unpack, cast, overload
 
 import tenacity
 
@@ -23,7 +23,15 @@ from streammesh.declarations.declared import Declaration, declare
 from streammesh.declarations.signature import injected
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around, ThreadHook, Work
-from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, RoleFunction, TaskDecorator
+from streammesh.handlers.handler import (
+    BatchOptions,
+    CapabilityOptions,
+    Handler,
+    Isolation,
+    RoleFunction,
+    TaskDecorator,
+    check_importable,
+)
 from streammesh.handlers.lifespan import Lifespan, Resources, given_by
 from streammesh.handlers.role_handlers import RoleOptions, renamed, resources_of, role_handler
 from streammesh.handlers.thread_hooks import check_hook
@@ -129,6 +137,7 @@ class Agent:
         self._included: list[Agent] = []
         self._serving: AgentRuntime | None = None
         self._stop_pending = False
+        self._process: AgentProcess | None = None
 
     def capability(
         self,
@@ -200,6 +209,7 @@ class Agent:
         at_once: int = 2,
         by: Literal["key"] | None = None,
         timeout: float | timedelta | None = None,
+        isolation: Literal["process"] | None = None,
         **given: Unpack[BatchOptions],
     ) -> BatchDecorator:
         """Declare a handler that processes many tasks in one call.
@@ -214,6 +224,7 @@ class Agent:
         - ``at_once``: the maximum number of concurrent calls.
         - ``by``: with ``"key"``, all tasks in a call have the same key.
         - ``timeout``: the time limit in seconds for one call.
+        - ``isolation``: with ``"process"``, each call runs in a worker process. A crash fails every task in the call.
         - ``retries``, ``retry``, ``retention``, ``version``, ``metadata``, ``limits``, ``fair`` and ``on_failure``: as
           in `capability`.
 
@@ -224,6 +235,8 @@ class Agent:
 
         check_decorator("batch", name)
         option_checks.known_only(given, BatchOptions.__annotations__, "agent.batch")
+        if isolation not in (None, "process"):
+            raise ConfigError(f"batch {name!r}: invalid isolation={isolation!r}; expected 'process' or None")
         name = check_name(name, "capability")
 
         def declared(function: Any) -> Any:
@@ -231,9 +244,11 @@ class Agent:
             gives = given_by(self.lifespans)
             batch = BatchHandler(name, function, size=size, wait=wait, at_once=at_once, by=by, timeout=timeout)
             handler = Handler.make(name, task := one_task(batch, gives), gives=gives, **given)
-            self.handlers[name] = replace(
-                handler, slots=batch.slots, bind_slots=batch.bind_slots, timeout=batch.timeout
-            )
+            handler = replace(handler, slots=batch.slots, batch=batch, timeout=batch.timeout)
+            if isolation:
+                check_importable(f"batch {name!r}", isolation, function)
+                handler = replace(handler, isolation=isolation).declared_by(self.name)
+            self.handlers[name] = handler
             declaration = Declaration(
                 "capability", name, handler.skill.version, task, handler.takes, whole=batch.describe_mismatch
             )
@@ -445,7 +460,17 @@ class Agent:
 
         return declared
 
-    def lifespan(self, function: _LifespanFunction) -> _LifespanFunction:
+    @overload
+    def lifespan(
+        self, function: _LifespanFunction, *, at_once: int | None = None, isolation: Literal["process"] | None = None
+    ) -> _LifespanFunction: ...
+    @overload
+    def lifespan(
+        self, *, at_once: int | None = None, isolation: Literal["process"] | None = None
+    ) -> Callable[[_LifespanFunction], _LifespanFunction]: ...
+    def lifespan(
+        self, function: Any = None, *, at_once: int | None = None, isolation: Literal["process"] | None = None
+    ) -> Any:
         """Declare a resource that each agent process opens at startup and closes at shutdown.
 
         Decorate an ``async def`` that yields the resource once. It may take the `Mesh` and the resources of earlier
@@ -454,9 +479,16 @@ class Agent:
         Handlers receive the resource by type: ``async def fetch(url: str, client: Client = injected)``. You can omit
         ``= injected`` if the lifespan is declared before the handler and annotated ``-> AsyncIterator[Client]``.
 
+        - ``at_once``: the maximum number of calls that use the resource concurrently in one agent process. Other calls
+          wait for a turn, which does not count toward their timeout.
+        - ``isolation``: with ``"process"``, each worker process opens the resource once, and the agent never does. Its
+          handlers need ``isolation="process"`` too. There are up to ``at_once`` such workers, or else ``slots``.
+
         Raises `ConfigError` if the function is not an async generator, or if the agent already yields the same type.
         """
-        lifespan = Lifespan.make(function, self.name)
+        if function is None:
+            return partial(self.lifespan, at_once=at_once, isolation=isolation)
+        lifespan = Lifespan.make(function, self.name, at_once, isolation)
         if lifespan.gives is not None and any(lifespan.gives == other.gives for other in own_lifespans(self)):
             raise ConfigError(
                 f"agent {self.name!r} already has a lifespan that yields a {name_of(lifespan.gives)}; resources are "
@@ -565,7 +597,9 @@ class Agent:
         parameters receive resources, as in `lifespan`.
 
         If a collection has ``roles``, the handler runs as a task of this agent's name, and uses a slot. ``retries``,
-        ``timeout``, ``limits`` and ``isolation`` then work as in `capability`. They do not apply to other messages.
+        ``timeout``, ``limits`` and ``isolation`` then work as in `capability`. They do not apply to other messages,
+        unless the handler takes a resource with ``isolation="process"``. It then always runs in that worker process,
+        with its ``timeout``, and with its ``retries`` if the worker dies.
 
         A handler for the special type ``broadcast.gap`` is called when broadcasts were trimmed before this agent read
         them. The payload has the fields ``lost`` (the count), ``after`` and ``first`` (the entry IDs around the gap)
@@ -773,7 +807,8 @@ class Agent:
             gossip=self.gossiping,
             ready_file=ready_file,
             lifespans=self.lifespans,
-            resources=Resources(search_orders(self)),
+            resources=Resources(search_orders(self), isolates=not mesh.testing_hooks.skips_isolation),
+            opening=self._process.opening if self._process else contextlib.nullcontext,
             around=Around([*tracing, *self.surroundings], self.thread_hooks),
             recycling=self.recycling,
             journal_budget=self.journal_budget,
@@ -837,7 +872,7 @@ class Agent:
 
         Unless the application has configured `logging`, the agent logs to stderr at INFO level. Threads, tasks and
         child processes that handlers abandoned do not keep the process alive at exit. Two watchdogs terminate a hung
-        process:
+        process, except while its lifespans are opening:
 
         - If a C extension holds the GIL for three leases (at least 10 s), SIGVTALRM kills the process after all thread
           tracebacks are written to stderr.
@@ -866,7 +901,11 @@ class Agent:
         process = AgentProcess(self.name, self.grace, self.lease, connected, lambda: bool(self._serving), self.stop)
         if not is_set_up(_log):
             to_stderr("INFO", as_json=wants_json_logs())
-        return process.run()
+        self._process = process
+        try:
+            return process.run()
+        finally:
+            self._process = None
 
     def describe(self) -> Mapping[str, str]:
         """Return a one-line description of each capability's parameters, by capability name."""

@@ -14,6 +14,7 @@ from zlib import crc32
 from streammesh._version import VERSION
 from streammesh.agent.claiming.slots import Slots
 from streammesh.handlers.handler import Handler
+from streammesh.isolation.resource_pool import ResourcePool
 from streammesh.registry.a2a_card import write_skills
 from streammesh.registry.registry import Card
 
@@ -40,6 +41,9 @@ class AgentCard:
         self._lease = lease
         self._handlers = handlers
         self.slots = slots
+        #: The dedicated slots of the tasks that take turns, which count toward the load.
+        self.limited: Sequence[Slots] = ()
+        self.pools: Sequence[ResourcePool] = ()
         self._static_fields = static_fields
         self._boot = secrets.token_hex(8)
         #: A cache for `_parameter_hashes`.
@@ -60,11 +64,16 @@ class AgentCard:
         ``storing`` has the IDs of the claims that wait for the storage.
         """
         handlers = list(self._handlers.values())
-        behind = " ".join(held.id for held in list(self.slots.behind.copy())[:MAX_LISTED_ABANDONED])
+        groups = [self.slots, *self.limited]
+        behind = " ".join([held.id for slots in groups for held in slots.behind.copy()][:MAX_LISTED_ABANDONED])
+        # A claim in flight reserves every free slot, which would make an idle agent look full.
+        own, *others = (max(0, slots.running - slots.reserved) for slots in groups)
+        unloaded = next(
+            (f"{type(error).__name__} in {pool.turns.name}" for pool in self.pools if (error := pool.failure)), ""
+        )
         fields: dict[str, str | int | float] = {
             "state": self.state,
-            # A claim in flight reserves every free slot, which would make an idle agent look full.
-            "busy": max(0, self.slots.running - self.slots.reserved),
+            "busy": max(own, min(self.slots.count, own + sum(others))),
             **self._static_fields,
             "skills": write_skills((handler.capability, handler.skill) for handler in handlers),
             "takes": self._parameter_hashes(handlers),
@@ -76,7 +85,7 @@ class AgentCard:
             "behind": behind,
             "deaf": deaf,
             "storing": " ".join(id.replace(" ", "/") for id in storing[:MAX_LISTED_STORING]),
-            "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else "",
+            "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else unloaded,
         }
         return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -46,11 +47,13 @@ from streammesh.handlers.handler import Handler, check_failure_hook
 from streammesh.handlers.lifespan import Lifespan, Resources
 from streammesh.handlers.thread_hooks import check_importable
 from streammesh.isolation.process_pool import Workers
+from streammesh.isolation.resource_pool import ResourcePool
 from streammesh.limits.limit import Limit, gates_word, run_gates
 from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
 from streammesh.runtime.recycling import Recycling
+from streammesh.runtime.resource_use import Turns
 from streammesh.store.link import ServerLinks
 
 #: The number of runs that one agent executes concurrently. Parked runs do not count.
@@ -87,6 +90,10 @@ class Declared:
     read_only_context: bool = False
     #: Filled in once the lifespans are open.
     resources: Resources = field(default_factory=Resources)
+    #: By capability, the worker processes that hold its resources.
+    pools: Mapping[str, ResourcePool] = field(default_factory=dict)
+    #: Surrounds the opening of the lifespans.
+    opening: Callable[[], AbstractContextManager[None]] = nullcontext
 
     def check(self) -> None:
         """Raise ConfigError if there is nothing to serve, or if a declaration refers to something undeclared."""
@@ -94,7 +101,7 @@ class Declared:
             raise ConfigError(
                 f'agent {self.name!r} has no handler; declare one with @agent.capability("…") or @agent.on("…")'
             )
-        if any(handler.apart and not handler.asynchronous for handler in self.handlers.values()):
+        if any(handler.apart and handler.blocks for handler in self.handlers.values()):
             check_importable(self.around.thread_hooks)
         for capability in self.bids.keys() - self.handlers.keys():
             raise ConfigError(
@@ -139,8 +146,8 @@ class Parts:
     tasks: Claimer
     mail: Claimer
     runs: Claimer | None
-    #: One claimer per batch capability, each with dedicated slots.
-    batches: Sequence[Claimer]
+    #: The task claimers with dedicated slots.
+    dedicated: Sequence[Claimer]
     task_executor: TaskExecutor
     run_executor: RunExecutor | None
     message_threads: MessageThreads
@@ -158,12 +165,12 @@ class Parts:
     @property
     def claimers(self) -> list[Claimer]:
         """All claimers, starting with the task claimer."""
-        return [self.tasks, self.mail, *([self.runs] if self.runs else []), *self.batches]
+        return [self.tasks, self.mail, *([self.runs] if self.runs else []), *self.dedicated]
 
     @property
     def task_claimers(self) -> list[Claimer]:
-        """The claimers of ordinary and batch tasks."""
-        return [self.tasks, *self.batches]
+        """The claimers of all tasks."""
+        return [self.tasks, *self.dedicated]
 
 
 def assemble(
@@ -178,12 +185,17 @@ def assemble(
     """Build the parts. ``obey`` receives operator commands. ``deliver`` runs on the heartbeat thread."""
     counters, wakeup, beat_now = UpkeepCounters(), MaintenanceWakeup(), threading.Event()
     watchers, threads, counted = Watchers(declared.watching), MessageThreads(id), CountedTasks(clock)
-    lanes = TaskStreams(mesh.keys, id, [name for name, handler in declared.handlers.items() if not handler.slots])
+    groups = _slot_groups(declared)
+    lanes = TaskStreams(mesh.keys, id, groups.pop(("", ()), []))
     tasks, mail = (Settler(mesh, id, slots, counted) for slots in (card.slots, Slots(MAIL_SLOTS)))
     detection = DetectionLoop(mesh, id, declared.lease, counters)
     gossip = GossipLoop(mesh, id, declared.gossip, detection, card.now, beat_now.set)
     refused = RefusedTasks(mesh, id, declared.predicates, card.slots, clock, lanes.closed)
-    environment = declared.resources, declared.around, Workers(id, declared.grace, declared.recycling)
+    environment = (
+        declared.resources,
+        declared.around,
+        {"": Workers(id, declared.grace, declared.recycling), **declared.pools},
+    )
     placement = Placement(mesh, id, clock, declared.bids, lambda claim, auction: bidder.refusal(claim, auction))
     task_executor = TaskExecutor(mesh, id, declared.handlers, tasks, refused, placement, wakeup, *environment)
     bidder: Bidder = Bidder(mesh, id, declared.bids, lanes, tasks, task_executor.start, clock, wakeup, threads)
@@ -191,7 +203,8 @@ def assemble(
     def full_card() -> Any:
         return card.now(gossip.root, mail_executor.deaf, _storing(claimers))
 
-    listeners = {**builtin_handlers(id, full_card, tasks, counters, gossip), **declared.listeners, **stops(id, obey)}
+    settlers = [tasks]
+    listeners = {**builtin_handlers(id, full_card, settlers, counters, gossip), **declared.listeners, **stops(id, obey)}
     voter = Voter(mesh, id, declared.voters, MessageHandlers(mesh, id, listeners, clock, threads), threads, wakeup)
     messages = MessageHandlers(mesh, id, {**bidder.listeners(), **voter.listeners(), **listeners}, clock, threads)
     mail_executor = MessageExecutor(id, messages, threads, mail, clock)
@@ -200,8 +213,10 @@ def assemble(
     claimer = Claimer(mesh, id, lanes, tasks, readers(), *claiming, task_executor.start, on_message, wakeup.within)
     mail_claimer = Claimer(mesh, id, MailStreams(mesh.keys, id), mail, readers(), *claiming, mail_executor.start_alone)
     run_executor, run_claimer = _runs(mesh, id, declared, clock, wakeup, readers(), claiming[0], counted)
-    batches = _batches(mesh, id, declared, task_executor, wakeup, readers, claiming[0], counted)
-    claimers = [claimer, mail_claimer, *([run_claimer] if run_claimer else []), *batches]
+    dedicated = _dedicated(mesh, id, declared, groups, task_executor, wakeup, readers, claiming[0], counted)
+    settlers += [other.settler for other in dedicated if other.turns]
+    card.limited = [settler.slots for settler in settlers[1:]]
+    claimers = [claimer, mail_claimer, *([run_claimer] if run_claimer else []), *dedicated]
     maintenance = _maintenance(mesh, id, claimers, declared.lease, detection, wakeup, counters, bidder)
     return Parts(
         id=id,
@@ -212,14 +227,16 @@ def assemble(
         tasks=claimer,
         mail=mail_claimer,
         runs=run_claimer,
-        batches=batches,
+        dedicated=dedicated,
         task_executor=task_executor,
         run_executor=run_executor,
         message_threads=threads,
         message_executor=mail_executor,
         watchers=watchers,
         feed=FeedReader(mesh, id, messages, obey, watchers.tell),
-        offered=OfferedCapabilities(mesh, id, declared.handlers, declared.limits, lanes, claimer, batches, beat_now),
+        offered=OfferedCapabilities(
+            mesh, id, declared.handlers, declared.limits, lanes, claimer, dedicated, beat_now, declared.resources
+        ),
         handover=TaskHandover(mesh, id, claimer),
         detection=detection,
         disconnects=VanishedAgents(mesh, id, counters),
@@ -274,28 +291,38 @@ def _runs(
     return executor, Claimer(mesh, id, wakes, runs, readers, links, declared.lease, executor.start)
 
 
-def _batches(
+#: The capabilities that share slots, by the name of their batch or '', and by the turns that they take.
+SlotGroups = dict[tuple[str, tuple[Turns, ...]], list[str]]
+
+
+def _slot_groups(declared: Declared) -> SlotGroups:
+    groups: SlotGroups = {}
+    for name, handler in declared.handlers.items():
+        groups.setdefault((name if handler.batch else "", declared.resources.binding(handler).turns), []).append(name)
+    return groups
+
+
+def _dedicated(
     mesh: Mesh,
     id: str,
     declared: Declared,
+    groups: SlotGroups,
     executor: TaskExecutor,
     wakeup: MaintenanceWakeup,
     readers: Callable[[], list[ShardReader]],
     links: ServerLinks,
     counted: CountedTasks,
 ) -> list[Claimer]:
-    """Build a claimer per batch capability, so that tasks waiting for a batch do not occupy the agent's slots."""
+    """Build a claimer per group, so that tasks that wait for a batch or a turn do not occupy the agent's slots."""
     claimers = []
-    for name, handler in declared.handlers.items():
-        if handler.slots:
-            settler = Settler(mesh, id, Slots(handler.slots), counted)
-            if handler.bind_slots is not None:
-                handler.bind_slots(settler.slots.resize)
-            lanes = TaskStreams(mesh.keys, id, (name,), inbox=False)
-            start = executor.starting(settler)
-            claimers.append(
-                Claimer(mesh, id, lanes, settler, readers(), links, declared.lease, start, None, wakeup.within)
-            )
+    for (_, needed), names in groups.items():
+        counts = [turns.count for turns in needed]
+        settler = Settler(mesh, id, Slots(min([declared.slots, *counts])), counted)
+        if batch := declared.handlers[names[0]].batch:
+            batch.bind_slots(settler.slots.resize, counts)
+        lanes, start = TaskStreams(mesh.keys, id, names, inbox=False), executor.starting(settler)
+        claimers.append(Claimer(mesh, id, lanes, settler, readers(), links, declared.lease, start, None, wakeup.within))
+        claimers[-1].follow(needed)
     return claimers
 
 

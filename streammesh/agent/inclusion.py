@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Protocol
 
 from streammesh.errors import ConfigError
+from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Lifespan, SearchOrder
 
 
@@ -56,8 +57,7 @@ def search_orders(root: Declaring) -> Callable[[object], SearchOrder]:
     """
     agents = [root, *descendants([root])]
     own = {agent: own_lifespans(agent) for agent in agents}
-    # Handlers are not hashable, and equal declarations of two agents must stay apart.
-    held = {agent: {id(declaration) for declaration in agent._declarations()} for agent in agents}
+    held = {agent: {_identity(declaration) for declaration in agent._declarations()} for agent in agents}
     owners: dict[int, list[Declaring]] = {}
     for agent in agents:
         for key in held[agent].difference(*(held[child] for child in agent._included)) & held[root]:
@@ -72,4 +72,9 @@ def search_orders(root: Declaring) -> Callable[[object], SearchOrder]:
 
     by_owners = {group: order_from(group) for group in {(root,), *map(tuple, owners.values())}}
     orders = {key: by_owners[tuple(group)] for key, group in owners.items()}
-    return lambda declaration: orders.get(id(declaration), by_owners[root,])
+    return lambda declaration: orders.get(_identity(declaration), by_owners[root,])
+
+
+def _identity(declaration: object) -> int:
+    """Keep equal declarations of two agents apart, but a handler together with its `unisolated` copy."""
+    return id(declaration.takes if isinstance(declaration, Handler) else declaration)

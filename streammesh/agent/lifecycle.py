@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -23,6 +22,8 @@ from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.quiet_streams import FEW_NAMES, QuietStreams
 from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
+from streammesh.agent.collaboration.feed_reader import last_entry
+from streammesh.agent.injection import with_resources
 from streammesh.agent.live_declarations import LiveDeclarations
 from streammesh.agent.liveness.heartbeat import Renewal
 from streammesh.agent.loop_restarts import run_supervised
@@ -30,7 +31,8 @@ from streammesh.agent.workflow_limits import WorkflowLimits
 from streammesh.client.mesh import Mesh
 from streammesh.client.services import create_mesh
 from streammesh.errors import ConfigError, MeshError
-from streammesh.handlers.lifespan import StoppedOpening, opened
+from streammesh.handlers.lifespan_scope import StoppedOpening, cancel_on_stop, opened
+from streammesh.isolation.resource_pool import ResourcePool
 from streammesh.messaging.messages import BUILTIN
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import shapes
@@ -62,6 +64,9 @@ class AgentRuntime:
         self._overdue: asyncio.Future[None] = self._loop.create_future()
         #: Whether the agent has left cleanly and only its lifespans remain to be closed.
         self._served = False
+        #: The newest broadcast before the lifespans opened, or '' without lifespans.
+        self._last_broadcast = ""
+        self._pools: list[ResourcePool] = []
         self.joined: Parts | None = None
 
     @property
@@ -149,26 +154,19 @@ class AgentRuntime:
         self._mesh.replies.serve(True)
         try:
             declared = self._declared
-            resources = declared.resources
-            async with opened(declared.lifespans, resources, self._mesh, self._stop, declared.grace):
-                listeners, voters, bids, predicates = (
-                    {name: resources.inject(function) for name, function in functions.items()}
-                    for functions in (declared.listeners, declared.voters, declared.bids, declared.predicates)
-                )
-                resources.check(declared.handlers.values())
-                self._declared = replace(
-                    declared,
-                    listeners=listeners,
-                    voters=voters,
-                    bids=bids,
-                    predicates=predicates,
-                    around=declared.around.with_resources(resources.inject),
-                )
-                try:
-                    await self._serve_in_task(burst=burst)
-                    self._served = True
-                finally:
-                    self._start_close_deadline()
+            with contextlib.ExitStack() as opening:
+                if declared.lifespans:
+                    async with cancel_on_stop(self._stop):
+                        self._last_broadcast = await last_entry(self._mesh, self._mesh.keys.broadcast)
+                    opening.enter_context(declared.opening())
+                async with opened(declared.lifespans, declared.resources, self._mesh, self._stop, declared.grace):
+                    opening.close()
+                    self._declared = with_resources(declared)
+                    try:
+                        await self._serve_with_pools(burst=burst)
+                        self._served = True
+                    finally:
+                        self._start_close_deadline()
         except StoppedOpening:
             _log.warning("agent=%s stopped before its lifespans were open", self._declared.name)
         finally:
@@ -177,6 +175,18 @@ class AgentRuntime:
                 # Calls that were in progress when the mesh closed may have restarted the reply reader.
                 await self._mesh.replies.close()
             agent_loop.reset(token)
+
+    async def _serve_with_pools(self, *, burst: bool) -> None:
+        """Join only after each isolated lifespan is open in one worker process."""
+        self._pools = [*dict.fromkeys(self._declared.pools.values())]
+        try:
+            for pool in self._pools:
+                async with cancel_on_stop(self._stop):
+                    await pool.load()
+            await self._serve_in_task(burst=burst)
+        finally:
+            if self._pools:
+                await run_to_completion(asyncio.wait([unlisted(pool.close()) for pool in self._pools]))
 
     async def _serve_in_task(self, *, burst: bool) -> None:
         """Serve in a separate task, so that the agent can drain before a cancellation reaches the lifespan.
@@ -218,6 +228,9 @@ class AgentRuntime:
         slots = Slots(declared.slots)
         card = self.card = self._make_card(slots)
         id, now = await mesh.registry.join(card.now())
+        card.pools = self._pools
+        for pool in self._pools:
+            pool.me = id
         parts = assemble(mesh, id, ServerClock(now), declared, card, self._handle_command, self._on_beat)
         try:
             await self._open(parts)
@@ -261,8 +274,8 @@ class AgentRuntime:
                 parts.offered.end()
             await shutdown.close(mesh, parts, card.now(), declared.lease)
             card.state = "left"
-            done = parts.tasks.settler
-            _log.info("agent=%s left claimed=%d settled=%d stale=%d", id, done.claimed, done.settled, done.stale)
+            counts = [(done.settler.claimed, done.settler.settled, done.settler.stale) for done in parts.task_claimers]
+            _log.info("agent=%s left claimed=%d settled=%d stale=%d", id, *map(sum, zip(*counts, strict=True)))
         if mesh.store.closed:
             raise ConfigError(
                 f"the mesh was closed while agent {id} was running, so other agents take over its work when its lease "
@@ -316,7 +329,7 @@ class AgentRuntime:
             streams += [(keys.inbox(parts.id, shard), ""), (keys.mail(parts.id, shard), "")]
             await mesh.registry.open_streams(shard, streams, parts.id)
         await self._declare(parts)
-        await parts.feed.begin()
+        await parts.feed.begin(self._last_broadcast)
         await parts.offered.pauses.refresh()
         for claimer in parts.task_claimers:
             await claimer.find_lanes()
@@ -367,6 +380,7 @@ class AgentRuntime:
             "handover": parts.handover.loop,
             "declarations": partial(self._redeclare_after_data_loss, parts),
             "live declarations": LiveDeclarations(self._mesh, parts.id, declared).loop,
+            **{f"workers of {pool.handlers[0].capability}": pool.keep_loaded for pool in self._pools},
             **{
                 f"topic {topic.name} for {topic.target.name}": partial(topic.read, self._mesh)
                 for topic in declared.topics

@@ -20,6 +20,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.declarations.input_schema import accepted_schema, input_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler, check_failure_hook
+from streammesh.handlers.lifespan import Resources
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.registry.interfaces import Interface, Kind, publish
 from streammesh.runs.workflow import Workflow
@@ -56,16 +57,18 @@ class OfferedCapabilities:
         limits: Mapping[str, Limit],
         lanes: TaskStreams,
         claims: Claimer,
-        batches: Sequence[Claimer],
+        dedicated: Sequence[Claimer],
         beat_now: Event,
+        resources: Resources,
     ) -> None:
+        self._resources = resources
         self._mesh = mesh
         self._me = me
         self._handlers = handlers
         self._limits = limits
         self._lanes = lanes
         self._claims = claims
-        self.pauses = Pauses(mesh.registry, handlers, [claims, *batches])
+        self.pauses = Pauses(mesh.registry, handlers, [claims, *dedicated])
         self._beat_now = beat_now
         self._beat = asyncio.Event()
         self._ended = False
@@ -108,6 +111,11 @@ class OfferedCapabilities:
                 f"agent {self._me} offers {name!r} already; call agent.withdraw({name!r}) before you announce it again"
             )
         check_failure_hook(handler, self._handlers)
+        if self._takes_turns(handler):
+            raise ConfigError(
+                f"cannot announce {name!r}, because it takes a resource with at_once or isolation; declare it before "
+                "the agent starts"
+            )
         await self.declare(handler)
         for shard in range(self._mesh.keys.shards):
             await self._mesh.registry.open_streams(shard, self._lanes.of(name, shard), self._me)
@@ -125,6 +133,9 @@ class OfferedCapabilities:
         await self._wait_for_registry(name, True)
         _log.info("agent=%s now offers %s", self._me, name)
 
+    def _takes_turns(self, handler: Handler) -> bool:
+        return any(item.at_once or item.isolated for item in self._resources.binding(handler).lifespans)
+
     async def withdraw(self, capability: str) -> None:
         """Remove a capability, and wait for its running tasks and the registry. Cancelling restores the capability.
 
@@ -138,6 +149,11 @@ class OfferedCapabilities:
         if self._handlers[capability].slots:
             raise ConfigError(
                 f"cannot withdraw {capability!r}, because it is a batch capability; pause the capability instead"
+            )
+        if self._takes_turns(self._handlers[capability]):
+            raise ConfigError(
+                f"cannot withdraw {capability!r}, because it takes a resource with at_once or isolation; pause the "
+                "capability instead"
             )
         self._lanes.close(capability)
         self._claims.wake()

@@ -10,7 +10,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +68,7 @@ class AgentProcess:
         self._serving = serving
         self._stop = stop
         self._stop_drain_watchdog: Callable[[], None] = lambda: None
+        self._stop_gil_watchdog = self._stop_loop_watchdog = self._stop_drain_watchdog
         _open_standard_files()
         self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE_FDS)]
         self._exhausted = 0
@@ -92,8 +93,7 @@ class AgentProcess:
         if WAKE is not None and signal.getsignal(WAKE) is signal.SIG_DFL:
             previous[WAKE] = signal.signal(WAKE, waking)
         abandoned: list[asyncio.Task[Any]] = []
-        stop_gil_watchdog = forced_exit.watch_gil(forced_exit.gil_timeout(self._lease))
-        stop_loop_watchdog = forced_exit.watch_loop(loop, forced_exit.loop_timeout(self._lease))
+        self._start_watchdogs()
         # Exempt long-lived objects from garbage collection, which would otherwise pause all work for 30 ms or more.
         gc.freeze()
         try:
@@ -104,13 +104,13 @@ class AgentProcess:
                     finished = forced_exit.run_until_done(loop, self._main())
                 finished = finished or (self._running is not None and self._running.cancelled())
         finally:
-            stop_loop_watchdog()
+            self._stop_loop_watchdog()
             abandoned = forced_exit.close_loop(loop)
             for number in DRAIN_SIGNALS:
                 # Closing the loop reset the signal handlers.
                 signal.signal(number, self._on_signal)
             self._stop_drain_watchdog()
-            stop_gil_watchdog()
+            self._stop_gil_watchdog()
             self._release_spare_fds()
             gc.unfreeze()
             forced_exit.end_with(
@@ -122,6 +122,22 @@ class AgentProcess:
             # Few scripts check the return value of `run`, and the supervisor must restart this process.
             raise SystemExit(self._code)
         return self._code
+
+    def _start_watchdogs(self) -> None:
+        self._stop_gil_watchdog = forced_exit.watch_gil(forced_exit.gil_timeout(self._lease))
+        self._stop_loop_watchdog = forced_exit.watch_loop(self._loop, forced_exit.loop_timeout(self._lease))
+
+    @contextlib.contextmanager
+    def opening(self) -> Iterator[None]:
+        """Let the lifespans block until a signal arrives. The agent has no work yet that others could take over."""
+        self._stop_loop_watchdog()
+        self._stop_gil_watchdog()
+        try:
+            with forced_exit.watch_startup(self._loop, DRAIN_SIGNALS):
+                yield
+        finally:
+            if not self._loop.is_closed():
+                self._start_watchdogs()
 
     @property
     def _code(self) -> int:

@@ -120,6 +120,8 @@ async def _stop_claiming(claimers: Sequence[Claimer], loops: Loops) -> None:
     ending = [loop for claimer in claimers for loop in loops[claimer]]
     for claimer in claimers:
         claimer.slots.draining = True
+        for turns in claimer.turns:
+            turns.drain()
         claimer.wake()
     await asyncio.wait(ending, timeout=LONGEST_READ_S + 1)
     for loop in ending:

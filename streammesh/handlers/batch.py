@@ -14,8 +14,8 @@ import logging
 import re
 import typing
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from types import NoneType, UnionType
@@ -59,6 +59,8 @@ MAX_ABANDONED_THREADS = 1_000
 MAX_REFUSAL_S = 30.0
 #: The wrapper's context parameter, named so that it cannot collide with a payload field.
 _CONTEXT = "__context"
+#: The wrapper's argument for a `BatchSite`.
+SITE = "~site"
 _LISTS = (list, collections.abc.Sequence, collections.abc.Iterable, collections.abc.Collection)
 
 
@@ -93,25 +95,49 @@ class BatchDecorator(Protocol):
 
 
 @dataclasses.dataclass(slots=True, eq=False)
-class _Item:
+class BatchTask:
     """One task in a batch. ``write`` serializes its result."""
 
     fields: dict[str, Any]
     context: TaskContext
     write: Callable[[Any], bytes]
+
+
+#: Each task's serialized result or error.
+Results = list[bytes | BaseException]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class BatchSite:
+    """Where a batch runs. Each call is inside ``use()``.
+
+    If set, ``in_worker`` makes the call in a worker process. It takes the tasks, and the callback that starts the timeout.
+    """
+
+    resources: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    use: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+    in_worker: Callable[[Sequence[BatchTask], Callable[..., None]], Awaitable[Results]] | None = None
+
+
+@dataclasses.dataclass(slots=True, eq=False)
+class _Item(BatchTask):
     result: asyncio.Future[bytes]
+
+
+_Task = TypeVar("_Task", bound=BatchTask)
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Group:
-    """The tasks for one call. ``given`` holds the lifespan resources."""
+    """The tasks for one call."""
 
     key: str
-    given: Mapping[str, Any]
+    site: BatchSite
     items: list[_Item] = dataclasses.field(default_factory=list)
     timer: asyncio.TimerHandle | None = None
     work: asyncio.Task[None] | None = None
-    call: _Call | None = None
+    call: _Call[_Item] | None = None
+    timeout: CallTimeout | None = None
 
     @property
     def open(self) -> list[_Item]:
@@ -145,6 +171,7 @@ class BatchHandler:
         self.size = option_checks.whole(size, f"{where}: size", least=1, most=MAX_BATCH_SIZE)
         self.wait = option_checks.seconds(wait, f"{where}: wait", most=MAX_WAIT_S)
         self.at_once = option_checks.whole(at_once, f"{where}: at_once", least=1, most=1000)
+        self._declared_at_once = self.at_once
         self.by_key = by == "key"
         self.timeout = None if timeout is None else option_checks.seconds(timeout, f"{where}: timeout", least=0.001)
         self.payloads, self.contexts = _parameters(where, function)
@@ -157,9 +184,21 @@ class BatchHandler:
         """The number of tasks that an agent holds, not counting extra tasks claimed to fill per-key batches."""
         return self.size * self.at_once
 
-    def bind_slots(self, resize: Callable[[int], None]) -> None:
-        """Call ``resize`` with the number of tasks that the serving agent should hold, whenever it may have changed."""
-        self.resize = resize
+    def bind_slots(self, resize: Callable[[int], None], turns: Iterable[int]) -> None:
+        """Call ``resize`` with the number of tasks that the serving agent should hold, whenever it may have changed.
+
+        ``turns`` has the ``at_once`` of the function's resources.
+        """
+        self.resize, self.at_once = resize, min([self._declared_at_once, *turns])
+        resize(self.slots)
+
+    def call(self, tasks: list[BatchTask], resources: Mapping[str, Any], wait: Callable[[Any], Any]) -> Results:
+        """Call the function in this thread. ``wait`` runs an awaitable. Raises Unfit or the function's error."""
+        call = _Call(self, tasks, resources)
+        results = call.in_thread()
+        written = call.written(wait(results) if inspect.isawaitable(results) else results)
+        outcomes = dict([*zip(call.items, written, strict=True), *call.unfit])
+        return [outcomes[task] for task in tasks]
 
     def describe_mismatch(self, payload: Any, fields: dict[str, Any]) -> str:
         """Return an error message if ``payload`` would deserialize as a different class, or '' otherwise."""
@@ -168,13 +207,13 @@ class BatchHandler:
         return ""
 
     async def add(
-        self, fields: dict[str, Any], context: TaskContext, given: Mapping[str, Any], write: Callable[[Any], bytes]
+        self, fields: dict[str, Any], context: TaskContext, site: BatchSite, write: Callable[[Any], bytes]
     ) -> bytes:
         """Add a task to a batch and return its result, serialized by ``write``. Raises Raised."""
         loop = asyncio.get_running_loop()
         if self._gatherer is None or self._gatherer.loop is not loop:
             self._gatherer = _Gatherer(self, loop)
-        return await self._gatherer.add(_Item(fields, context, write, loop.create_future()), given)
+        return await self._gatherer.add(_Item(fields, context, write, loop.create_future()), site)
 
 
 class _Gatherer:
@@ -192,10 +231,10 @@ class _Gatherer:
         self._alone = asyncio.Lock()
         #: Runs plain functions. The extra threads replace those abandoned after a timeout.
         self._threads = thread_pool(batch.at_once + MAX_ABANDONED_THREADS, batch.capability)
-        self._abandoned: list[_Call] = []
+        self._abandoned: list[_Call[_Item]] = []
         self._held, self._held_since = 0, 0.0
 
-    async def add(self, item: _Item, given: Mapping[str, Any]) -> bytes:
+    async def add(self, item: _Item, site: BatchSite) -> bytes:
         """Wait for a task's result. Raises Refuse if timed-out calls use all of ``at_once``.
 
         A task that was running when an agent crashed runs alone, so that another crash does not affect other tasks.
@@ -204,25 +243,25 @@ class _Gatherer:
         if self._held >= self._batch.at_once:
             raise self._refusal()
         if not context.deaths:
-            return await self._result(item, self._join(item, given))
+            return await self._result(item, self._join(item, site))
         await _record_solo_attempt(context, "later")
         async with self._alone:
             await _record_solo_attempt(context, "now")
             try:
-                group = _Group("", given, [item])
+                group = _Group("", site, [item])
                 self._schedule(group)
                 return await self._result(item, group)
             finally:
                 # The next suspect may crash this process before this task is settled.
                 await _record_solo_attempt(context, "later")
 
-    def _join(self, item: _Item, given: Mapping[str, Any]) -> _Group:
+    def _join(self, item: _Item, site: BatchSite) -> _Group:
         """Add a task to the open group for its key."""
         batch = self._batch
         key = item.context.key if batch.by_key else ""
         group = self._gathering.get(key)
         if group is None:
-            group = self._gathering[key] = _Group(key, given)
+            group = self._gathering[key] = _Group(key, site)
             group.timer = self.loop.call_later(batch.wait, self._schedule, group)
         group.items.append(item)
         self._gathered += 1
@@ -286,27 +325,41 @@ class _Gatherer:
         # A batch serves many traces, so work that it enqueues starts a new trace.
         lineage.set(None)
         current_work.set(IN_BATCH)
-        batch, items = self._batch, group.open
-        timer = CallTimeout(self.loop, batch.timeout, self._on_timeout, group) if batch.timeout is not None else None
-        call = group.call = _Call(batch, items, group.given)
-        # Deserializing payloads can run user code, so it happens in the handler's thread.
-        work: Callable[[], Any] = call.on_loop if is_async(batch.function) else call.in_thread
         try:
-            left = partial(self._on_abandoned, call)
-            results = await call_function(work, threads=self._threads, left=left, finish=call.written)
-            _fail_each(call.unfit)
-            _set_results(call.items, results)
+            async with group.site.use():
+                if group.site.in_worker is None:
+                    await self._call_here(group)
+                elif items := group.open:
+                    _set_results(items, await group.site.in_worker(items, partial(self._start_timeout, group)))
         except BaseException as error:
-            _fail_each(call.unfit)
-            _fail(items, error if isinstance(error, Raised) else Raised(error))
+            _fail(group.items, error if isinstance(error, Raised) else Raised(error))
         finally:
-            if timer is not None:
-                timer.cancel()
-            self._held -= call.held
+            if group.timeout is not None:
+                group.timeout.cancel()
+                group.timeout = None
             self._running -= 1
             self._start_due()
 
-    def _on_abandoned(self, call: _Call) -> bool:
+    async def _call_here(self, group: _Group) -> None:
+        self._start_timeout(group)
+        call = group.call = _Call(self._batch, group.open, group.site.resources)
+        # Deserializing payloads can run user code, so it happens in the handler's thread.
+        work: Callable[[], Any] = call.on_loop if is_async(self._batch.function) else call.in_thread
+        try:
+            left = partial(self._on_abandoned, call)
+            results = await call_function(work, threads=self._threads, left=left, finish=call.written)
+        finally:
+            _fail_each(call.unfit)
+            self._held -= call.held
+        _set_results(call.items, results)
+
+    def _start_timeout(self, group: _Group, extra_s: float = 0.0) -> None:
+        if group.timeout is not None:
+            group.timeout.cancel()
+        if self._batch.timeout is not None:
+            group.timeout = CallTimeout(self.loop, self._batch.timeout + extra_s, self._on_timeout, group)
+
+    def _on_abandoned(self, call: _Call[_Item]) -> bool:
         """Record an abandoned call. Return whether it counts against ``at_once`` until its thread exits."""
         self._abandoned = [other for other in self._abandoned if not other.over]
         message = "a timed-out or cancelled call of %s is still running; abandoning its thread (%d already abandoned)"
@@ -317,7 +370,7 @@ class _Gatherer:
         self._hold(call)
         return True
 
-    def _hold(self, call: _Call) -> None:
+    def _hold(self, call: _Call[_Item]) -> None:
         """Count an abandoned call against ``at_once``. If no capacity remains, requeue the waiting tasks."""
         if not call.held:
             call.held = True
@@ -335,7 +388,7 @@ class _Gatherer:
     def _on_timeout(self, group: _Group) -> None:
         batch = self._batch
         message = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
-        if not is_async(batch.function):
+        if not is_async(batch.function) and group.site.in_worker is None:
             message += "; its thread cannot be stopped and is still running"
         _fail(group.items, Raised(TimeoutError(message)))
         for item in group.items:
@@ -358,17 +411,17 @@ class _Gatherer:
         listed(work)
 
 
-class _Call:
+class _Call(typing.Generic[_Task]):
     """One call of a batch function."""
 
-    def __init__(self, batch: BatchHandler, items: list[_Item], given: Mapping[str, Any]) -> None:
+    def __init__(self, batch: BatchHandler, items: list[_Task], given: Mapping[str, Any]) -> None:
         self._batch = batch
         self._given = given
         self.items = items
         #: Whether the function has returned, and whether it was abandoned but still counts against ``at_once``.
         self.over = self.held = False
         #: Tasks with invalid payloads, and their errors. The call proceeds without them.
-        self.unfit: list[tuple[_Item, BaseException]] = []
+        self.unfit: list[tuple[_Task, BaseException]] = []
         #: The list passed to the function, and a copy in task order to detect reordering.
         self._payloads: list[Any] = []
         self._in_order: list[Any] = []
@@ -438,7 +491,7 @@ def _all_equal(written: list[bytes | BaseException]) -> bool:
     return all(result is written[0] or (type(result) is bytes and result == written[0]) for result in written)
 
 
-def _written_or_error(item: _Item, result: Any) -> bytes | BaseException:
+def _written_or_error(item: BatchTask, result: Any) -> bytes | BaseException:
     try:
         return result if isinstance(result, BaseException) else item.write(result)
     except BaseException as error:
@@ -520,8 +573,8 @@ def one_task(batch: BatchHandler, gives: Collection[Any]) -> Callable[..., Any]:
         )
 
     async def task(**given: Any) -> bytes:
-        context, resources = given.pop(_CONTEXT), {parameter.name: given.pop(parameter.name) for parameter in shared}
-        return await batch.add(given, context, resources, partial(written_result, task))
+        context, site = given.pop(_CONTEXT), given.pop(SITE)
+        return await batch.add(given, context, site, partial(written_result, task))
 
     context = inspect.Parameter(_CONTEXT, inspect.Parameter.KEYWORD_ONLY, annotation=TaskContext)
     result = _result(function)

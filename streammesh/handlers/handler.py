@@ -10,7 +10,18 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.util import find_spec
-from typing import Any, Concatenate, Literal, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NamedTuple,
+    ParamSpec,
+    Protocol,
+    TypedDict,
+    TypeVar,
+    overload,
+)
 
 import tenacity
 
@@ -26,6 +37,9 @@ from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
 from streammesh.wire.roles import Verb
 from streammesh.wire.text_checks import is_text
+
+if TYPE_CHECKING:
+    from streammesh.handlers.batch import BatchHandler
 
 Isolation = Literal["inline", "thread", "process", "rq"]
 P = ParamSpec("P")
@@ -130,8 +144,8 @@ class Handler:
     fair: bool = False
     #: A batch handler's dedicated slots. Other handlers have 0 and use the agent's slots.
     slots: int = 0
-    #: Registers the callback with which a batch handler resizes its slots.
-    bind_slots: Callable[[Callable[[int], None]], None] | None = None
+    #: Set if ``function`` only adds the task to a batch.
+    batch: BatchHandler | None = None
     #: The declaring agent's name. Several agents in one module may declare the same capability.
     agent: str = ""
     #: The `Agent.around_thread` hooks, set only for a call in another process.
@@ -177,7 +191,7 @@ class Handler:
         if isolation == "rq" and find_spec("rq") is None:
             raise ConfigError(f"{where}: isolation='rq' needs RQ: pip install '/path/to/streammesh[rq]'")
         if isolation in ("process", "rq"):
-            _check_importable(where, isolation, function)
+            check_importable(where, isolation, function)
         if memory is not None:
             _check_memory(where, isolation, memory)
         _check_isolated(where, isolation, takes, yields=yields)
@@ -221,7 +235,12 @@ class Handler:
     @property
     def declared(self) -> Callable[..., Any]:
         """The user's function, by which another process finds the handler."""
-        return self.adapts.function if self.adapts else self.function
+        return (self.adapts or self.batch or self).function
+
+    @property
+    def blocks(self) -> bool:
+        """Whether the user's function is a plain ``def``, to which thread hooks apply."""
+        return not (is_async(self.batch.function) if self.batch else self.asynchronous)
 
     @property
     def apart(self) -> bool:
@@ -434,13 +453,8 @@ def _is_being_imported(module: str) -> bool:
     return any(frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") == module for frame in frames)
 
 
-def check_apart(where: str, isolation: str, function: Callable[..., Any], takes: Arguments) -> None:
-    """Raise ConfigError unless a function that does not yield can run in a separate process."""
-    _check_importable(where, isolation, function)
-    _check_isolated(where, isolation, takes, yields=False)
-
-
-def _check_importable(where: str, isolation: str, function: Callable[..., Any]) -> None:
+def check_importable(where: str, isolation: str, function: Callable[..., Any]) -> None:
+    """Raise ConfigError unless a separate process can import the function."""
     if sys.platform == "win32":
         raise ConfigError(f"{where}: isolation={isolation!r} needs Linux or macOS; omit isolation")
     name = getattr(function, "__qualname__", "")
@@ -466,11 +480,10 @@ def _check_importable(where: str, isolation: str, function: Callable[..., Any]) 
 
 def _check_isolated(where: str, isolation: str, takes: Arguments, *, yields: bool) -> None:
     """Reject features that are unavailable in a separate process."""
-    if takes.injected and isolation in ("process", "rq"):
+    if takes.injected and isolation == "rq":
         raise ConfigError(
-            f"{where}: a handler in a separate process cannot take a lifespan resource, but its parameter "
-            f"{takes.injected[0][0]!r} asks for one; omit isolation= to run the handler in the agent's process, or "
-            "remove the parameter"
+            f"{where}: a handler that RQ runs cannot take a lifespan resource, but its parameter "
+            f"{takes.injected[0][0]!r} asks for one; use isolation='process', omit isolation, or remove the parameter"
         )
     if isolation == "rq" and (takes.context or yields):
         feature = "take a TaskContext" if takes.context else "yield chunks"

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import typing
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial, wraps
 from types import FunctionType
@@ -15,21 +14,15 @@ from typing import TYPE_CHECKING, Any
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError
-from streammesh.handlers.handler import Handler
-from streammesh.runtime.protected_tasks import unlisted
+from streammesh.handlers.handler import Handler, check_importable
+from streammesh.runtime.resource_use import ResourceUse, Turns
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Unbuildable
-from streammesh.text.printable import logger
+from streammesh.wire import option_checks
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
-
-
-_log = logger("streammesh.agent")
-
-#: A warning is logged when a lifespan takes this long to open.
-SLOW_STARTUP_S = 10.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -40,11 +33,19 @@ class Lifespan:
     gives: Any
     #: The name of the agent that declared it.
     agent: str
+    at_once: int | None = None
+    isolated: bool = False
 
     @staticmethod
-    def make(function: Any, agent: str) -> Lifespan:
+    def make(function: Any, agent: str, at_once: int | None = None, isolation: str | None = None) -> Lifespan:
         """Validate and wrap a lifespan function. Raises ConfigError."""
         name = getattr(function, "__name__", repr(function))
+        if at_once is not None:
+            at_once = option_checks.whole(at_once, f"lifespan {name}: at_once", least=1)
+        if isolation not in (None, "process"):
+            raise ConfigError(f"lifespan {name}: invalid isolation={isolation!r}; expected 'process' or None")
+        if isolation:
+            check_importable(f"lifespan {name}", isolation, function)
         if getattr(function, "__globals__", {}).get("__name__") == "contextlib":
             # Accept functions decorated with @asynccontextmanager, as other frameworks require.
             function = function.__wrapped__
@@ -52,18 +53,29 @@ class Lifespan:
             raise ConfigError(f"lifespan {name}: expected an async def with one yield, such as `yield pool`")
         written = annotation_of(function, signature_of(function).return_annotation)
         args = typing.get_args(written)
-        return Lifespan(function, args[0] if args and args[0] is not type(None) else None, agent)
+        gives = args[0] if args and args[0] is not type(None) else None
+        if isolation and gives in (None, Any):
+            raise ConfigError(
+                f"lifespan {name}: with isolation='process', the agent knows a resource only by its annotation; add one "
+                "such as `-> AsyncIterator[Model]`, and import that class at run time"
+            )
+        return Lifespan(function, gives, agent, at_once, bool(isolation))
+
+    @property
+    def name(self) -> str:
+        return getattr(self.function, "__name__", repr(self.function))
 
     def arguments(self, earlier: Resources, mesh: Mesh) -> Callable[..., AsyncIterator[Any]]:
         """Bind the mesh and the resources of earlier lifespans to the function. Raises ConfigError."""
-        given, where = {}, f"lifespan {getattr(self.function, '__name__', self.function)}"
+        given, where = {}, f"lifespan {self.name}"
+        needs = earlier.needs[self] = {}
         for parameter in signature_of(self.function).parameters.values():
             kind = annotation_of(self.function, parameter.annotation)
             if parameter.default is injected or (
                 isinstance(kind, type) and kind not in (parameter.empty, Any) and not _is_instance(mesh, kind)
             ):
                 try:
-                    given[parameter.name] = earlier.of(kind, self, where)
+                    needs[parameter.name] = earlier.find(kind, self, where)
                 except LookupError:
                     if kind in (Any, parameter.empty):
                         raise _missing(where, parameter.name, kind) from None
@@ -71,9 +83,14 @@ class Lifespan:
                         f"{where} needs {parameter.name} (a {getattr(kind, '__name__', kind)}), which no earlier "
                         "@agent.lifespan yields; declare the lifespan that yields the resource first"
                     ) from None
+            elif self.isolated:
+                raise ConfigError(
+                    f"{where} runs in a worker process, which has no connection to the mesh; remove its parameter "
+                    f"{parameter.name!r}, and connect in the lifespan"
+                )
             else:
                 given[parameter.name] = mesh
-        return partial(self.function, **given)
+        return partial(self.function, **given, **earlier.values_for(needs, where, apart=earlier.is_isolated(self)))
 
 
 def given_by(lifespans: Iterable[Lifespan]) -> list[Any]:
@@ -98,18 +115,69 @@ def _is_json(kind: Any) -> bool:
 SearchOrder = Sequence[Sequence[Sequence[Lifespan]]]
 
 
+@dataclass(frozen=True, slots=True)
+class Binding:
+    """The resources of one function, by parameter. ``lifespans`` also has those from which they were built."""
+
+    resources: Resources
+    arguments: Mapping[str, Any]
+    lifespans: frozenset[Lifespan]
+
+    @property
+    def turns(self) -> tuple[Turns, ...]:
+        """The turns that each call takes."""
+        known = self.resources.turns
+        return tuple(dict.fromkeys(known[item] for item in known if item in self.lifespans)) if known else ()
+
+    def use(self, *, is_task: bool = False) -> ResourceUse:
+        """Return the context manager for one call."""
+        return ResourceUse(self.lifespans, self.turns, self.resources.active, is_task=is_task)
+
+
+class BoundFunction(partial[Any]):
+    """A function with its resources. Call it inside `use_of`."""
+
+    binding: Binding
+
+
+def use_of(function: object) -> AbstractAsyncContextManager[None]:
+    """Return the context manager for one call of a function that `Resources.inject` has returned."""
+    return function.binding.use() if isinstance(function, BoundFunction) else nullcontext()
+
+
 class Resources:
     """The values yielded by a running agent's lifespans. Each declaration gets those of its nearest agent.
 
     ``search_order`` takes a declaration, such as a handler, a workflow, a lifespan or a middleware function.
+    Without ``isolates``, the agent opens the isolated lifespans itself, as some tests want.
     """
 
-    def __init__(self, search_order: Callable[[object], SearchOrder] = lambda _: ()) -> None:
+    def __init__(self, search_order: Callable[[object], SearchOrder] = lambda _: (), *, isolates: bool = True) -> None:
         self._search_order = search_order
+        self._isolates = isolates
+        #: An isolated lifespan stands in for its own value.
         self.values: dict[Lifespan, Any] = {}
+        #: The earlier lifespans that each lifespan takes, by parameter.
+        self.needs: dict[Lifespan, dict[str, Lifespan]] = {}
+        self.turns: dict[Lifespan, Turns] = {}
+        self.active: set[ResourceUse] = set()
 
-    def of(self, kind: Any, declaration: object, where: str) -> Any:
-        """Return the resource for a parameter of type ``kind``. Raises LookupError, or ConfigError if several fit."""
+    def is_isolated(self, lifespan: Lifespan) -> bool:
+        """Return whether only worker processes open the lifespan."""
+        return lifespan.isolated and self._isolates
+
+    def add(self, lifespan: Lifespan, value: Any) -> None:
+        """Record what a lifespan has yielded."""
+        self.values[lifespan] = value
+        if lifespan.at_once:
+            self.turns[lifespan] = Turns(f"lifespan {lifespan.name}", lifespan.at_once)
+
+    def in_use(self) -> set[object]:
+        """Return the lifespans of the calls that have a thread or a turn."""
+        return {lifespan for use in self.active if use.threads or use.turns for lifespan in use.lifespans}
+
+    def find(self, kind: Any, declaration: object, where: str) -> Lifespan:
+        """Return the lifespan for a parameter of type ``kind``. Raises LookupError, or ConfigError if several fit."""
         for tier in self._search_order(declaration):
             found = [lifespan for own in tier if (lifespan := self._match(own, kind))]
             if not found:
@@ -122,7 +190,7 @@ class Resources:
                         f"{other.agent!r} each have one, and neither is nearer; let its agent include the right one, "
                         "or yield a different class from each lifespan"
                     )
-            return self.values[first]
+            return first
         raise LookupError(kind)
 
     def _match(self, lifespans: Sequence[Lifespan], kind: Any) -> Lifespan | None:
@@ -130,47 +198,97 @@ class Resources:
         for lifespan in lifespans:
             if lifespan.gives == kind and lifespan in self.values:
                 return lifespan
-        return next((item for item in lifespans if item in self.values and _is_instance(self.values[item], kind)), None)
+        return next((item for item in lifespans if item in self.values and self._yields(item, kind)), None)
 
-    def arguments(self, handler: Handler) -> Mapping[str, Any]:
-        """Return the resources that a handler takes, by parameter name. Raises ConfigError."""
-        return self._bind(handler.takes.injected, handler, f"capability {handler.capability!r}")
+    def _yields(self, lifespan: Lifespan, kind: Any) -> bool:
+        if lifespan.isolated:
+            return kind in getattr(lifespan.gives, "__mro__", ())
+        return _is_instance(self.values[lifespan], kind)
+
+    def binding(self, handler: Handler) -> Binding:
+        """Return the resources that a handler takes. Raises ConfigError."""
+        role = handler.adapts
+        where = f"@agent.{role.verb}({role.subject!r})" if role else f"capability {handler.capability!r}"
+        return self._bind(self._find_all(handler.takes.injected, handler, where), where, apart=handler.apart)
 
     def inject(self, function: Callable[..., Any], workflow: object = None) -> Callable[..., Any]:
         """Bind resources to the parameters that default to `injected`. A step gets those of its ``workflow``.
 
         Raises ConfigError if a resource is missing.
         """
-        if _has_no_defaults(function):
+        if not (wanted := _injected_parameters(function)):
             return function
-        try:
-            parameters = signature_of(function).parameters.values()
-        except (TypeError, ValueError):
-            # C functions may have no signature.
-            return function
-        wanted = [
-            (parameter.name, annotation_of(function, parameter.annotation))
-            for parameter in parameters
-            if parameter.default is injected
-        ]
-        if not wanted:
-            return function
-        where = f"{getattr(function, '__qualname__', function)}"
-        return wraps(function)(partial(function, **self._bind(wanted, workflow or function, where)))
+        where = _name_of(function)
+        binding = self._bind(self._find_all(wanted, workflow or function, where), where, apart=False)
+        bound = BoundFunction(function, **binding.arguments)
+        wraps(function)(bound)
+        bound.binding = binding
+        return bound
 
-    def _bind(self, wanted: Iterable[tuple[str, Any]], declaration: object, where: str) -> dict[str, Any]:
-        bound = {}
+    def inject_middleware(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Work like `inject`. Middleware takes no turn, because the work inside it would wait for that turn."""
+        bound = self.inject(function)
+        if isinstance(bound, BoundFunction) and (turns := bound.binding.turns):
+            raise ConfigError(
+                f"the middleware {_name_of(function)} cannot take the resource of {turns[0].name}, which has at_once; "
+                "inject the resource into the handlers instead"
+            )
+        return bound
+
+    def needs_worker(self, function: Callable[..., Any]) -> bool:
+        """Return whether a function takes an isolated resource. Raises ConfigError."""
+        found = self._find_all(_injected_parameters(function), function, _name_of(function))
+        return any(map(self.is_isolated, found.values()))
+
+    def _find_all(self, wanted: Iterable[tuple[str, Any]], declaration: object, where: str) -> dict[str, Lifespan]:
+        found = {}
         for name, kind in wanted:
             try:
-                bound[name] = self.of(kind, declaration, where)
+                found[name] = self.find(kind, declaration, where)
             except LookupError:
                 raise _missing(where, name, kind) from None
-        return bound
+        return found
+
+    def _bind(self, found: Mapping[str, Lifespan], where: str, *, apart: bool) -> Binding:
+        lifespans = [*found.values()]
+        for lifespan in lifespans:
+            lifespans += self.needs[lifespan].values()
+        return Binding(self, self.values_for(found, where, apart=apart), frozenset(lifespans))
+
+    def values_for(self, found: Mapping[str, Lifespan], where: str, *, apart: bool) -> dict[str, Any]:
+        """Return the values for a function that runs in a worker process or not. Raises ConfigError."""
+        for name, lifespan in found.items():
+            if apart and not self.is_isolated(lifespan):
+                raise ConfigError(
+                    f"{where} runs in a worker process, but its parameter {name!r} needs lifespan {lifespan.name}, "
+                    "which opens in the agent; pass isolation='process' to both or to neither"
+                )
+            if not apart and self.is_isolated(lifespan):
+                raise ConfigError(
+                    f"{where} runs in the agent, but its parameter {name!r} needs lifespan {lifespan.name}, which opens "
+                    "only in worker processes; use the resource in a handler with isolation='process'"
+                )
+        return {name: self.values[lifespan] for name, lifespan in found.items()}
 
     def check(self, handlers: Iterable[Handler]) -> None:
         """Raise ConfigError if a handler needs a resource that no lifespan yielded, or that several did."""
         for handler in handlers:
-            self.arguments(handler)
+            self.binding(handler)
+
+
+def _name_of(function: Callable[..., Any]) -> str:
+    return f"{getattr(function, '__qualname__', function)}"
+
+
+def _injected_parameters(function: Callable[..., Any]) -> list[tuple[str, Any]]:
+    if _has_no_defaults(function):
+        return []
+    try:
+        parameters = signature_of(function).parameters.values()
+    except (TypeError, ValueError):
+        # C functions may have no signature.
+        return []
+    return [(item.name, annotation_of(function, item.annotation)) for item in parameters if item.default is injected]
 
 
 def _is_instance(value: Any, kind: Any) -> bool:
@@ -198,72 +316,3 @@ def _missing(where: str, name: str, kind: Any) -> ConfigError:
             "and import that class at run time, not only under TYPE_CHECKING"
         )
     return ConfigError(f"{where} needs {name} (a {getattr(kind, '__name__', kind)}), which no @agent.lifespan yields")
-
-
-class StoppedOpening(Exception):
-    """The agent was stopped while a lifespan was opening."""
-
-
-@asynccontextmanager
-async def opened(
-    lifespans: Sequence[Lifespan], resources: Resources, mesh: Mesh, stopping: asyncio.Event, grace: float
-) -> AsyncIterator[None]:
-    """Open the lifespans in order into ``resources``, and close them in reverse order, even after an error.
-
-    If ``stopping`` is set during startup, the opening lifespan is cancelled and StoppedOpening is raised. Closing is
-    limited to ``grace`` seconds in total, with a minimum of one second.
-    """
-    stack = AsyncExitStack()
-    cause: BaseException | None = None
-    try:
-        async with _cancel_on_stop(stopping):
-            for lifespan in lifespans:
-                function = lifespan.arguments(resources, mesh)
-                with _warn_if_slow(getattr(lifespan.function, "__name__", repr(lifespan.function))):
-                    resources.values[lifespan] = await stack.enter_async_context(asynccontextmanager(function)())
-        yield
-    except BaseException as error:
-        cause = error
-        raise
-    finally:
-        scope = asyncio.timeout(max(1.0, grace))
-        try:
-            async with scope:
-                await stack.__aexit__(type(cause) if cause else None, cause, cause.__traceback__ if cause else None)
-        except TimeoutError:
-            if not scope.expired():
-                raise
-            _log.error("a lifespan did not close within %.1f s and was abandoned", max(1.0, grace))
-
-
-@contextmanager
-def _warn_if_slow(name: str) -> Iterator[None]:
-    """Warn about a slow lifespan. The agent is not registered yet, so the log is the only sign of it."""
-    message = "the agent has not started yet: its lifespan %s has been opening for %.0f s"
-    waiting = asyncio.get_running_loop().call_later(SLOW_STARTUP_S, _log.warning, message, name, SLOW_STARTUP_S)
-    try:
-        yield
-    finally:
-        waiting.cancel()
-
-
-@asynccontextmanager
-async def _cancel_on_stop(stopping: asyncio.Event) -> AsyncIterator[None]:
-    """Cancel the block and raise StoppedOpening when ``stopping`` is set."""
-    task, stopped = asyncio.current_task(), False
-    assert task is not None
-
-    async def watch() -> None:
-        nonlocal stopped
-        await stopping.wait()
-        stopped = task.cancel()
-
-    watching = unlisted(watch())
-    try:
-        yield
-    except asyncio.CancelledError:
-        if not stopped or task.uncancel():
-            raise
-        raise StoppedOpening from None
-    finally:
-        watching.cancel()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, fields, replace
 from datetime import timedelta
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -13,10 +13,11 @@ from streammesh.declarations.declaration_checks import is_async, signature_of
 from streammesh.declarations.signature import Arguments, annotation_of, injected
 from streammesh.errors import ConfigError
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.handler import Handler, RoleFunction, check_apart
+from streammesh.handlers.handler import Handler, RoleFunction, check_importable
 from streammesh.messaging.message import FORWARDED, Message
 from streammesh.runtime.task_control_exceptions import Refuse, Reject
-from streammesh.voting.ballot import ballot_json, ballot_of, ballot_words
+from streammesh.serialization import codec
+from streammesh.voting.ballot import Ballot, Veto, ballot_json, ballot_of, ballot_words
 from streammesh.wire.roles import role_capability
 
 #: The payload's only field. No parameter can have this name, so it never collides with a resource.
@@ -57,7 +58,7 @@ def role_handler(
     resources = tuple((name, kind) for name, (kind, _) in resources_of(function, gives).items())
     takes = Arguments("~context", _FIELDS, _FIELDS, False, (), resources)
     if isolation == "process":
-        check_apart(where, isolation, function, takes)
+        check_importable(where, isolation, function)
         options["isolation"] = None
 
     async def on_loop(**arguments: Any) -> Any:
@@ -82,6 +83,12 @@ def renamed(handler: Handler, role: str) -> Handler:
     return replace(handler, capability=role_capability(role, verb, subject), agent=role)
 
 
+def direct_payload(request: Message | Ballot) -> bytes:
+    """Return the payload with which a role's handler answers a message or ballot that is addressed to its process."""
+    values = {field.name: getattr(request, field.name) for field in fields(request) if field.compare}
+    return codec.encode_record({_REQUEST: {"direct": values}}, "message")
+
+
 @dataclass(frozen=True, slots=True)
 class _RoleCall:
     """One call of the declared function. ``arguments`` has the task's payload, its context and the resources."""
@@ -92,16 +99,28 @@ class _RoleCall:
     def run(self) -> Any:
         """Return the task's result, or an awaitable of it."""
         resources = {name: value for name, value in self.arguments.items() if name.isidentifier()}
-        with _refusing():
+        with self._refusing():
             reply = self.declared.function(self._request(), **resources)
         return self._awaited(reply) if inspect.isawaitable(reply) else self._result(reply)
 
     async def _awaited(self, reply: Awaitable[Any]) -> Any:
-        with _refusing():
+        with self._refusing():
             return self._result(await reply)
+
+    def _refusing(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._is_direct else _refusing()
+
+    @property
+    def _is_direct(self) -> bool:
+        return "~context" not in self.arguments
 
     def _request(self) -> object:
         task = self.arguments[_REQUEST]
+        if self._is_direct:
+            values = task["direct"]
+            if self.declared.verb == "votes":
+                return Ballot(**values | {"options": tuple(values["options"])})
+            return Message(**values | {"path": tuple(values["path"])})
         context: TaskContext = self.arguments["~context"]
         if self.declared.verb == "votes":
             return ballot_of(task["paper"], task["eligible"], task["round"], task["role"], context.correlation)
@@ -124,6 +143,8 @@ class _RoleCall:
             raise Reject("the handler forwarded the message, but a role must answer a collection itself")
         if self.declared.verb == "on":
             return reply
+        if self._is_direct:
+            return {"veto": reply.option} if isinstance(reply, Veto) else reply
         return {
             "ballot": ballot_words(reply, self.arguments[_REQUEST]["paper"]["options"]),
             "choice": ballot_json(reply).decode(),

@@ -20,7 +20,7 @@ Send = Callable[[socket.socket, Mapping[str, Any], bytes], None]
 
 
 class Outlet:
-    """Sends one task's chunks, progress and token usage to the agent."""
+    """Sends one call's chunks, progress and token usage to the agent."""
 
     def __init__(self, connection: socket.socket, send: Send) -> None:
         self._socket = connection
@@ -28,18 +28,20 @@ class Outlet:
         #: The handler's threads may emit concurrently, even after the task has ended.
         self._lock = threading.Lock()
         self._open = True
+        #: In a batch, the position of each task.
+        self.positions: dict[TaskContext, int] = {}
 
     def give(self, context: TaskContext, chunk: bytes) -> None:
         """Send a chunk, blocking while the agent applies backpressure."""
         context.emitted += 1
-        self._put("chunk", chunk)
+        self._put(context, "chunk", chunk)
 
     async def drain(self, context: TaskContext) -> None:
         """Return immediately, because `give` already blocks."""
 
     def spend(self, context: TaskContext, limit: str, tokens: float) -> None:
         """Send token usage."""
-        self._put("spent", codec.encode([limit, tokens]))
+        self._put(context, "spent", codec.encode([limit, tokens]))
 
     def report(self, context: TaskContext, value: Any) -> None:
         """Send a progress report."""
@@ -49,14 +51,14 @@ class Outlet:
             # Encoding the value can run user code, which may raise anything.
             _log.warning("task=%s progress not written: %s", context.id, error_text(error))
             return
-        self._put("progress", body)
+        self._put(context, "progress", body)
 
-    def _put(self, kind: str, body: bytes) -> None:
+    def _put(self, context: TaskContext, kind: str, body: bytes) -> None:
         with self._lock:
             if not self._open:
                 return
             try:
-                self._send(self._socket, {"end": kind}, body)
+                self._send(self._socket, {"end": kind, "item": self.positions.get(context)}, body)
             except OSError:
                 raise ConfigError(
                     "the agent cannot be reached from a process that the handler has forked; call ctx.emit and "

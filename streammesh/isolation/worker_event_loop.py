@@ -22,6 +22,8 @@ from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 
 #: Async generators that have already survived a task.
 _kept: WeakSet[Any] = WeakSet()
+#: The loop, once lifespans own what is left on it.
+_shared: WeakSet[Any] = WeakSet()
 
 
 @cache
@@ -75,7 +77,14 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
             _clear_or_close(loop)
 
 
+def keep_background_work() -> None:
+    """Let asyncio tasks and descriptors outlive a handler from now on, because a resource may own them."""
+    _shared.add(_loop())
+
+
 def _clear_or_close(loop: Any) -> None:
+    if loop in _shared:
+        return
     clean = False
     try:
         clean = _clear(loop)
@@ -94,7 +103,7 @@ def close_dropped_generators() -> None:
 
     They may hold a lock or a transaction, and the loop does not run again until the next task.
     """
-    if not _loop.cache_info().currsize or (loop := _loop()).is_closed():
+    if not _loop.cache_info().currsize or (loop := _loop()).is_closed() or loop in _shared:
         return
     suspended = [
         generator

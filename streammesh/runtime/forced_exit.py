@@ -14,19 +14,21 @@ import io
 import logging
 import os
 import signal
+import socket
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
-from concurrent.futures import Executor
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
 from concurrent.futures import thread as pool_thread
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
 from streammesh.runtime.protected_tasks import agent_loop
+from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
 
@@ -43,6 +45,9 @@ UNRESPONSIVE_S = 5.0
 LOOP_BLOCKED_EXIT_CODE = 70
 #: The signal that kills a process in which C code holds the GIL. None if the platform has no CPU timer.
 GIL_WATCHDOG_SIGNAL: signal.Signals | None = getattr(signal, "SIGVTALRM", None)
+
+#: The owners of async generators that must not be finalized, each with the loop that would do so at its shutdown.
+open_generators: dict[object, asyncio.AbstractEventLoop] = {}
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -64,7 +69,9 @@ def non_daemon_workers() -> frozenset[Joinable]:
     return frozenset([*threads, *_children()])
 
 
-def watch_drain(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Callable[[], None]:
+def watch_drain(
+    loop: asyncio.AbstractEventLoop, grace: float, code: int, blocker: str = "handler"
+) -> Callable[[], None]:
     """Exit with ``code`` if the loop is blocked after ``grace`` seconds and so cannot drain.
 
     Returns a function to call once the loop is closed.
@@ -79,8 +86,9 @@ def watch_drain(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Cal
                 loop.call_soon_threadsafe(responded.set)
                 if not responded.wait(UNRESPONSIVE_S) and not loop.is_closed():
                     _log.critical(
-                        "a handler is blocking the event loop, so the agent cannot drain; exiting, and its leases "
-                        "will expire"
+                        "a %s is blocking the event loop, so the agent cannot drain; exiting, and its leases will "
+                        "expire",
+                        blocker,
                     )
                     end_now(code)
             stopped.wait(0.2)
@@ -94,6 +102,35 @@ def watch_drain(loop: asyncio.AbstractEventLoop, grace: float, code: int) -> Cal
     watchdog = threading.Thread(target=wait, name="drain watchdog", daemon=True)
     watchdog.start()
     return stop
+
+
+@contextmanager
+def watch_startup(loop: asyncio.AbstractEventLoop, signals: Collection[int]) -> Iterator[None]:
+    """Exit after one of ``signals`` if a lifespan blocks the running loop.
+
+    Python runs no signal handler while the main thread is in a C call, so a thread reads the wakeup descriptor.
+    """
+    reader, writer = socket.socketpair()
+    reader.settimeout(None)
+    writer.setblocking(False)
+    previous = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
+
+    def watch() -> None:
+        with reader:
+            while number := reader.recv(1):
+                with suppress(OSError):
+                    os.write(previous, number)
+                if number[0] in signals:
+                    watch_drain(loop, 0.0, 128 + number[0], "lifespan")
+
+    threading.Thread(target=watch, name="startup watchdog", daemon=True).start()
+    with writer:
+        try:
+            yield
+        finally:
+            # The loop sets its descriptor again if a lifespan adds a signal handler.
+            current = signal.set_wakeup_fd(-1)
+            signal.set_wakeup_fd(previous if current == writer.fileno() else current, warn_on_full_buffer=False)
 
 
 def gil_timeout(lease: float) -> float:
@@ -200,19 +237,24 @@ def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
 
     Many programs end with `loop.shutdown_asyncgens()` and `loop.shutdown_default_executor()`. In a handler, they would
     break `asyncio.to_thread` and the agent's own generators, so there they do nothing. If a handler sets a default
-    executor and shuts it down, it is replaced.
+    executor and shuts it down, it is replaced. The threads of `asyncio.to_thread` count as uses of its resources.
     """
     if getattr(loop.shutdown_default_executor, "__name__", "") == "unless_in_handler":
         return
 
     def guard(shutdown: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Coroutine[Any, Any, None]]:
         async def unless_in_handler(*args: Any, **options: Any) -> None:
-            if agent_loop.get() is not loop:
+            if agent_loop.get() is not loop and loop not in open_generators.values():
                 await shutdown(*args, **options)
 
         return unless_in_handler
 
-    run = loop.run_in_executor
+    original = loop.run_in_executor
+
+    def run(executor: Executor | None, function: Any, *args: Any) -> Any:
+        if (use := current_use.get()) is None or not isinstance(executor, ThreadPoolExecutor | None):
+            return original(executor, function, *args)
+        return use.submit(partial(original, executor), partial(function, *args))
 
     def run_in_executor(executor: Executor | None, function: Any, *args: Any) -> Any:
         try:

@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any
 
 from streammesh.runtime.protected_tasks import listed, unlisted
+from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.wire.error_text import error_text
 from streammesh.wire.rewording import error_message
@@ -70,20 +71,25 @@ def _shorten(error: BaseException) -> None:
 class ThreadCall:
     """A call submitted to a thread pool. ``thread`` is the thread that is running it, if any."""
 
-    __slots__ = ("_abandoned", "_work", "thread")
+    __slots__ = ("_abandoned", "_use", "_work", "thread")
 
     def __init__(self, work: Callable[[], Any]) -> None:
         self._work = work
         self._abandoned = False
+        self._use = current_use.get()
         self.thread: threading.Thread | None = None
 
     def __call__(self) -> Any:
         self.thread = threading.current_thread()
+        if self._use is not None:
+            self._use.threads.add(self)
         try:
             return None if self._abandoned else self._work()
         finally:
             self.thread = None
             abandoned.discard(self)
+            if self._use is not None:
+                self._use.thread_ended(self)
 
     def abandon(self) -> None:
         """Stop waiting for the call. It either never starts, or stays in `abandoned` until it returns."""
@@ -91,6 +97,8 @@ class ThreadCall:
         abandoned.add(self)
         if self.thread is None:
             abandoned.discard(self)
+        elif self._use is not None:
+            self._use.abandon()
 
 
 #: Calls that are still running although nothing waits for them. Process-wide, like the threads.

@@ -307,7 +307,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     "page",
-    [page for page in PAGES if page not in (QUICKSTART, *HOWTOS) and any(not held_by(line) for line in page.lines)],
+    [
+        pytest.param(page, marks=[pytest.mark.model] if "hf_hub_download" in page.text else [])
+        for page in PAGES
+        if page not in (QUICKSTART, *HOWTOS) and any(not held_by(line) for line in page.lines)
+    ],
     ids=str,
 )
 @pytest.mark.full

@@ -253,7 +253,7 @@ async def test_agent_claims_no_tasks_of_a_paused_batch_capability(mesh: Mesh, se
     await serve(agent)
     await mesh.pause("embed")
     assert agent.serving is not None
-    (claims,) = agent.serving.parts.batches
+    (claims,) = agent.serving.parts.dedicated
     await eventually(lambda: not claims.lanes.peek(0).streams)
     task = await mesh.enqueue("embed", text="a")
     await mesh.resume("embed")

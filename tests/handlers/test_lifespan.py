@@ -16,7 +16,7 @@ import tenacity
 from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext, Work, injected
 from streammesh.agent.runs import run_executor
 from streammesh.errors import ConfigError, RunFailed, TaskDead
-from streammesh.handlers import around, lifespan
+from streammesh.handlers import around, lifespan_scope
 from streammesh.inspection.run_explain import RunExplainer
 from streammesh.testing import working
 from tests.support.eventually import eventually
@@ -89,7 +89,7 @@ async def test_agent_fails_to_start_if_a_lifespan_resource_is_missing_or_broken(
     with pytest.raises(ConfigError, match="one yield"):
         agent.lifespan(a)  # type: ignore[type-var]
     with pytest.raises(ConfigError, match=r"cannot take a lifespan resource, but its parameter 'pool'"):
-        agent.capability("b", isolation="process")(at_the_top)
+        agent.capability("b", isolation="rq")(at_the_top)
 
 
 async def test_middleware_wraps_tasks_runs_and_steps(mesh: Mesh) -> None:
@@ -366,7 +366,7 @@ async def test_run_gets_stuck_if_middleware_setup_keeps_failing(mesh: Mesh, monk
 async def test_agent_stops_although_its_lifespan_hangs_on_startup_or_shutdown(
     mesh: Mesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(lifespan, "SLOW_STARTUP_S", 0.01)
+    monkeypatch.setattr(lifespan_scope, "SLOW_STARTUP_S", 0.01)
     agent, begun = Agent("shop", grace=0.1), asyncio.Event()
 
     @agent.lifespan

@@ -140,14 +140,14 @@ async def test_worker_that_does_not_accept_a_task_is_replaced(mesh: Mesh, monkey
 @pytest.fixture
 def held_loads(monkeypatch: pytest.MonkeyPatch) -> tuple[list[object], asyncio.Semaphore]:
     """The workers that have begun to load a handler. Each needs a permit to finish. Two may load together."""
-    began, permits, load = [], asyncio.Semaphore(0), process_pool._Worker.load
+    began, permits, load = [], asyncio.Semaphore(0), process_pool.Worker.load
 
     async def held(worker, *args) -> None:
         began.append(worker)
         await permits.acquire()
         await load(worker, *args)
 
-    monkeypatch.setattr(process_pool._Worker, "load", held)
+    monkeypatch.setattr(process_pool.Worker, "load", held)
     monkeypatch.setattr(process_pool, "MAX_LOADING", 2)
     return began, permits
 

@@ -49,6 +49,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--slow": "also run the tests marked slow, and run every test on every server and shard count",
         "--variants": "run only the tests that have a variant for each server or shard count, in all variants",
         "--docker": "run the tests that need a Docker engine (DOCKER_HOST) as well",
+        "--models": "run the tests that download a pretrained model as well",
         "--cluster": "use a cluster of three primaries, with six shards; for tests/lua and tests marked sharded",
     }.items():
         parser.addoption(flag, action="store_true", help=text)
@@ -77,7 +78,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     option = config.option
-    wanted = {} if option.markexpr else {"slow": option.slow, "docker": option.docker}
+    wanted = {} if option.markexpr else {"slow": option.slow, "docker": option.docker, "model": option.models}
     kept = [item for item in items if all(wanted.get(mark.name, True) for mark in item.iter_markers())]
     if option.set:
         kept = [item for item in kept if _is_in_set(option.set, item)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from streammesh.agent.claiming.counters import UpkeepCounters
@@ -25,7 +25,7 @@ def stops(me: str, obey: Callable[[Mapping[str, str]], Awaitable[None]]) -> dict
 
 
 def builtin_handlers(
-    me: str, card: Callable[[], Card], tasks: Settler, counters: UpkeepCounters, gossiping: GossipLoop
+    me: str, card: Callable[[], Card], settlers: Sequence[Settler], counters: UpkeepCounters, gossiping: GossipLoop
 ) -> dict[str, Callable[..., Any]]:
     """Return the built-in handlers by message type. ``card`` returns the agent's current heartbeat card."""
     started = time.monotonic()
@@ -46,11 +46,11 @@ def builtin_handlers(
         return {
             "agent": me,
             "up_seconds": round(time.monotonic() - started, 3),
-            "running": tasks.slots.running,
-            "held": len(tasks.held),
-            "claimed": tasks.claimed,
-            "settled": tasks.settled,
-            "stale": tasks.stale,
+            "running": sum(tasks.slots.running for tasks in settlers),
+            "held": sum(len(tasks.held) for tasks in settlers),
+            "claimed": sum(tasks.claimed for tasks in settlers),
+            "settled": sum(tasks.settled for tasks in settlers),
+            "stale": sum(tasks.stale for tasks in settlers),
             "sweeps": counters.sweeps,
             "fired": counters.fired,
         }

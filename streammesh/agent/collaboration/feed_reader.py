@@ -44,26 +44,15 @@ class FeedReader:
         self._number = -1
         self._handler_tasks: set[asyncio.Task[None]] = set()
 
-    async def begin(self) -> None:
-        """Move the cursors to the end of each stream, so that the agent reads only new entries."""
-        keys = self._mesh.keys
-        self._cursors = [await self._last(stream) for stream in (keys.control, keys.broadcast, keys.members)]
-        cursor = self._cursors[1]
+    async def begin(self, broadcast: str = "") -> None:
+        """Move the cursors to the end of each stream, or to the entry ``broadcast``. Only later entries are read."""
+        mesh, keys = self._mesh, self._mesh.keys
+        cursor = broadcast or await last_entry(mesh, keys.broadcast)
+        self._cursors = [await last_entry(mesh, keys.control), cursor, await last_entry(mesh, keys.members)]
         last = await self._mesh.store.command("XRANGE", keys.broadcast, cursor, cursor) if cursor != "0-0" else None
         if last:
             self._number = _number(dict(zip(last[0][1][::2], last[0][1][1::2], strict=True)).get("number", ""))
         await self._mesh.roster.follow(self._cursors[2])
-
-    async def _last(self, stream: str) -> str:
-        """Return the ID of a stream's newest entry, or 0-0."""
-        try:
-            newest = await self._mesh.store.command("XREVRANGE", stream, "+", "-", "COUNT", 1)
-        except StoreUnavailable:
-            raise
-        except MeshError:
-            # The key has the wrong type, which `loop` will log.
-            newest = None
-        return str(newest[0][0]) if newest else "0-0"
 
     async def loop(self) -> None:
         """Read until cancelled. When the agent restarts this loop after an error, it resumes from the cursors."""
@@ -122,7 +111,10 @@ class FeedReader:
                 _log.error("agent=%s cannot read %s: the key is not a stream", self._me, name)
                 continue
             readable.append(index)
-            if self._cursors[index].startswith(MAX_ENTRY_ID_PREFIX) and await self._last(name) != self._cursors[index]:
+            if (
+                self._cursors[index].startswith(MAX_ENTRY_ID_PREFIX)
+                and await last_entry(self._mesh, name) != self._cursors[index]
+            ):
                 # The exhausted stream has been recreated.
                 self._cursors[index] = "0-0"
         exhausted = any(cursor.startswith(MAX_ENTRY_ID_PREFIX) for cursor in self._cursors)
@@ -183,3 +175,15 @@ class FeedReader:
 def _number(text: str) -> int:
     """Parse a broadcast's sequence number. Return -1 if it is missing or invalid."""
     return int(text) if text.isascii() and text.isdecimal() and len(text) < 16 else -1
+
+
+async def last_entry(mesh: Mesh, stream: str) -> str:
+    """Return the ID of a stream's newest entry, or 0-0."""
+    try:
+        newest = await mesh.store.command("XREVRANGE", stream, "+", "-", "COUNT", 1)
+    except StoreUnavailable:
+        raise
+    except MeshError:
+        # The key has the wrong type, which `FeedReader.loop` will log.
+        newest = None
+    return str(newest[0][0]) if newest else "0-0"

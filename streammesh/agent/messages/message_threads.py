@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from streammesh.handlers.lifespan import use_of
 from streammesh.runtime.guarded_call import call_function
 from streammesh.runtime.handler_threads import thread_pool
 
@@ -33,7 +34,8 @@ class MessageThreads:
     ) -> Any:
         """Call a user's function with `call_function`: coroutines on the event loop, other functions in this pool."""
         if inspect.iscoroutinefunction(function):
-            return await call_function(function, *args, finish=finish)
+            async with use_of(function):
+                return await call_function(function, *args, finish=finish)
         token = object()
 
         def work() -> Any:
@@ -44,7 +46,8 @@ class MessageThreads:
                 self._running.discard(token)
 
         try:
-            return await call_function(work, threads=self._threads, left=left, finish=finish)
+            async with use_of(function):
+                return await call_function(work, threads=self._threads, left=left, finish=finish)
         except asyncio.CancelledError:
             self._abandoned.add(token)
             raise

@@ -18,6 +18,7 @@ from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.declarations.signature import written
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import Around, Work
+from streammesh.handlers.lifespan import BoundFunction
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
@@ -227,7 +228,7 @@ class LocalSteps:
         #: In a run with limits: the cancelled steps and their threads that are still running, each with its timeout.
         #: Only this activation knows of them, so the run must not end or leave the agent yet.
         self.stopping: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
-        #: The steps that wait for a thread.
+        #: The steps that wait for a thread or a turn.
         self._queued: dict[str, StepStart] = {}
         self._in_threads: set[str] = set()
         #: The paths of all steps that this agent has started.
@@ -517,6 +518,27 @@ class LocalSteps:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables, plain=plain is not None)
         if plain is None:
             function = self._inject(function)
+            if isinstance(function, BoundFunction):
+                return self._in_turn(
+                    start, function, partial(self._call_function, start, attempt, function, args, kwargs)
+                )
+        return self._call_function(start, attempt, function, args, kwargs)
+
+    async def _in_turn(self, start: StepStart, function: BoundFunction, call: Callable[[], Awaitable[Any]]) -> Any:
+        self._queued[start.path] = start
+        async with function.binding.use():
+            self._queued.pop(start.path, None)
+            return await call()
+
+    def _call_function(
+        self,
+        start: StepStart,
+        attempt: int,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+    ) -> Awaitable[Any]:
+        plain = start.plain
         if not (plain.is_async if plain else inspect.iscoroutinefunction(function)):
             work = partial(function, *args, **kwargs)
             if self._around.thread_hooks:

@@ -26,6 +26,7 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.client.mesh import Mesh
 from streammesh.handlers.handler import Handler
+from streammesh.handlers.lifespan import use_of
 from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.routing.strategies import two_choices
 from streammesh.runtime.call_timeout import CallTimeout
@@ -94,11 +95,12 @@ class RefusedTasks:
         """Return whether this agent might refuse tasks of the capability."""
         return capability in self._predicates or capability in self._closed
 
-    async def ask(self, claim: TaskClaim, handler: Handler | None, threads: Executor) -> None:
+    async def ask(self, claim: TaskClaim, handler: Handler | None, threads: Executor, slots: Slots) -> None:
         """Return if this agent accepts the task. Otherwise raise Raised with a Refuse, a Defer or the predicate's
         error.
 
-        A predicate that exceeds `can_handle_timeout` stops the attempt like a handler timeout.
+        A predicate that exceeds `can_handle_timeout` stops the attempt like a handler timeout. ``slots`` are
+        those of the claim.
         """
         if handler is None:
             raise Raised(Refuse(f"{self._me} has no handler for capability {claim.capability!r}"))
@@ -112,19 +114,20 @@ class RefusedTasks:
         # Decode a separate copy, so that the predicate cannot modify the handler's payload.
         payload = codec.decode_object(claim.fetched or claim.fields.get("payload", ""), limit=codec.MAX_VALUE_BYTES)
         load = Load(self._slots.count, self._slots.running)
-        timer = CallTimeout(
-            asyncio.get_running_loop(),
-            can_handle_timeout(handler),
-            self._slots.stop,
-            claim,
-            StopReason.CAN_HANDLE_TIMEOUT,
-        )
-        try:
-            verdict = await call_function(
-                predicate, payload, load, threads=threads, left=partial(self._slots.give_up, claim)
+        async with use_of(predicate):
+            timer = CallTimeout(
+                asyncio.get_running_loop(),
+                can_handle_timeout(handler),
+                slots.stop,
+                claim,
+                StopReason.CAN_HANDLE_TIMEOUT,
             )
-        finally:
-            timer.cancel()
+            try:
+                verdict = await call_function(
+                    predicate, payload, load, threads=threads, left=partial(slots.give_up, claim)
+                )
+            finally:
+                timer.cancel()
         if verdict is False or isinstance(verdict, Refuse | Defer):
             raise Raised(Refuse() if verdict is False else verdict)
         if verdict is not None and verdict is not True:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import json
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime
@@ -18,19 +19,26 @@ from streammesh.agent.claiming.slots import Slots
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.errors import PayloadError
 from streammesh.handlers.around import ThreadHook, Work
+from streammesh.handlers.batch import SITE, BatchSite, BatchTask, Results
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
+from streammesh.handlers.lifespan import Resources
 from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import generate, generate_async
-from streammesh.isolation.process_pool import Workers, result_of_parts
+from streammesh.isolation.process_pool import Workers, result_of_parts, unpacked
+from streammesh.isolation.worker_context import described
 from streammesh.rq.worker_pool import RqWorkers
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
+from streammesh.serialization import codec
 from streammesh.serialization.value_errors import caller_text, with_caller_text
 from streammesh.wire.work_key import WorkAttempt, current_work
+
+#: The payloads of an isolated batch travel in one frame, whose size has 32 bits.
+MAX_BATCH_BYTES = 2**31
 
 
 class HandlerCall:
@@ -133,7 +141,22 @@ class InlineRunner(Runner):
 class BatchRunner(InlineRunner):
     """Adds a task to a batch, which applies the timeout and serializes the results itself."""
 
+    def __init__(self, resources: Resources, processes: ProcessRunner) -> None:
+        self._resources = resources
+        self._processes = processes
+        self._sites: dict[str, BatchSite] = {}
+
+    def _site(self, handler: Handler) -> BatchSite:
+        if handler.capability not in self._sites:
+            binding = self._resources.binding(handler)
+            in_worker = partial(self._processes.run_batch, handler) if handler.apart else None
+            self._sites[handler.capability] = BatchSite(
+                binding.arguments, partial(binding.use, is_task=True), in_worker
+            )
+        return self._sites[handler.capability]
+
     async def run(self, call: HandlerCall) -> bytes:
+        call.provided[SITE] = self._site(call.handler)
         # Middleware gets the full timeout before the batch, and again after it.
         in_middleware = call.stop_timeout()
         try:
@@ -213,11 +236,25 @@ class ProcessRunner(_SubprocessRunner):
     """Runs handlers with ``isolation="process"`` in the agent's worker processes."""
 
     threads: Executor
+    #: By capability, the workers that hold its resources.
+    pools: Mapping[str, Workers]
+
+    async def run_batch(self, handler: Handler, tasks: Sequence[BatchTask], begun: Callable[..., None]) -> Results:
+        """Make one call of a batch function. See `Workers.run`."""
+        workers, contexts = self.pools.get(handler.capability, self.workers), [task.context for task in tasks]
+        listed = [(task.context.id, task.context.failures, described(task.context), task.fields) for task in tasks]
+        body = codec.encode_record(listed, "batch", MAX_BATCH_BYTES)
+        handler = replace(handler, thread_hooks=self.hooks if handler.blocks else ())
+        try:
+            results = await workers.run(handler, contexts[0].id, body, 0, 0.0, begun, batch=contexts)
+        finally:
+            workers.restore_log()
+        return [*map(_result_or_error, json.loads(results))]
 
     async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
         claim, payload = call.claim, call.claim.fetched or call.claim.fields.get("payload", "")
         scope["large"] = True
-        result = await self.workers.run(
+        result = await self.pools.get(handler.capability, self.workers).run(
             handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, call.context, scope
         )
         if handler.result is None:
@@ -254,3 +291,10 @@ def _serialize(handler: Handler, result: Any) -> bytes:
         return written_result(handler.function, result)
     except BaseException as error:
         raise Raised(error) from None
+
+
+def _result_or_error(outcome: str | Mapping[str, Any]) -> bytes | BaseException:
+    try:
+        return outcome.encode() if isinstance(outcome, str) else unpacked(outcome, b"")
+    except BaseException as error:
+        return error

@@ -40,7 +40,8 @@ _log = logging.getLogger("streammesh.agent")
 class TaskExecutor:
     """Runs claimed tasks for the agent ``me``.
 
-    ``wakeup`` receives the time of each retry. ``workers`` run the handlers with ``isolation="process"``.
+    ``wakeup`` receives the time of each retry. ``workers`` run the handlers with ``isolation="process"``. They
+    are listed by capability if they hold resources, and under '' for all other handlers.
     """
 
     def __init__(
@@ -54,13 +55,13 @@ class TaskExecutor:
         wakeup: MaintenanceWakeup,
         resources: Resources,
         around: Around,
-        workers: Workers,
+        workers: Mapping[str, Workers],
     ) -> None:
         self._mesh = mesh
         self._me = me
         self._slots = settler.slots
-        self._threads = thread_pool(self._slots.count, me)
-        self.workers = workers
+        self._threads = thread_pool(self._slots.count + sum(turns.count for turns in resources.turns.values()), me)
+        self.workers = workers[""]
         #: RQ's workers, for handlers with isolation="rq".
         self.horses = RqWorkers(mesh, me, self._slots.count)
         self._progress: dict[str, tuple[TaskContext, Any]] = {}
@@ -69,6 +70,7 @@ class TaskExecutor:
         self._chunks = ChunkWriter(mesh, me)
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
         hooks, tracing, clock = around.thread_hooks, mesh.spans is not None, placement.clock
+        processes = ProcessRunner(self.workers, clock, hooks, tracing, self._threads, workers)
         self._services = AttemptServices(
             mesh=mesh,
             namespace=mesh.namespace,
@@ -76,10 +78,10 @@ class TaskExecutor:
             handlers=handlers,
             runners={
                 "inline": InlineRunner(),
-                "batch": BatchRunner(),
+                "batch": BatchRunner(resources, processes),
                 "thread": ThreadRunner(self._threads, hooks),
-                "process": ProcessRunner(workers, clock, hooks, tracing, self._threads),
-                "rq": RqRunner(workers, clock, hooks, tracing, self.horses),
+                "process": processes,
+                "rq": RqRunner(self.workers, clock, hooks, tracing, self.horses),
             },
             settler=settler,
             refused=refused,
