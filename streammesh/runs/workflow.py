@@ -195,22 +195,36 @@ def shapes(workflows: Iterable[Workflow]) -> str:
     An agent hands an invalid value or an unknown patch over to agents with another checksum, whose code may accept it.
     """
     found: dict[str, str] = {}
+    by_module: dict[int, dict[str, str]] = {}
     for workflow in workflows:
         found[workflow.stream] = workflow.takes.usage()
-        names = getattr(inspect.unwrap(workflow.function), "__globals__", {})
-        # Include the classes of imported modules, such as `models.Order`.
-        scopes = [names, *(vars(value) for value in list(names.values()) if issubclass(type(value), ModuleType))]
-        # Avoid `isinstance` and `hash`, which call into proxies and metaclasses that may raise.
-        kinds = {id(kind): kind for scope in scopes for kind in list(scope.values()) if issubclass(type(kind), type)}
-        for kind in kinds.values():
-            with suppress(Exception):
-                if fields := inspect.get_annotations(kind):
-                    found[f"{kind.__module__}.{kind.__qualname__}"] = repr(fields)
-        members = (value for scope in (*scopes, *map(vars, kinds.values())) for value in list(scope.values()))
-        for function in (inspect.unwrap(workflow.function), *members):
-            if type(function) is FunctionType and (guards := _guard_strings(function.__code__)):
-                found[f"{function.__module__}.{function.__qualname__}"] = repr(guards)
+        function = inspect.unwrap(workflow.function)
+        names = getattr(function, "__globals__", None)
+        if id(names) not in by_module:
+            by_module[id(names)] = _module_shapes(names or {})
+        found |= _guards([function]) | by_module[id(names)]
     return f"{crc32(repr(sorted(found.items())).encode()):08x}" if found else ""
+
+
+def _module_shapes(names: dict[str, Any]) -> dict[str, str]:
+    found = {}
+    # Include the classes of imported modules, such as `models.Order`.
+    scopes = [names, *(vars(value) for value in list(names.values()) if issubclass(type(value), ModuleType))]
+    # Avoid `isinstance` and `hash`, which call into proxies and metaclasses that may raise.
+    kinds = {id(kind): kind for scope in scopes for kind in list(scope.values()) if issubclass(type(kind), type)}
+    for kind in kinds.values():
+        with suppress(Exception):
+            if fields := inspect.get_annotations(kind):
+                found[f"{kind.__module__}.{kind.__qualname__}"] = repr(fields)
+    return found | _guards(value for scope in (*scopes, *map(vars, kinds.values())) for value in list(scope.values()))
+
+
+def _guards(values: Iterable[object]) -> dict[str, str]:
+    return {
+        f"{value.__module__}.{value.__qualname__}": repr(guards)
+        for value in values
+        if type(value) is FunctionType and (guards := _guard_strings(value.__code__))
+    }
 
 
 def _guard_strings(code: CodeType) -> list[str]:
