@@ -23,15 +23,8 @@ from streammesh.declarations.declared import Declaration, declare
 from streammesh.declarations.signature import injected
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import Around, ThreadHook, Work
-from streammesh.handlers.handler import (
-    BatchOptions,
-    CapabilityOptions,
-    Handler,
-    Isolation,
-    RoleFunction,
-    TaskDecorator,
-    check_importable,
-)
+from streammesh.handlers.handler import BatchOptions, CapabilityOptions, Handler, Isolation, RoleFunction, TaskDecorator
+from streammesh.handlers.importable import check_importable
 from streammesh.handlers.lifespan import Lifespan, Resources, given_by
 from streammesh.handlers.role_handlers import RoleOptions, renamed, resources_of, role_handler
 from streammesh.handlers.thread_hooks import check_hook

@@ -53,7 +53,7 @@ from streammesh.registry.membership_events import Membership, Watchers
 from streammesh.registry.registry import Beat
 from streammesh.runs.workflow import Workflow
 from streammesh.runtime.recycling import Recycling
-from streammesh.runtime.resource_use import Turns
+from streammesh.runtime.resource_use import ResourceTurns
 from streammesh.store.link import ServerLinks
 
 #: The number of runs that one agent executes concurrently. Parked runs do not count.
@@ -292,7 +292,7 @@ def _runs(
 
 
 #: The capabilities that share slots, by the name of their batch or '', and by the turns that they take.
-SlotGroups = dict[tuple[str, tuple[Turns, ...]], list[str]]
+SlotGroups = dict[tuple[str, tuple[ResourceTurns, ...]], list[str]]
 
 
 def _slot_groups(declared: Declared) -> SlotGroups:

@@ -111,7 +111,7 @@ Results = list[bytes | BaseException]
 class BatchSite:
     """Where a batch runs. Each call is inside ``use()``.
 
-    If set, ``in_worker`` makes the call in a worker process. It takes the tasks, and the callback that starts the timeout.
+    If set, ``in_worker`` makes the call in a worker process. Its second argument starts the timeout.
     """
 
     resources: Mapping[str, Any] = dataclasses.field(default_factory=dict)

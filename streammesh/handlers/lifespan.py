@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError
-from streammesh.handlers.handler import Handler, check_importable
-from streammesh.runtime.resource_use import ResourceUse, Turns
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.importable import check_importable
+from streammesh.runtime.resource_use import ResourceTurns, ResourceUse
 from streammesh.serialization.scalar_builders import KINDS
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Unbuildable
@@ -56,8 +57,8 @@ class Lifespan:
         gives = args[0] if args and args[0] is not type(None) else None
         if isolation and gives in (None, Any):
             raise ConfigError(
-                f"lifespan {name}: with isolation='process', the agent knows a resource only by its annotation; add one "
-                "such as `-> AsyncIterator[Model]`, and import that class at run time"
+                f"lifespan {name}: with isolation='process', the agent knows a resource only by its annotation; add "
+                "one such as `-> AsyncIterator[Model]`, and import that class at run time"
             )
         return Lifespan(function, gives, agent, at_once, bool(isolation))
 
@@ -124,7 +125,7 @@ class Binding:
     lifespans: frozenset[Lifespan]
 
     @property
-    def turns(self) -> tuple[Turns, ...]:
+    def turns(self) -> tuple[ResourceTurns, ...]:
         """The turns that each call takes."""
         known = self.resources.turns
         return tuple(dict.fromkeys(known[item] for item in known if item in self.lifespans)) if known else ()
@@ -159,7 +160,7 @@ class Resources:
         self.values: dict[Lifespan, Any] = {}
         #: The earlier lifespans that each lifespan takes, by parameter.
         self.needs: dict[Lifespan, dict[str, Lifespan]] = {}
-        self.turns: dict[Lifespan, Turns] = {}
+        self.turns: dict[Lifespan, ResourceTurns] = {}
         self.active: set[ResourceUse] = set()
 
     def is_isolated(self, lifespan: Lifespan) -> bool:
@@ -170,7 +171,7 @@ class Resources:
         """Record what a lifespan has yielded."""
         self.values[lifespan] = value
         if lifespan.at_once:
-            self.turns[lifespan] = Turns(f"lifespan {lifespan.name}", lifespan.at_once)
+            self.turns[lifespan] = ResourceTurns(f"lifespan {lifespan.name}", lifespan.at_once)
 
     def in_use(self) -> set[object]:
         """Return the lifespans of the calls that have a thread or a turn."""
@@ -265,8 +266,8 @@ class Resources:
                 )
             if not apart and self.is_isolated(lifespan):
                 raise ConfigError(
-                    f"{where} runs in the agent, but its parameter {name!r} needs lifespan {lifespan.name}, which opens "
-                    "only in worker processes; use the resource in a handler with isolation='process'"
+                    f"{where} runs in the agent, but its parameter {name!r} needs lifespan {lifespan.name}, which "
+                    "opens only in worker processes; use the resource in a handler with isolation='process'"
                 )
         return {name: self.values[lifespan] for name, lifespan in found.items()}
 

@@ -13,7 +13,8 @@ from streammesh.declarations.declaration_checks import is_async, signature_of
 from streammesh.declarations.signature import Arguments, annotation_of, injected
 from streammesh.errors import ConfigError
 from streammesh.handlers.context import TaskContext
-from streammesh.handlers.handler import Handler, RoleFunction, check_importable
+from streammesh.handlers.handler import Handler, RoleFunction
+from streammesh.handlers.importable import check_importable
 from streammesh.messaging.message import FORWARDED, Message
 from streammesh.runtime.task_control_exceptions import Refuse, Reject
 from streammesh.serialization import codec

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from streammesh.declarations.declaration_checks import check_takes
 from streammesh.errors import ConfigError
 from streammesh.handlers.around import ThreadHook, Work
-from streammesh.handlers.handler import is_shadowed
+from streammesh.handlers.importable import is_shadowed
 
 _Result = TypeVar("_Result")
 

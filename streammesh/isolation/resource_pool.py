@@ -15,7 +15,8 @@ from typing import Any
 
 from streammesh.errors import ConfigError, WorkerDied
 from streammesh.handlers.around import ThreadHook
-from streammesh.handlers.handler import Handler, place
+from streammesh.handlers.handler import Handler
+from streammesh.handlers.importable import place
 from streammesh.handlers.lifespan import Lifespan, Resources
 from streammesh.handlers.lifespan_scope import log_if_slow
 from streammesh.handlers.results import Unfit
@@ -29,7 +30,7 @@ from streammesh.isolation.process_pool import (
     unpacked,
 )
 from streammesh.runtime.recycling import Recycling
-from streammesh.runtime.resource_use import Turns
+from streammesh.runtime.resource_use import ResourceTurns
 from streammesh.wire.error_text import error_text, exc_info
 
 #: The pause after a failed load doubles within these bounds.
@@ -68,7 +69,7 @@ class ResourcePool(Workers):
         self._resources, self._lifespans, self._hooks = resources, lifespans, hooks
         self.handlers = handlers
         count = min((item.at_once for item in lifespans if item.at_once), default=slots)
-        self.turns = Turns(f"lifespan {', '.join(item.name for item in lifespans)}", count)
+        self.turns = ResourceTurns(f"lifespan {', '.join(item.name for item in lifespans)}", count)
         self._loaded: set[Worker] = set()
         #: The number of calls that wait for a worker.
         self._wanted = 0

@@ -23,7 +23,7 @@ current_use: ContextVar[ResourceUse | None] = ContextVar("streammesh_resource_us
 _log = logging.getLogger("streammesh.agent")
 
 
-class Turns:
+class ResourceTurns:
     """Admits ``count`` uses of the resource ``name`` at a time, in the order of their arrival."""
 
     def __init__(self, name: str, count: int) -> None:
@@ -97,7 +97,7 @@ class ResourceUse:
     """
 
     def __init__(
-        self, lifespans: Collection[object], turns: Sequence[Turns], active: set[ResourceUse], *, is_task: bool
+        self, lifespans: Collection[object], turns: Sequence[ResourceTurns], active: set[ResourceUse], *, is_task: bool
     ) -> None:
         self.lifespans = lifespans
         self.turns = turns

@@ -330,9 +330,9 @@ def test_invalid_batch_declarations_raise_config_error_with_a_fix() -> None:
         agent.batch("a", size=0)(words)
 
 
-def test_batch_rejects_the_isolation_option() -> None:
-    with pytest.raises(ConfigError, match="takes no option isolation="):
-        Agent("shop").batch("embed", isolation="process")  # type: ignore[call-arg]
+def test_batch_rejects_an_isolation_other_than_process() -> None:
+    with pytest.raises(ConfigError, match="invalid isolation='rq'"):
+        Agent("shop").batch("embed", isolation="rq")
 
 
 async def test_batch_call_that_ignores_cancellation_is_logged_and_the_next_task_is_requeued(
