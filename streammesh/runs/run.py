@@ -216,12 +216,12 @@ class Run:
                     raise
                 to = None
                 options += ("named", f"{name} required")
-        elif affinity is not None:
-            lookup_path = commands.path(f"{capability}.affinity")
-            commands.local(lookup_path, "affinity", self._affine_agent, (capability, affinity), {}, False, 3)
-            if to := await commands.outcome(lookup_path):
-                options += target_pairs(Chosen(to))
         path = commands.path(capability)
+        # The lookup shifts no path, and a recorded call needs none, so a deployment may add the option.
+        if affinity is not None and not lookup_path and (path not in known or f"{path}/affinity" in known):
+            commands.local(f"{path}/affinity", "affinity", self._affine_agent, (capability, affinity), {}, False, 3)
+            if to := await commands.outcome(f"{path}/affinity"):
+                options += target_pairs(Chosen(to))
         record = input_digest.given(body, values, plain)
         commands.identify(path, "call", capability, record, digest)
         del plain, digest  # The wait may be long.

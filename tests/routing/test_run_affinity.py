@@ -68,3 +68,28 @@ async def test_a_retry_does_not_depend_on_the_agent_of_the_first_try(mesh):
         async with working(mesh, agent := server()):
             await run.retry()
             assert (await run.result(30))[0] == agent.serving.id
+
+
+async def test_a_deployment_may_add_affinity_to_open_runs(mesh):
+    def release(**options):
+        agent = server()
+
+        @agent.workflow("chat")
+        async def chat(run: Run) -> list[str]:
+            replies = []
+            for _ in range(2):
+                replies.append(await run.call("generate", {}, **options))
+                run.set_status(replies=len(replies))
+                await run.signal("next")
+            return replies
+
+        return agent
+
+    mesh.testing_hooks.replays_every_step = True
+    async with working(mesh, release()):
+        run = await mesh.start("chat")
+        await eventually(run.status)
+    async with working(mesh, release(affinity="a")):
+        await run.signal("next")
+        await run.signal("next")
+        assert await run.result(30) == ["gpu.1", "gpu.2"]
