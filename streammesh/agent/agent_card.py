@@ -17,6 +17,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.isolation.resource_pool import ResourcePool
 from streammesh.registry.a2a_card import write_skills
 from streammesh.registry.registry import Card
+from streammesh.runtime.resource_use import ResourceTurns
 
 #: The maximum number of tasks listed on the card whose code is still running after their attempt ended.
 MAX_LISTED_ABANDONED = 50
@@ -43,6 +44,7 @@ class AgentCard:
         self.slots = slots
         #: The dedicated slots of the tasks that take turns, which count toward the load.
         self.limited: Sequence[Slots] = ()
+        self.turns: Sequence[ResourceTurns] = ()
         self.pools: Sequence[ResourcePool] = ()
         self._static_fields = static_fields
         self._boot = secrets.token_hex(8)
@@ -68,6 +70,9 @@ class AgentCard:
         behind = " ".join([held.id for slots in groups for held in slots.behind.copy()][:MAX_LISTED_ABANDONED])
         # A claim in flight reserves every free slot, which would make an idle agent look full.
         own, *others = (max(0, slots.running - slots.reserved) for slots in groups)
+        if any(turns.stalled for turns in self.turns):
+            # Senders prefer agents that are not full.
+            others.append(self.slots.count)
         unloaded = next(
             (f"{type(error).__name__} in {pool.turns.name}" for pool in self.pools if (error := pool.failure)), ""
         )

@@ -228,7 +228,7 @@ class AgentRuntime:
         slots = Slots(declared.slots)
         card = self.card = self._make_card(slots)
         id, now = await mesh.registry.join(card.now())
-        card.pools = self._pools
+        card.pools, card.turns = self._pools, [*declared.resources.turns.values()]
         for pool in self._pools:
             pool.me = id
         parts = assemble(mesh, id, ServerClock(now), declared, card, self._handle_command, self._on_beat)

@@ -72,6 +72,7 @@ class AgentProcess:
         _open_standard_files()
         self._spare = [os.open(os.devnull, os.O_RDONLY) for _ in range(SPARE_FDS)]
         self._exhausted = 0
+        self._blocker = "handler"
         self._before = forced_exit.non_daemon_workers()
         self._loop = _loop(name)
         self._loop.set_default_executor(LoopThreads())
@@ -132,10 +133,12 @@ class AgentProcess:
         """Let the lifespans block until a signal arrives. The agent has no work yet that others could take over."""
         self._stop_loop_watchdog()
         self._stop_gil_watchdog()
+        self._blocker = "lifespan"
         try:
-            with forced_exit.watch_startup(self._loop, DRAIN_SIGNALS):
+            with forced_exit.watch_startup(self._loop, DRAIN_SIGNALS, self._grace):
                 yield
         finally:
+            self._blocker = "handler"
             if not self._loop.is_closed():
                 self._start_watchdogs()
 
@@ -224,7 +227,7 @@ class AgentProcess:
             self._caught_at, self._caught = time.monotonic(), number
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._drain)
-            self._stop_drain_watchdog = forced_exit.watch_drain(self._loop, self._grace, 128 + number)
+            self._stop_drain_watchdog = forced_exit.watch_drain(self._loop, self._grace, 128 + number, self._blocker)
 
     def _drain(self) -> None:
         self._drained = True

@@ -35,6 +35,8 @@ from streammesh.wire.error_text import error_text, exc_info
 
 #: The pause after a failed load doubles within these bounds.
 MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 60.0
+#: How long a call without a timeout may continue once nothing waits for its answer.
+UNWANTED_CALL_S = 300.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -172,6 +174,10 @@ class ResourcePool(Workers):
             self._idle.remove(worker)
             worker.close()
             _log.warning("agent=%s %s", self.me, self._cause(worker.ended.result(), "holding"))
+        elif not self.turns.draining:
+            _log.info(
+                "agent=%s worker process %d of %s has ended with its last call", self.me, worker.pid, self.turns.name
+            )
         self._forget(worker)
 
     def _forget(self, worker: Worker) -> None:

@@ -10,7 +10,7 @@ import atexit
 import gc
 import sys
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
 from contextlib import closing
@@ -68,11 +68,17 @@ class _InUse:
 def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
     """Work like `asyncio.run`, but wait only briefly for leftover tasks and threads. `busy_threads` finds the rest."""
     loop = _loop()
+    earlier = asyncio.all_tasks(loop) if loop in _shared else None
     with _InUse(loop):
         try:
             # Run timers that became due between tasks before the handler starts.
             loop.run_until_complete(asyncio.sleep(0))
             return loop.run_until_complete(work)
+        except BaseException:
+            if earlier is not None:
+                # What a failed `gather` leaves behind would use the resource during the next call.
+                loop.run_until_complete(_end_tasks(earlier))
+            raise
         finally:
             _clear_or_close(loop)
 
@@ -168,11 +174,11 @@ def _run_leftover_timer(callback: Callable[..., object], *args: Any) -> None:
         loop._stopping = stopping
 
 
-async def _end_tasks() -> bool:
+async def _end_tasks(spared: Collection[Any] = ()) -> bool:
     """Cancel leftover tasks and return whether there were any. Tasks that are closing a generator may finish first."""
     if ending := {task for task in asyncio.all_tasks() if type(task.get_coro()).__name__ == "async_generator_athrow"}:
         await asyncio.wait(ending, timeout=CANCEL_TIMEOUT_S)
-    remaining = asyncio.all_tasks() - {asyncio.current_task()}
+    remaining = asyncio.all_tasks() - {asyncio.current_task(), *spared}
     for task in remaining:
         task.cancel()
     if remaining:

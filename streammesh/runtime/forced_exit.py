@@ -105,8 +105,8 @@ def watch_drain(
 
 
 @contextmanager
-def watch_startup(loop: asyncio.AbstractEventLoop, signals: Collection[int]) -> Iterator[None]:
-    """Exit after one of ``signals`` if a lifespan blocks the running loop.
+def watch_startup(loop: asyncio.AbstractEventLoop, signals: Collection[int], grace: float) -> Iterator[None]:
+    """Exit if a lifespan still blocks the running loop ``grace`` seconds after one of ``signals``.
 
     Python runs no signal handler while the main thread is in a C call, so a thread reads the wakeup descriptor.
     """
@@ -121,7 +121,7 @@ def watch_startup(loop: asyncio.AbstractEventLoop, signals: Collection[int]) -> 
                 with suppress(OSError):
                     os.write(previous, number)
                 if number[0] in signals:
-                    watch_drain(loop, 0.0, 128 + number[0], "lifespan")
+                    watch_drain(loop, grace, 128 + number[0], "lifespan")
 
     threading.Thread(target=watch, name="startup watchdog", daemon=True).start()
     with writer:

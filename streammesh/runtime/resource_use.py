@@ -17,10 +17,16 @@ from streammesh.runtime.task_control_exceptions import Retry
 
 #: The delay of a task that is handed back because no turn is in sight. It may be addressed to this agent.
 STALLED_RETRY_S = 1.0
+#: The note on the cancellation of a call that was still waiting.
+NOT_STARTED = "the call was still waiting for its turn"
 
 current_use: ContextVar[ResourceUse | None] = ContextVar("streammesh_resource_use", default=None)
 
 _log = logging.getLogger("streammesh.agent")
+
+
+class NoTurn(Retry):
+    """Hands back a task that had better wait for another agent."""
 
 
 class ResourceTurns:
@@ -45,14 +51,17 @@ class ResourceTurns:
     @property
     def stalled(self) -> bool:
         """Whether that wait has no bound, because the resource is not open or abandoned threads have every turn."""
-        return not self.is_open or sum(use.abandoned for use in self.holders) >= self.count
+        return not self.is_open or sum(use.abandoned for use in self.holders.copy()) >= self.count
 
     async def take(self, use: ResourceUse) -> None:
-        """Wait for a turn. Raises Retry for a task that had better run on another agent."""
+        """Wait for a turn. Raises NoTurn, but only for a task."""
         turn = self._waiting[use] = asyncio.get_running_loop().create_future()
         try:
             self.update()
             await turn
+        except asyncio.CancelledError as error:
+            error.add_note(NOT_STARTED)
+            raise
         finally:
             del self._waiting[use]
 
@@ -85,7 +94,7 @@ class ResourceTurns:
             elif not hand_back:
                 break
             elif use.is_task:
-                turn.set_exception(Retry(0 if self.draining else STALLED_RETRY_S, f"it got no turn of {self.name}"))
+                turn.set_exception(NoTurn(0 if self.draining else STALLED_RETRY_S, f"it got no turn of {self.name}"))
         for callback in self.on_release if released else self.on_busy if self.busy else ():
             callback()
 

@@ -56,7 +56,7 @@ def test_the_watchdogs_spare_a_lifespan_but_not_a_handler(script):
 
 def test_a_lifespan_in_a_c_call_is_logged_and_stopped_by_sigterm(script):
     load = "print(flush=True); hashlib.pbkdf2_hmac('sha512', b'', b'', 2**30)"
-    main = f"forced_exit.UNRESPONSIVE_S, agent.grace = 0.1, 600\n{RUN}"
+    main = f"forced_exit.UNRESPONSIVE_S = 0.1\n{RUN}"
     program = script(PROGRAM.format(load=load, handler="def infer(): ...", main=main))
     program.stdout.readline()
     assert any("its lifespan load has been opening" in line for line in program.stderr)

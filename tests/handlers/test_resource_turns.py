@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from streammesh import Agent, Ballot, Message, Run, TaskContext, Work, injected
-from streammesh.errors import ConfigError, TaskDead
+from streammesh.errors import ConfigError, Refused, TaskDead
 from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.seeds import seeds
@@ -245,6 +245,21 @@ async def test_a_resource_is_closed_only_after_its_thread(mesh, kind, at_once):
             call.cancel()
         assert (flushed, model.closed) == ([True], False)
     await eventually(lambda: model.closed)
+
+
+@pytest.mark.leaves_work
+async def test_a_request_without_a_turn_is_refused_at_the_end_of_a_drain(mesh):
+    agent, model = owner(grace=0)
+    with model.held():
+        async with working(mesh, agent):
+            await mesh.enqueue("thread", text="hold")
+            await eventually(lambda: model.inside)
+            request = asyncio.create_task(use(mesh, "request", "late"))
+            await eventually(lambda: waiting(agent))
+        with pytest.raises(Refused, match="before the request had its turn"):
+            await request
+    await eventually(lambda: model.closed)
+    assert model.calls == ["hold"]
 
 
 async def test_uses_that_cannot_take_turns_are_rejected(mesh):

@@ -71,6 +71,12 @@ async def stream(ctx: TaskContext, model: Model):
     yield await answer
 
 
+async def scatter(fails: bool, model: Model) -> int:
+    if fails:
+        await asyncio.gather(asyncio.Event().wait(), asyncio.wait_for(asyncio.Future(), 0))
+    return len(asyncio.all_tasks())
+
+
 def embed(texts: list[Text], contexts: list[TaskContext], model: Model) -> list[int | Reject]:
     pid = note("call")
     for item, context in zip(texts, contexts, strict=True):
@@ -97,7 +103,7 @@ def make(at_once=1, retries=0, timeout=None, **settings):
     agent, options = Agent("gpu", **settings), {"isolation": "process", "retries": retries, "timeout": timeout}
     agent.lifespan(read, isolation="process")
     agent.lifespan(load, isolation="process", at_once=at_once)
-    for function in (infer, hold_gil, stream):
+    for function in (infer, hold_gil, stream, scatter):
         agent.capability(function.__name__, **options)(function)
     for function in (embed, lengths):
         agent.batch(function.__name__, size=3, **options)(function)

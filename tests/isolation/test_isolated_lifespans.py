@@ -48,6 +48,10 @@ async def test_one_worker_serves_every_kind_of_call_and_stays(mesh, monkeypatch)
         [worker] = pids("load")
         assert await asyncio.gather(*(call(mesh, kind) for kind in ("infer", "embed", "ask") * 3)) == [worker] * 9
         assert [await mesh.call("stream") for _ in range(2)] == [[agent.serving.id, worker]] * 2
+        tasks = await mesh.call("scatter", fails=False)
+        with pytest.raises(MeshError, match="TimeoutError"):
+            await mesh.call("scatter", fails=True)
+        assert await mesh.call("scatter", fails=False) == tasks
         for roles in (None, ["gpu"]):
             assert (await mesh.vote("Which?", ["a", "b"], roles=roles)).winner == "b"
         with pytest.raises(Refused, match="not this one"):
@@ -116,6 +120,29 @@ async def test_a_sender_that_gives_up_costs_no_load(mesh, caplog):
                 await mesh.request("ask", timeout=2)
             await eventually(lambda: "passed its deadline" in caplog.text)
         assert [await call(mesh, "infer")] == pids("load")
+
+
+async def test_an_early_decision_costs_no_load(mesh):
+    chair = Agent("chair")
+
+    @chair.votes()
+    async def vote(ballot):
+        return await eventually(lambda: pids("call") and "a")
+
+    async with working(mesh, agent := make(), chair):
+        with present("hold-call"):
+            assert (await mesh.vote("Which?", ["a", "b"], roles={"chair": 2, "gpu": 1}, quorum=1)).winner == "a"
+            await eventually(lambda: not any(claimer.settler.held for claimer in agent.serving.parts.dedicated))
+        assert [await call(mesh, "infer")] == pids("load")
+
+
+async def test_work_for_a_name_leaves_a_replica_that_is_loading(mesh):
+    async with working(mesh, agent := make()), working(mesh, make()):
+        first, second = pids("load")
+        with present("hold-load"):
+            os.kill(first, signal.SIGKILL)
+            await eventually(lambda: agent.serving.card.now().fields["busy"] == agent.slots)
+            assert await mesh.call("infer", to="gpu", timeout=30) == second
 
 
 async def test_a_recycled_worker_closes_before_the_next_one_loads(mesh):

@@ -15,9 +15,10 @@ from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Binding
 from streammesh.handlers.retry_delay import next_delay
 from streammesh.handlers.role_handlers import direct_payload
-from streammesh.isolation.resource_pool import ResourcePool
+from streammesh.isolation.resource_pool import UNWANTED_CALL_S, ResourcePool
 from streammesh.messaging.message import Message
 from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.resource_use import NOT_STARTED
 from streammesh.serialization import codec
 from streammesh.voting.ballot import Ballot, Veto
 
@@ -53,9 +54,13 @@ class IsolatedListener:
         call.add_done_callback(self._forget)
         try:
             await asyncio.wait({call})
-        finally:
+        except asyncio.CancelledError as error:
             if not has_turn.is_set():
+                error.add_note(NOT_STARTED)
                 call.cancel()
+            elif self.handler.timeout is None:
+                call.get_loop().call_later(UNWANTED_CALL_S, call.cancel)
+            raise
         return call.result()
 
     def _forget(self, call: asyncio.Task[Any]) -> None:

@@ -23,6 +23,7 @@ from streammesh.agent.messages.message_handlers import MessageHandlers, kind_of
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.errors import BoundaryError, InvalidPayload, PayloadError
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, single_error
+from streammesh.runtime.resource_use import NOT_STARTED
 from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, exc_info, reason_text
@@ -148,6 +149,17 @@ class MessageExecutor:
             if not self._slots.ended(held) and ack is not None:
                 self._settler.settle(held, ack)
 
+    def _stopped(self, held: Claim, error: asyncio.CancelledError) -> Ack | None:
+        if held.stopping == StopReason.DEADLINE:
+            return self._expired(held)
+        client = held.fields.get("reply_to", "")
+        if held.stopping == StopReason.RELEASE and client and NOT_STARTED in getattr(error, "__notes__", ()):
+            # The sender may safely try another agent.
+            return Ack(_reply_id(held.fields), client, _refusal(Refuse("it stopped before the request had its turn")))
+        # The message stays pending and is handled with the rest of the mail after this agent leaves.
+        self._settler.forget(held)
+        return None
+
     async def _outcome(self, held: Claim) -> Ack | None:
         fields = held.fields
         client = fields.get("reply_to", "")
@@ -160,13 +172,8 @@ class MessageExecutor:
                 raise asyncio.CancelledError
             return Ack(id, client, reply)
         except asyncio.CancelledError as error:
-            if held.stopping == StopReason.DEADLINE:
-                return None if held.over else self._expired(held)
             if held.stopping:
-                # The message stays pending and is handled with the rest of the mail after this agent leaves.
-                if not held.over:
-                    self._settler.forget(held)
-                return None
+                return None if held.over else self._stopped(held, error)
             if self._slots.agent_cancelled():
                 raise
             cause = Raised(error)
@@ -175,8 +182,7 @@ class MessageExecutor:
         underlying = single_error(cause.error) if isinstance(cause, Raised) else cause
         if isinstance(underlying, Refuse) and client:
             try:
-                declined = {"reason": reason_text(underlying.reason), "retry_after": underlying.retry_after}
-                return Ack(id, client, f"refused {codec.encode(declined, what='refusal').decode()}")
+                return Ack(id, client, _refusal(underlying))
             except PayloadError as error:
                 cause = Raised(error)
         text = self._handlers.failed(fields, cause) if not held.over else ""
@@ -190,3 +196,8 @@ class MessageExecutor:
 def _reply_id(fields: Mapping[str, str]) -> str:
     """Return the message, correlation and request IDs that identify a reply."""
     return " ".join((fields.get("id", ""), fields.get("correlation", ""), fields.get("request", ""))).rstrip()
+
+
+def _refusal(refuse: Refuse) -> str:
+    declined = {"reason": reason_text(refuse.reason), "retry_after": refuse.retry_after}
+    return f"refused {codec.encode(declined, what='refusal').decode()}"

@@ -30,6 +30,7 @@ from streammesh.isolation.carried_errors import detail_of
 from streammesh.isolation.process_pool import NOT_LOADED
 from streammesh.runtime import task_control_exceptions as control
 from streammesh.runtime.guarded_call import single_error
+from streammesh.runtime.resource_use import NoTurn
 from streammesh.serialization.value_errors import caller_text
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.gateway_calls import CALL_HEADER, caller_line
@@ -92,7 +93,8 @@ class FailureOutcomes:
             case control.Refuse() | control.Defer():
                 return await refused.hand_on(claim, inner)
             case control.Retry() if inner.after <= MAX_RETRY_DELAY_S:
-                return RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
+                moved = isinstance(inner, NoTurn) and await self.services.placement.to_replica(claim, str(inner))
+                return moved or RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
             case control.Throttled() if inner.after <= MAX_RETRY_DELAY_S:
                 if not await self.services.mesh.limits.close(inner.limit, inner.after, claim.fields.get("key", "")):
                     _log.warning(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
@@ -15,6 +16,7 @@ from streammesh.agent.claiming.outcome import Delegate, Outcome, RetryLater
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.tasks.refused_tasks import reoffer_delay
 from streammesh.client.mesh import Mesh
+from streammesh.errors import MeshError
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.routing.strategies import two_choices
 from streammesh.wire.reserved_entry_fields import NAMED
@@ -55,6 +57,20 @@ class Placement:
             # A refusal may be temporary, and the same agent could win every claim from the queue.
             peers = random.sample(others, min(1, len(others)))
         return self._elsewhere(claim, peers, f"it waits for a suitable agent; {self.me} refused to bid: {reason}")
+
+    async def to_replica(self, claim: TaskClaim, reason: str) -> Outcome | None:
+        """Move a routed task to a replica that is not full, unless the task is for this agent's ID."""
+        mesh, peers = self.mesh, []
+        with suppress(MeshError):
+            if self._is_addressed(claim) and await mesh.store.command("HGET", mesh.keys.task(claim.id), "chosen"):
+                peers = [peer for peer in await mesh.peers(claim.capability) if peer.willing and not peer.full]
+        replicas = [peer for peer in peers if peer.name == self.me.rpartition(".")[0] and peer.id != self.me]
+        if not replicas:
+            return None
+        # Two stalled replicas do not look full until their next heartbeats, and must not keep passing the task.
+        if "refused" in claim.fields and claim.attempt % ATTEMPTS_PER_ROUND:
+            return None
+        return Delegate(reason, two_choices(replicas).id)
 
     def _auction_of(self, claim: TaskClaim) -> str:
         """Return the task's auction, or '' if it has none or this agent has won it."""

@@ -7,7 +7,7 @@ import inspect
 import json
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import astuple, dataclass, replace
 from datetime import datetime
@@ -27,10 +27,12 @@ from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import generate, generate_async
 from streammesh.isolation.process_pool import Workers, result_of_parts, unpacked
+from streammesh.isolation.resource_pool import UNWANTED_CALL_S
 from streammesh.isolation.worker_context import described
 from streammesh.rq.worker_pool import RqWorkers
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import Raised, in_thread, on_loop
+from streammesh.runtime.protected_tasks import cancel_once_started, unlisted
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
@@ -254,9 +256,10 @@ class ProcessRunner(_SubprocessRunner):
     async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
         claim, payload = call.claim, call.claim.fetched or call.claim.fields.get("payload", "")
         scope["large"] = True
-        result = await self.pools.get(handler.capability, self.workers).run(
+        work = self.pools.get(handler.capability, self.workers).run(
             handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, call.context, scope
         )
+        result = await (_sparing_worker(work, call) if handler.adapts and handler.capability in self.pools else work)
         if handler.result is None:
             return result
         return cast(bytes, await in_thread(partial(result_of_parts, handler, result), self.threads))
@@ -298,3 +301,19 @@ def _result_or_error(outcome: str | Mapping[str, Any]) -> bytes | BaseException:
         return outcome.encode() if isinstance(outcome, str) else unpacked(outcome, b"")
     except BaseException as error:
         return error
+
+
+async def _sparing_worker(work: Coroutine[Any, Any, bytes], call: HandlerCall) -> bytes:
+    """Let a role finish an answer that is not needed any more. Otherwise each early decision would cost a load."""
+    running = unlisted(on_loop(lambda: work))
+    try:
+        await asyncio.wait({running})
+    except asyncio.CancelledError:
+        try:
+            if call.claim.stopping in (StopReason.CANCEL, StopReason.DEADLINE):
+                await asyncio.wait({running}, timeout=call.handler.timeout or UNWANTED_CALL_S)
+        finally:
+            cancel_once_started(running)
+            await asyncio.gather(running, return_exceptions=True)
+        raise
+    return cast(bytes, running.result())
