@@ -322,5 +322,5 @@ async def test_stdio_form_outlasts_its_request_so_that_a_client_timeout_cancels_
     finally:
         server.stdin.close()
         _, log = await server.communicate()
-    assert (server.returncode, b"Traceback" in log) == (0, False)
+    assert (server.returncode, b"Traceback" in log) == (0, False), log.decode()
     assert (await calls.view(local, id)).state == "asking"

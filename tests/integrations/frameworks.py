@@ -3,6 +3,7 @@
 ``flow(turns, tools, …)`` returns a workflow. Its model makes the tool calls of each turn, and then answers.
 """
 
+import os
 import sys
 from dataclasses import asdict
 from importlib import import_module
@@ -31,7 +32,8 @@ class PydanticAI:
         from fastmcp.client.transports import StdioTransport
         from pydantic_ai.mcp import MCPToolset
 
-        transport = StdioTransport(sys.executable, [MCP_SERVER, str(log)], keep_alive=False)
+        # With this process's environment, the server is forked instead of importing the SDK each time.
+        transport = StdioTransport(sys.executable, [MCP_SERVER, str(log)], env=dict(os.environ), keep_alive=False)
         return MCPToolset(transport, id="stock", init_timeout=60)
 
     def flow(self, turns, tools, *, servers=(), tool_retries=0, on_request=str, **approvals):
@@ -64,7 +66,7 @@ class OpenAIAgents:
     def mcp_server(self, log, **options):
         from agents.mcp import MCPServerStdio
 
-        command = {"command": sys.executable, "args": [MCP_SERVER, str(log)]}
+        command = {"command": sys.executable, "args": [MCP_SERVER, str(log)], "env": dict(os.environ)}
         return MCPServerStdio(command, cache_tools_list=True, client_session_timeout_seconds=60, **options)
 
     def flow(self, turns, tools, *, servers=(), on_request=str, question=None, timeout=None, **options):

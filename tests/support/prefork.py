@@ -25,12 +25,25 @@ from typing import TypedDict
 MODULES = (
     "streammesh.agent.agent",
     "streammesh.agent.lifecycle",
+    "streammesh.auctions.auctions",
+    "streammesh.cli.app_loader",
+    "streammesh.cli.commands.agent",
+    "streammesh.cli.commands.enqueue",
+    "streammesh.cli.commands.runs",
+    "streammesh.cli.commands.task",
     "streammesh.cli.main",
     "streammesh.cli.views.run",
     "streammesh.health",
     "streammesh.inspection.run_explain",
     "streammesh.inspection.task_explain",
+    "streammesh.messaging.topics",
+    "streammesh.routing.router",
+    "streammesh.runs.inbox",
+    "streammesh.scheduling.timers",
     "streammesh.sync.mesh",
+    "streammesh.tasks.bulk_acts",
+    "streammesh.voting.votes",
+    "encodings.idna",
     "rich.table",
     "tests.support.programs",
 )
@@ -166,6 +179,8 @@ if __name__ == "__main__":
     gc.collect()
     gc.freeze()
     gc.enable()
+    # An agent unfreezes at its exit, and would then scan and copy all these modules several times.
+    gc.freeze = gc.unfreeze = lambda: None
     with socket.socket(fileno=int(sys.argv[1])) as waiting:
         next_job = serve(waiting)
     if starts_subprocesses(next_job["words"]):
