@@ -235,8 +235,9 @@ async def test_waiting_on_a_misspelled_capability_suggests_the_right_name(
     await serve(agent)
     calls = [asyncio.create_task(mesh.call("sumarize")) for _ in range(3)]
     await eventually(lambda: caplog.messages)
+    task = await mesh.enqueue("sumarize")
     with pytest.raises(ResultTimeout, match="no live agent offers sumarize; did you mean summarize"):
-        await mesh.call("sumarize", timeout=0.05)
+        await task.result(0.05)
     for call in calls:
         call.cancel()
     assert [text.partition(" is waiting: ")[2] for text in caplog.messages] == [
