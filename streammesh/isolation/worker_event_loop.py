@@ -76,7 +76,7 @@ def run_on_loop(work: Coroutine[Any, Any, Any]) -> Any:
             return loop.run_until_complete(work)
         except BaseException:
             if earlier is not None:
-                # What a failed `gather` leaves behind would use the resource during the next call.
+                # The other tasks of a failed `gather` would use the resource during the next call.
                 loop.run_until_complete(_end_tasks(earlier))
             raise
         finally:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from streammesh import Agent, Ballot, Message, Refuse, Reject, TaskContext
+from streammesh import Agent, Ballot, Message, Refuse, Reject, TaskContext, Veto
 
 
 def file(name):
@@ -96,7 +96,7 @@ def ask(message: Message, model: Model) -> int:
 
 def vote(ballot: Ballot, model: Model):
     note("call")
-    return ballot.options[1]
+    return Veto("a") if ballot.question == "Veto?" else ballot.options[1]
 
 
 def make(at_once=1, retries=0, timeout=None, **settings):

@@ -54,6 +54,7 @@ async def test_one_worker_serves_every_kind_of_call_and_stays(mesh, monkeypatch)
         assert await mesh.call("scatter", fails=False) == tasks
         for roles in (None, ["gpu"]):
             assert (await mesh.vote("Which?", ["a", "b"], roles=roles)).winner == "b"
+            assert (await mesh.vote("Veto?", ["a", "b"], roles=roles, veto=True)).tally == {"a": None, "b": 0}
         with pytest.raises(Refused, match="not this one"):
             await mesh.request("ask", "refuse", to="gpu")
         empty, invalid, good = await mesh.enqueue_many("embed", [{"text": ""}, {"text": []}, {"text": "good"}])
