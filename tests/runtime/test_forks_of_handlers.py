@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import multiprocessing
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -95,6 +96,10 @@ def test_forked_process_exits_when_it_returns_from_the_handler(
     program.terminate()
     _, _, err = ended(program)
     assert "ValueError: said by the fork" in err
-    # Python 3.14 itself refuses to go on with a task in a fork, and logs that.
+    # Python 3.14 itself refuses to go on with a task in a fork, and logs that. The callback is a wakeup if the task's
+    # future completed around the time of the fork.
     errors = [line for line in err.splitlines() if "ERROR" in line]
-    assert all(sys.version_info >= (3, 14) and "TaskStepMethWrapper" in line for line in errors), errors
+    assert all(sys.version_info >= (3, 14) and re.search("TaskStepMethWrapper|task_wakeup", line) for line in errors), (
+        err
+    )
+    assert err.count("is not the running loop") == len(errors), err
