@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 from streammesh import Agent, Mesh, MeshError
-from streammesh.errors import ConfigError, Refused, WorkerDied
+from streammesh.errors import AgentDied, ConfigError, Refused, WorkerDied
 from streammesh.handlers import lifespan_scope
 from streammesh.isolation import process_pool
 from streammesh.runtime.recycling import Recycling
@@ -105,6 +105,17 @@ async def test_tasks_stay_in_their_queue_until_a_failed_reload_succeeds(mesh, ca
         assert not agent.serving.card.now().fields["failing"]
 
 
+async def test_a_request_that_has_started_once_is_not_reported_as_refused(mesh):
+    async with working(mesh, make(retries=1, grace=0)):
+        for name in ("hold-load", "hold-call"):
+            file(name).touch()
+        request = call(mesh, "ask")
+        os.kill(*await eventually(lambda: pids("call")), signal.SIGKILL)
+        await eventually(lambda: len(pids("load")) == 2)
+    with pytest.raises(AgentDied):
+        await request
+
+
 async def test_a_timeout_kills_the_worker_and_does_not_count_the_next_load(mesh):
     async with working(mesh, make(timeout=0.1)):
         with present("hold-call"):
@@ -146,7 +157,7 @@ async def test_work_for_a_name_leaves_a_replica_that_is_loading(mesh):
             assert await mesh.call("infer", to="gpu", timeout=30) == second
 
 
-async def test_a_recycled_worker_closes_before_the_next_one_loads(mesh):
+async def test_a_recycled_worker_closes_its_lifespans_and_is_replaced(mesh):
     agent = make()
     agent.recycling = Recycling(max_tasks=2)
     async with working(mesh, agent):

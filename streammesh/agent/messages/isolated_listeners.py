@@ -37,7 +37,7 @@ class IsolatedListener:
         started = time.monotonic()
         for failures in count():
             try:
-                reply = await self._attempt(request)
+                reply = await self._attempt(request, is_first=not failures)
             except WorkerDied as error:
                 if isinstance(next_delay(self.handler.policy, error, failures, time.monotonic() - started), str):
                     raise
@@ -46,7 +46,7 @@ class IsolatedListener:
                 return Veto(reply["veto"]) if vetoes else reply
         raise AssertionError
 
-    async def _attempt(self, request: Message | Ballot) -> Any:
+    async def _attempt(self, request: Message | Ballot, *, is_first: bool) -> Any:
         """Let a call that has its turn finish. Otherwise each sender that gives up would cost a load."""
         has_turn = asyncio.Event()
         call = unlisted(self._call(request, has_turn.set))
@@ -56,8 +56,9 @@ class IsolatedListener:
             await asyncio.wait({call})
         except asyncio.CancelledError as error:
             if not has_turn.is_set():
-                error.add_note(NOT_STARTED)
                 call.cancel()
+                if is_first:
+                    error.add_note(NOT_STARTED)
             elif self.handler.timeout is None:
                 call.get_loop().call_later(UNWANTED_CALL_S, call.cancel)
             raise
