@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -81,6 +82,27 @@ async def test_numpy_values_pass_through_payloads_chunks_topics_and_steps(mesh: 
         await mesh.publish("matches", {"found": match()})
         assert await (await mesh.start(search, np.ones(1, np.float32))).result(30) == [[0, 1], [1.0]]
         await eventually(lambda: received == [Match(0.5, [1.0, 0.25])] * 3)
+
+
+async def test_a_compensation_gets_the_array_as_it_was_at_its_registration(mesh: Mesh) -> None:
+    agent, removed = Agent("models"), []
+
+    @agent.capability("remove")
+    def remove(ids: list[int]) -> None:
+        removed.append(ids)
+
+    @agent.workflow("index")
+    async def index(run: Run) -> None:
+        ids = np.arange(2)
+        with suppress(LookupError):
+            async with run.saga() as saga:
+                saga.undo("remove", ids=ids)
+                ids += 2
+                raise LookupError
+
+    async with working(mesh, agent):
+        await (await mesh.start(index)).result(30)
+    assert removed == [[0, 1]]
 
 
 def digests(values):
