@@ -1,9 +1,10 @@
-"""Release 0.4 raised InvalidPayload for some valid payloads. Its runs continue, even if they caught the error."""
+"""Releases 0.4 and 0.5 raised InvalidPayload for payloads that are valid now. Runs that caught the error continue."""
 
 import asyncio
 import subprocess
 import sys
 
+import numpy as np
 import pytest
 
 from streammesh import Agent, Mesh, Run
@@ -45,8 +46,22 @@ async def outer(run: Run) -> list:
     return [errors, await send()]
 
 
-async def start(url, namespace):
+@agent.workflow("vectors")
+async def vectors(run: Run) -> str:
+    try:
+        first = await run.call("record", event=np.zeros(2))
+    except InvalidPayload:
+        first = "rejected"
+    await run.signal("go")
+    return first
+
+
+async def start(url, namespace, workflow="outer"):
     async with Mesh.connect(url, namespace=namespace) as mesh:
+        if workflow == "vectors":
+            await mesh.start(workflow, id="old")
+            await run_until_idle(mesh, agent)
+            return
         for id in ERRORS:
             await mesh.start("outer", id=id)
         await run_until_idle(mesh, agent, timers=False)
@@ -66,6 +81,17 @@ async def test_open_runs_keep_a_caught_error_and_failed_runs_can_be_retried(mesh
     for id, errors in ERRORS.items():
         assert await mesh.run(id).result(0) == [errors, "recorded"], id
         assert_replays(outer, await mesh.run(id).history(), id=id, prefixes=False)
+
+
+@pytest.mark.full
+async def test_an_open_run_keeps_the_error_for_a_numpy_payload(mesh, tmp_path):
+    command = release_python(__file__, mesh.url, mesh.namespace, "vectors")
+    subprocess.run(command, env=unpack_release("c2447581", tmp_path / "release"), check=True, timeout=200)
+    runs = [mesh.run("old"), await mesh.start(vectors)]
+    for run in runs:
+        await run.signal("go")
+    await run_until_idle(mesh, agent, replay_every_step=True)
+    assert [await run.result(0) for run in runs] == ["rejected", "recorded"]
 
 
 if __name__ == "__main__":
