@@ -92,6 +92,8 @@ class AgentCard:
             "storing": " ".join(id.replace(" ", "/") for id in storing[:MAX_LISTED_STORING]),
             "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else unloaded,
         }
+        if self.turns:
+            fields["occupied"] = ";".join(turns.name for turns in self.turns if turns.busy)
         return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)
 
     def _parameter_hashes(self, handlers: list[Handler]) -> str:

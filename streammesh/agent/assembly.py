@@ -215,7 +215,8 @@ def assemble(
     run_executor, run_claimer = _runs(mesh, id, declared, clock, wakeup, readers(), claiming[0], counted)
     dedicated = _dedicated(mesh, id, declared, groups, task_executor, wakeup, readers, claiming[0], counted)
     settlers += [other.settler for other in dedicated if other.turns]
-    card.limited = [settler.slots for settler in settlers[1:]]
+    card.limited = [task_executor.routed.slots, *(settler.slots for settler in settlers[1:])]
+    bidder.dedicated = {name: own for own, names in zip(dedicated, groups.values(), strict=True) for name in names}
     claimers = [claimer, mail_claimer, *([run_claimer] if run_claimer else []), *dedicated]
     maintenance = _maintenance(mesh, id, claimers, declared.lease, detection, wakeup, counters, bidder)
     return Parts(
@@ -237,7 +238,7 @@ def assemble(
         offered=OfferedCapabilities(
             mesh, id, declared.handlers, declared.limits, lanes, claimer, dedicated, beat_now, declared.resources
         ),
-        handover=TaskHandover(mesh, id, claimer),
+        handover=TaskHandover(mesh, id, claimer, task_executor.routed),
         detection=detection,
         disconnects=VanishedAgents(mesh, id, counters),
         gossip=gossip,

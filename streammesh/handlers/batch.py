@@ -117,6 +117,8 @@ class BatchSite:
     resources: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     use: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
     in_worker: Callable[[Sequence[BatchTask], Callable[..., None]], Awaitable[Results]] | None = None
+    #: Receives the ID of each task whose call has its turn.
+    on_start: Callable[[str], None] = lambda id: None
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -327,6 +329,8 @@ class _Gatherer:
         current_work.set(IN_BATCH)
         try:
             async with group.site.use():
+                for item in group.open:
+                    group.site.on_start(item.context.id)
                 if group.site.in_worker is None:
                     await self._call_here(group)
                 elif items := group.open:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from streammesh import Agent, Ballot, Message, Run, TaskContext, Work, injected
-from streammesh.errors import ConfigError, Refused, TaskDead
+from streammesh.errors import ConfigError, NoBids, Refused, TaskDead
 from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.seeds import seeds
@@ -150,6 +150,67 @@ async def test_a_busy_agent_leaves_its_backlog_to_a_replica_and_runs_other_tasks
                 assert [await task.result(30) for task in tasks] == TASKS * 3
         await holding
     assert (model.calls, len(spare.calls)) == (["hold"], 9)
+
+
+@pytest.mark.parametrize(
+    ("route", "stranger"), [({"to": "gpu"}, False), ({"to": "gpu"}, True), ({"affinity": "a"}, False)]
+)
+@pytest.mark.parametrize("holder", ["thread", "batch"])
+async def test_routed_tasks_leave_the_slots_free_and_move_to_an_idle_replica(mesh, holder, route, stranger):
+    (busy, model), (idle, spare), other = owner(slots=2), owner(), Agent("cpu")
+    for kind in TASKS if stranger else ["unrelated"]:
+        other.capability(kind)(lambda text: "on the wrong agent")
+    async with working(mesh, busy):
+        with model.held():
+            running = await mesh.enqueue(holder, text="hold", **route)
+            await eventually(lambda: model.inside)
+            pinned = await mesh.enqueue("thread", text="pinned", to=busy.serving.id)
+            tasks = [await mesh.enqueue(kind, text=kind, **route) for kind in TASKS * 2]
+            assert await (await mesh.enqueue("other", to=busy.serving.id)).result(30) == busy.serving.id
+            async with working(mesh, other, idle):
+                assert [await task.result(30) for task in tasks] == TASKS * 2
+        assert [await running.result(30), await pinned.result(30)] == ["hold", "pinned"]
+        await eventually(lambda: busy.serving.parts.tasks.slots.open == 2)
+    assert (model.calls, sorted(spare.calls)) == (["hold", "pinned"], sorted(TASKS * 2))
+
+
+async def test_a_routed_task_keeps_its_agent_while_the_replica_is_busy_too(mesh):
+    (first, model), (second, spare) = owner(), owner()
+
+    async def all_occupied():
+        return all(peer.fields["occupied"] for peer in await mesh.agents())
+
+    async with working(mesh, first, second):
+        with model.held(), spare.held():
+            for agent in (first, second):
+                await mesh.enqueue("thread", text="hold", to=agent.serving.id)
+            await eventually(all_occupied)
+            task = await mesh.enqueue("thread", text="next", affinity="a")
+            await eventually(lambda: waiting(first) + waiting(second))
+            for agent in (first, second):
+                await agent.serving.parts.task_executor.routed.reassign(0)
+            assert await mesh.call("other")
+            assert waiting(first) + waiting(second) == 1
+        assert await task.result(30) == "next"
+
+
+async def test_auctions_are_refused_while_the_resource_is_busy_or_the_capability_is_paused(mesh):
+    agent, model = owner()
+
+    async def refusal(kind):
+        auction = await mesh.auction(kind, text="won", fallback="none", window=30)
+        with pytest.raises(NoBids):
+            await auction.result(30)
+        return [bid.reason for bid in (await auction.record()).bids]
+
+    await mesh.pause("batch")
+    async with working(mesh, agent):
+        assert await refusal("batch") == ["paused"]
+        with model.held():
+            await mesh.enqueue("thread", text="hold")
+            await eventually(lambda: model.inside)
+            assert await refusal("thread") == ["full"]
+    assert model.calls == ["hold"]
 
 
 async def test_requests_do_not_starve_tasks(mesh):

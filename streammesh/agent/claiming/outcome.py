@@ -102,9 +102,11 @@ class Delegate(NamedTuple):
 
     why: str
     to: str
+    #: Whether the agent only lacks the capacity. A task that was routed by name then keeps that name.
+    busy: bool = False
 
     def args(self) -> Args:
-        return "delegate", self.why, self.to, ""
+        return "delegate", self.why, self.to, "busy" if self.busy else ""
 
 
 class Ack(NamedTuple):

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
+from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.settler import Settler
 from streammesh.agent.claiming.streams import TaskStreams
 from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
@@ -55,6 +56,8 @@ class Bidder:
         self._clock = clock
         self._wakeup = wakeup
         self._threads = threads
+        #: The claimers with dedicated slots, by capability.
+        self.dedicated: Mapping[str, Claimer] = {}
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
         """Return the handler for each auction message type."""
@@ -88,10 +91,11 @@ class Bidder:
             return Refusal("draining")
         if capability in self._streams.closed:
             return Refusal("withdrawn")
-        if capability in self._streams.paused:
+        dedicated = self.dedicated.get(capability)
+        if capability in (dedicated.lanes if dedicated else self._streams).paused:
             return Refusal("paused")
         free = self._free()
-        if free <= 0:
+        if free <= 0 or (dedicated and any(turns.busy for turns in dedicated.turns)):
             return Refusal("full")
         if capability not in self._functions:
             return Bid()

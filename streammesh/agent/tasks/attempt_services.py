@@ -15,6 +15,7 @@ from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
 from streammesh.agent.tasks.placement import Placement
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
+from streammesh.agent.tasks.routed_turns import RoutedTurns
 from streammesh.agent.tasks.runners import Runner
 from streammesh.client.mesh import Mesh
 from streammesh.handlers.around import Around
@@ -36,6 +37,8 @@ class AttemptServices:
     settler: Settler
     refused: RefusedTasks
     placement: Placement
+    #: None in dedicated slots.
+    routed: RoutedTurns | None
     clock: ServerClock
     wakeup: MaintenanceWakeup
     resources: Resources

@@ -11,6 +11,7 @@ from streammesh.agent.claiming.claimed_entry import StopReason, TaskClaim
 from streammesh.agent.claiming.outcome import (
     Cancel,
     Dead,
+    Delegate,
     Expire,
     Fail,
     Outcome,
@@ -75,6 +76,8 @@ class FailureOutcomes:
                 timeout = TimeoutError(
                     f"can_handle of {claim.capability} took longer than {can_handle_timeout(handler):.3g} s"
                 )
+            case StopReason.RELEASE if claim.moves_to is not None:
+                return Delegate(f"{self.services.agent_id} has no free turn", claim.moves_to, busy=True)
             case _:
                 return Release()
         timeout.__cause__ = error

@@ -143,7 +143,8 @@ class InlineRunner(Runner):
 class BatchRunner(InlineRunner):
     """Adds a task to a batch, which applies the timeout and serializes the results itself."""
 
-    def __init__(self, resources: Resources, processes: ProcessRunner) -> None:
+    def __init__(self, resources: Resources, processes: ProcessRunner, on_start: Callable[[str], None]) -> None:
+        self._on_start = on_start
         self._resources = resources
         self._processes = processes
         self._sites: dict[str, BatchSite] = {}
@@ -153,7 +154,7 @@ class BatchRunner(InlineRunner):
             binding = self._resources.binding(handler)
             in_worker = partial(self._processes.run_batch, handler) if handler.apart else None
             self._sites[handler.capability] = BatchSite(
-                binding.arguments, partial(binding.use, is_task=True), in_worker
+                binding.arguments, partial(binding.use, is_task=True), in_worker, self._on_start
             )
         return self._sites[handler.capability]
 

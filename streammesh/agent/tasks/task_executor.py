@@ -20,6 +20,7 @@ from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.agent.tasks.cross_shard_limits import ForwardedTasks
 from streammesh.agent.tasks.placement import Placement
 from streammesh.agent.tasks.refused_tasks import RefusedTasks
+from streammesh.agent.tasks.routed_turns import RoutedTurns
 from streammesh.agent.tasks.runners import BatchRunner, InlineRunner, ProcessRunner, RqRunner, ThreadRunner
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
@@ -71,6 +72,7 @@ class TaskExecutor:
         self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
         hooks, tracing, clock = around.thread_hooks, mesh.spans is not None, placement.clock
         processes = ProcessRunner(self.workers, clock, hooks, tracing, self._threads, workers)
+        self.routed = RoutedTurns(mesh, me, self._slots)
         self._services = AttemptServices(
             mesh=mesh,
             namespace=mesh.namespace,
@@ -78,7 +80,7 @@ class TaskExecutor:
             handlers=handlers,
             runners={
                 "inline": InlineRunner(),
-                "batch": BatchRunner(resources, processes),
+                "batch": BatchRunner(resources, processes, self.routed.started),
                 "thread": ThreadRunner(self._threads, hooks),
                 "process": processes,
                 "rq": RqRunner(self.workers, clock, hooks, tracing, self.horses),
@@ -86,6 +88,7 @@ class TaskExecutor:
             settler=settler,
             refused=refused,
             placement=placement,
+            routed=self.routed,
             clock=clock,
             wakeup=wakeup,
             resources=resources,
@@ -106,7 +109,7 @@ class TaskExecutor:
 
     def starting(self, settler: Settler) -> Callable[[TaskClaim], None]:
         """Return a function like `start` that uses ``settler`` and its slots."""
-        return partial(_begin, replace(self._services, settler=settler))
+        return partial(_begin, replace(self._services, settler=settler, routed=None))
 
     async def _record_turn(self, turn: Turn, id: str, attempt: int) -> None:
         with suppress(MeshError):

@@ -15,6 +15,7 @@ import logging
 
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.tasks.refused_tasks import MAX_REFUSALS
+from streammesh.agent.tasks.routed_turns import RoutedTurns
 from streammesh.client.mesh import Mesh
 from streammesh.registry.agent_info import queues_of
 from streammesh.routing.strategies import two_choices
@@ -29,16 +30,18 @@ _log = logging.getLogger("streammesh.agent")
 class TaskHandover:
     """Reassigns waiting tasks of the agent ``me``. ``moved`` counts them."""
 
-    def __init__(self, mesh: Mesh, me: str, claims: Claimer) -> None:
+    def __init__(self, mesh: Mesh, me: str, claims: Claimer, routed: RoutedTurns) -> None:
         self._mesh = mesh
         self._me = me
         self._claims = claims
+        self._routed = routed
         self.moved = 0
 
     async def loop(self) -> None:
-        """Check the inbox periodically. Redis is only called while all slots are busy."""
+        """Check the inbox periodically. Redis is only called while all slots or turns are busy."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
+            await self._routed.reassign(MAX_INBOX_WAIT_S)
             for shard in range(self._mesh.keys.shards):
                 if self._claims.slots.open <= 0 and not self._claims.slots.draining:
                     await self._reassign_waiting(shard)
@@ -46,7 +49,8 @@ class TaskHandover:
     async def _reassign_waiting(self, shard: int) -> None:
         keys = [self._mesh.keys.prefix(shard), self._mesh.keys.inbox(self._me, shard)]
         # Running tasks are also in the inbox, ahead of the waiting ones.
-        args = [self._me, int(MAX_INBOX_WAIT_S * 1000), self._claims.slots.count + BATCH_SIZE]
+        running = self._claims.slots.count + self._routed.slots.running
+        args = [self._me, int(MAX_INBOX_WAIT_S * 1000), running + BATCH_SIZE]
         waiting = await self._mesh.store.run("inbox_hand_on", keys, args)
         if not waiting:
             return
