@@ -7,8 +7,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 
+class _ChoicesSlot:
+    """A new field would change ``asdict(decision)``, which open runs may have passed to a step."""
+
+    __slots__ = ("_choices",)
+
+
 @dataclass(frozen=True, slots=True)
-class Decision:
+class Decision(_ChoicesSlot):
     """The result of a closed vote.
 
     ``outcome`` is decided, tie, no_quorum, no_majority or cancelled. ``tally`` maps each option to its support, or to
@@ -45,6 +51,14 @@ class Decision:
         return self.outcome == "decided"
 
     @property
+    def choices(self) -> Mapping[str, tuple[str, ...]] | None:
+        """The options that each role chose, in its order of preference. Abstentions and vetoes are left out.
+
+        It is None if the vote had no ``roles``, and in a copy of the decision, such as a task's payload.
+        """
+        return getattr(self, "_choices", None)
+
+    @property
     def turnout(self) -> float:
         """The fraction of voters that cast a ballot, from 0 to 1. Abstentions count as ballots."""
         return self.ballots / self.voters
@@ -76,10 +90,14 @@ class Decision:
                 "at",
             )
         }
-        return Decision(
+        decision = Decision(
             **scalars,
             tally=dict(zip(options, said["tally"], strict=True)),
             silent=tuple(said["silent"]),
             dead=tuple(said["dead"]),
             invalid=dict(said["invalid"]),
         )
+        if "choices" in said:
+            choices = {role: tuple(options[number - 1] for number in numbers) for role, numbers in said["choices"]}
+            object.__setattr__(decision, "_choices", choices)
+        return decision

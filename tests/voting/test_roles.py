@@ -5,7 +5,7 @@ import os
 import random
 from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 import pytest
 
@@ -418,3 +418,22 @@ async def test_a_collection_ends_at_the_deadline_of_the_task_that_asks(mesh):
         await clock.jump(minutes=11)
         await mesh.votes.close(vote.id, by="test")
         assert (await mesh.votes.record(vote.id)).fields["state"] == "no_quorum"
+
+
+async def test_a_decision_has_the_choices_of_roles_but_no_new_field(mesh):
+    panel, agent = Panel(), Agent("flows")
+    experts = [panel.expert(role, choice) for role, choice in zip(ROLES, (["b", "a"], ["b"], None), strict=True)]
+    rules = {"topic": "deal", "method": "ranked", "quorum": 3}
+
+    @agent.workflow("rank")
+    async def rank(run: Run) -> list:
+        decision = await run.vote("Which?", ["a", "b"], roles=ROLES, **rules)
+        return [decision.choices, decision, await run.step(lambda copy: copy.winner, decision)]
+
+    mesh.testing_hooks.replays_every_step = True
+    async with working(mesh, agent, *experts):
+        choices, stored, winner = await (await mesh.start(rank)).result(30)
+        by_process = await mesh.vote("Which?", ["a", "b"], **rules)
+    assert (choices, winner) == ({"legal": ["b", "a"], "risk": ["b"]}, "b")
+    assert by_process.choices is None
+    assert not [name for name in (*stored, *asdict(by_process)) if "choices" in name]

@@ -35,7 +35,7 @@ local function count_ballots(vote, ballots)
           counts.vetoed[tonumber(veto)] = true
           counts.vetoes = counts.vetoes + 1
         else
-          counts.lists[#counts.lists + 1] = {weight, numbers(ballot)}
+          counts.lists[#counts.lists + 1] = {weight, numbers(ballot), agent}
         end
       end
     end

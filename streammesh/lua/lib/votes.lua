@@ -135,6 +135,11 @@ local function close_vote(id, vote, counts, totals, verdict, winner, reason, by,
   else
     local tally = {}
     for k = 1, tonumber(vote.options) do tally[k] = totals.s[k] and text(totals.s[k]) or 'null' end
+    if vote.roles then
+      local choices = {}
+      for n, ballot in ipairs(counts.lists) do choices[n] = cjson.encode({ballot[3], ballot[2]}) end
+      lists = '"choices":[' .. table.concat(choices, ',') .. '],' .. lists
+    end
     local top = winner and (totals.s[winner] or 0) or totals.best
     local others = 0
     for k, weight in pairs(totals.s) do
