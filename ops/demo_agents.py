@@ -38,6 +38,7 @@ from pydantic_ai.messages import ModelMessage, ModelResponse, UserPromptPart
 from pydantic_ai.models import Model, infer_model
 from pydantic_ai.models.wrapper import WrapperModel
 
+from ops.demo_support import printable, stop_all
 from streammesh import Mesh, MeshError, Question
 from workers import scripted_model
 
@@ -77,7 +78,10 @@ class LoggedModel(WrapperModel):
         with (self.data / "calls.jsonl").open("a") as log:
             log.write(json.dumps(asdict(call)) + "\n")
         response = await super().request(messages, *args, **kwargs)
-        if turn == self.held_turn:
+        if str(prompt).startswith('{"task": "Vote'):
+            # The journal gets only the choice, so the call's ID takes another way.
+            (self.data / f"ballot-{panelist}-{call.id}").touch()
+        elif turn == self.held_turn:
             try:
                 (self.data / "held").symlink_to(call.id)  # Atomic, so only one call is ever held.
             except FileExistsError:
@@ -112,8 +116,7 @@ def repeated_calls(calls: list[Call], recorded: Collection[str]) -> list[Call]:
 
 
 def say(text: str = "") -> None:
-    """Print text without the control characters that a document or a model may have put into it."""
-    print("".join(char if char.isprintable() or char == "\n" else " " for char in text), flush=True)
+    print(printable(text), flush=True)
 
 
 class Demo:
@@ -143,16 +146,6 @@ class Demo:
         for process in self.processes.values():
             if process.poll() is not None:
                 raise MeshError(f"an agent exited with code {process.returncode}")
-
-    def stop_processes(self) -> None:
-        for process in self.processes.values():
-            process.terminate()
-        for process in self.processes.values():
-            try:
-                process.wait(timeout=5)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
 
     async def run(self) -> dict[str, Any]:
         for _ in range(PROCESSES):
@@ -212,12 +205,13 @@ class Demo:
         elif line:
             say(f"{choice!r} is not an option. Type one of {', '.join(tie.options)}.")
 
-    async def recorded_ids(self) -> set[str]:
-        """Return the IDs of the model calls whose responses are in a journal."""
+    async def recorded_ids(self, voters: Collection[str]) -> set[str]:
+        """Return the IDs of the model calls whose responses, or the ballots of ``voters``, are in a journal."""
         records = await self.mesh.run(RUN).history()
         for child in [record["run"] for record in records if record["what"] == "child"]:
             records += await self.mesh.run(child).history()
-        return set(re.findall(r'"demo_call": "(\w+)"', json.dumps(records)))
+        ballots = {path.name.rpartition("-")[2] for name in voters for path in self.data.glob(f"ballot-{name}-*")}
+        return ballots | set(re.findall(r'"demo_call": "(\w+)"', json.dumps(records)))
 
 
 def report(result: dict[str, Any], calls: list[Call], recorded: set[str]) -> bool:
@@ -249,8 +243,8 @@ async def main(options: argparse.Namespace, data: Path) -> int:
         try:
             result = await demo.run()
         finally:
-            demo.stop_processes()
-        succeeded = report(result, read_calls(data), await demo.recorded_ids())
+            stop_all(demo.processes.values(), 5)
+        succeeded = report(result, read_calls(data), await demo.recorded_ids(result["votes"]))
     if not demo.killed:
         say("No process was killed, because every panelist finished before the planned model call.")
     if options.keep:

@@ -18,7 +18,7 @@ from typing import Any
 import pydantic_ai
 from pydantic_ai.models import Model
 
-from streammesh import Agent, Reject, Run
+from streammesh import Agent, Ballot, Reject, Run
 from streammesh.integrations.pydantic_ai import MeshDurability, as_tool
 from workers import reader, scripted_model
 from workers.text.terms import terms
@@ -57,6 +57,30 @@ def read_document(path: str) -> str:
         raise pydantic_ai.ModelRetry(str(error)) from None  # lets the model try another path
 
 
+def instructions(name: str) -> str:
+    return f"You are the {name} panelist. {STYLES[name]} Use only the documents, and name your source."
+
+
+def ballot_prompt(question: str, answers: dict[str, str]) -> str:
+    return json.dumps({"task": "Vote for the best answer.", "question": question, "answers": answers})
+
+
+def voter(name: str, model: Model | str) -> Agent:
+    """Return the role ``name``. It has one ballot, however many processes include it."""
+    role = Agent(name)
+    # A ballot is one task, so its tools are plain functions.
+    llm = pydantic_ai.Agent(model, instructions=instructions(name), tools=[search_documents, read_document])
+
+    @role.votes("best-answer", retries=3, timeout=600)
+    async def vote(ballot: Ballot) -> str:
+        choice = (await llm.run(ballot_prompt(**ballot.payload), output_type=Panelist)).output
+        answers = ballot.payload["answers"]
+        # Votes for identical answers count together.
+        return next(option for option in ballot.options if answers[option] == answers[choice])
+
+    return role
+
+
 def create_agent(model: Model | str) -> Agent:
     """Return a mesh agent that can do the work of all three panelists. Run as many copies as you like."""
     agent = Agent("panel")
@@ -66,12 +90,14 @@ def create_agent(model: Model | str) -> Agent:
         name: pydantic_ai.Agent(
             model,
             name=name,
-            instructions=f"You are the {name} panelist. {style} Use only the documents, and name your source.",
+            instructions=instructions(name),
             tools=[search, read_document],
             capabilities=[MeshDurability()],  # journals each model request and tool call
         )
-        for name, style in STYLES.items()
+        for name in STYLES
     }
+    for name in STYLES:
+        agent.include(voter(name, model))
 
     @agent.workflow("panel-answer")
     async def answer(run: Run, panelist: str, question: str) -> str:
@@ -84,16 +110,22 @@ def create_agent(model: Model | str) -> Agent:
         texts = await asyncio.gather(*(run.child("panel-answer", panelist=name, question=question) for name in STYLES))
         answers = dict(zip(STYLES, texts, strict=True))
 
-        # `run.vote` gives one ballot to each process. Here the voters are LLM agents, so each ballot is a model call.
-        ballot = json.dumps({"task": "Vote for the best answer.", "question": question, "answers": answers})
-        choices = await asyncio.gather(*(llm.run(ballot, output_type=Panelist) for llm in panelists.values()))
-        votes = {name: choice.output.value for name, choice in zip(STYLES, choices, strict=True)}
+        if run.patched("vote-by-roles"):
+            roles, payload = list(STYLES), {"question": question, "answers": answers}
+            decision = await run.vote(
+                "Best answer?", roles, topic="best-answer", roles=roles, quorum=3, payload=payload
+            )
+            if decision.ballots < len(roles) or decision.choices is None:
+                raise RuntimeError(f"the vote ended as {decision.outcome}: {dict(decision.invalid)}")
+            votes, winner = {name: decision.choices[name][0] for name in roles}, decision.winner
+        else:  # runs of release 0.5 have these model calls in their journals
+            prompt = ballot_prompt(question, answers)
+            choices = await asyncio.gather(*(llm.run(prompt, output_type=Panelist) for llm in panelists.values()))
+            votes = {name: choice.output.value for name, choice in zip(STYLES, choices, strict=True)}
+            support = Counter(answers[choice] for choice in votes.values())
+            winner = next((choice for choice in votes.values() if support[answers[choice]] > 1), None)
         result = {"answers": answers, "votes": votes}
-
-        # Votes for identical answers count together.
-        [(best, support)] = Counter(answers[choice] for choice in votes.values()).most_common(1)
-        if support > 1:
-            winner = next(choice for choice in votes.values() if answers[choice] == best)
+        if winner:
             return result | {"winner": winner, "decided_by": "vote"}
 
         shown = "\n".join(f"{name}: {text[:800]}" for name, text in answers.items())  # a question holds 16 KiB

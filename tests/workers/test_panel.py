@@ -1,6 +1,8 @@
 """The panel example, with its scripted model and a real server."""
 
 import gc
+import runpy
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,6 +10,7 @@ import pytest
 from pydantic_ai import ModelRetry
 
 from streammesh import Mesh
+from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 from workers import panel, scripted_model
@@ -77,6 +80,19 @@ async def test_tied_vote_has_no_winner_if_no_person_breaks_the_tie_in_time(mesh:
     write(tmp_path, TIED)
     result = await (await mesh.start("panel", question=FERRY, wait=0.01)).result(timeout=60)
     assert (result["winner"], len(result["answers"])) == (None, 3)
+
+
+async def test_a_tied_run_of_release_0_5_continues(mesh: Mesh, serve: Serve, tmp_path: Path) -> None:
+    write(tmp_path, TIED)
+    source = subprocess.check_output(["git", "show", "c2447581:workers/panel.py"], cwd=Path(__file__).parent)
+    (tmp_path / ".panel.py").write_bytes(source)
+    released = runpy.run_path(str(tmp_path / ".panel.py"), run_name=panel.__name__)
+    async with working(mesh, released["agent"]):
+        handle = await mesh.start("panel", question=FERRY)
+        [question] = await eventually(lambda: mesh.inbox.questions(to="panel"))
+    await serve(panel.create_agent(scripted_model.MODEL))
+    await mesh.inbox.answer(question, "precise")
+    assert (await handle.result(timeout=60))["winner"] == "precise"
 
 
 @pytest.mark.parametrize("path", ["missing.md", "../outside.md"])
