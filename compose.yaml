@@ -7,6 +7,8 @@
 #   docker compose --profile ha up -d --wait            add two replicas and three sentinels
 #   docker compose --profile cluster up -d --wait       use a six-node cluster; the single Valkey stays idle
 #   docker compose --profile gateway up -d --wait --scale gateway=3     also serve the digest over HTTP, MCP and A2A
+#   docker compose up -d --wait --scale embedder=3 ask                  start only the profile `ask`, a document search
+#   docker compose exec ask streammesh run start ask question="Can a task run twice?" --wait
 #
 # Each profile has separate data. Before you switch, stop the current one, as in `docker compose --profile ha down`.
 #
@@ -17,7 +19,8 @@
 #
 # Variables:
 #
-#   STREAMMESH_DOCUMENTS       a folder of your documents, mounted read-only at /documents in the reader
+#   STREAMMESH_DOCUMENTS       a folder of your documents, mounted read-only at /documents
+#   ASK_WRITER_URL             an OpenAI-compatible server for the writer, with ASK_WRITER_MODEL and ASK_WRITER_KEY
 #   STREAMMESH_PORT            Valkey's port on the host's loopback interface
 #   STREAMMESH_CONSOLE_PORT    the console's port on the host's loopback interface
 #   STREAMMESH_NET             the first three octets of the container network, such as 10.20.30
@@ -79,6 +82,19 @@ x-agent: &agent
   mem_limit: 512m
   cpus: 1
   pids_limit: 256
+
+x-ask: &ask # the agents in workers/ask, which share the index
+  <<: *agent
+  profiles: [ask]
+  image: ${STREAMMESH_ASK_IMAGE:-streammesh-ask:local}
+  build: { context: ., dockerfile: ops/Dockerfile, args: { WITH_MODEL: "yes" } }
+  environment: &ask-environment
+    STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
+    STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
+    STREAMMESH_DOCUMENTS: /documents
+    ASK_INDEX: /index/index.db
+    HF_HUB_CACHE: /venv/models
+  volumes: ["secret:/run/streammesh:ro", "index:/index"]
 
 x-server: &server
   <<: *hardened
@@ -244,6 +260,37 @@ services:
     command: [streammesh, agent, --app, "workers.digest:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
     deploy: { replicas: 2 }
 
+  ask:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.workflow:agent", --grace, "30", --ready-file, /tmp/ready]
+    depends_on: [embedder, lexical, semantic, sentence, writer]
+    volumes:
+      - secret:/run/streammesh:ro
+      - index:/index
+      - { type: bind, source: "${STREAMMESH_DOCUMENTS:-./docs}", target: /documents, read_only: true, bind: { create_host_path: false } }
+  embedder:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.embedder:agent", --grace, "30", --ready-file, /tmp/ready]
+  lexical:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.specialists:lexical", --grace, "30", --ready-file, /tmp/ready]
+  semantic:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.specialists:semantic", --grace, "30", --ready-file, /tmp/ready]
+  sentence:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.specialists:sentence", --grace, "30", --ready-file, /tmp/ready]
+  writer:
+    <<: *ask
+    command: [streammesh, agent, --app, "workers.ask.writer:agent", --grace, "30", --ready-file, /tmp/ready]
+    environment:
+      <<: *ask-environment
+      ASK_WRITER_URL: ${ASK_WRITER_URL:-}
+      ASK_WRITER_MODEL: ${ASK_WRITER_MODEL:-}
+      ASK_WRITER_KEY: ${ASK_WRITER_KEY:-}
+    volumes: ["secret:/run/streammesh:ro"]
+    networks: [mesh, loopback] # the only agent that can reach outside services
+
   console:
     <<: *agent # the same image and hardening
     command: [streammesh, web, --host, 0.0.0.0, --port, "8080", --token-file, /run/streammesh/console-token]
@@ -281,6 +328,7 @@ networks:
 
 volumes:
   valkey:
+  index:
   replica-1:
   replica-2:
   sentinel-1:

@@ -7,6 +7,11 @@ RUN python -m venv /venv
 COPY pyproject.toml README.md LICENSE ./
 # Install the dependencies with a stub of the package, so that a code change does not invalidate this layer.
 RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a]'
+# The profile `ask` sets this. Its agents have no route to the outside, so the image holds their model.
+ARG WITH_MODEL=""
+COPY workers/ask/encoder.py ./
+RUN [ -z "$WITH_MODEL" ] || { /venv/bin/pip install '.[demo]' \
+    && HF_HUB_CACHE=/venv/models /venv/bin/python -c "import encoder; encoder.download()" && chmod -R a+rX /venv/models; }
 COPY streammesh streammesh
 RUN /venv/bin/pip install --no-deps --force-reinstall .
 
@@ -16,7 +21,7 @@ RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.ge
 WORKDIR /app
 COPY --from=build /venv /venv
 COPY workers workers
-RUN /venv/bin/python -m compileall -q workers
+RUN /venv/bin/python -m compileall -q workers && install -d -o 10001 -g 10001 /index
 ENV PATH=/venv/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 USER 10001:10001
 CMD ["streammesh", "--help"]

@@ -5,6 +5,7 @@
     ops/demo --topology KIND     run on `sentinel` (a primary and two replicas) or `cluster` (three primaries,
                                  each with a replica), and kill a primary too
     ops/demo --agents            run the demo with LLM agents instead; see `ops/demo --agents --help`
+    ops/demo --ask QUESTION      search a folder with a real model instead; see `ops/demo --ask --help`
 
 The `digest` workflow (workers/digest.py) starts a child run for each document. Four agents propose summaries, score
 them and vote. Long documents are auctioned. In each of these phases, the demo sends SIGKILL to an agent that is doing
@@ -37,6 +38,7 @@ from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
 from rich.table import Column, Table
 
+from ops.demo_support import stop_all
 from ops.lost_or_doubled import Audit
 from streammesh import Chunk, Mesh, MeshError, RunHandle
 from streammesh.registry.agent_info import AgentInfo
@@ -221,14 +223,7 @@ class Demo:
         return [agent for agent in agents if agent.id in found]
 
     def stop_agents(self) -> None:
-        for agent in self.agents.values():
-            agent.terminate()
-        for agent in self.agents.values():
-            try:
-                agent.wait(timeout=15)
-            except subprocess.TimeoutExpired:
-                agent.kill()
-                agent.wait()
+        stop_all(self.agents.values(), 15)
 
     # -- the run
 
@@ -384,7 +379,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "-o", "--output", type=Path, default=Path("digest.md"), help="the file to write (default: digest.md)"
     )
-    parser.add_argument("--ask", action="store_true", help="choose one summary yourself from another terminal")
+    parser.add_argument("--ask", action="store_true", help="without a question: choose one summary yourself")
     parser.add_argument("--keep", action="store_true", help="keep the server's data and print how to inspect it")
     parser.add_argument(
         "--topology", choices=("sentinel", "cluster"), help="run on replicated servers and kill a primary"

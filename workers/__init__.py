@@ -13,4 +13,5 @@ Each agent uses only the public API and can run alone, with `python -m workers.r
 Running a task twice is safe. Results depend only on the payload and on the files under `STREAMMESH_DOCUMENTS`.
 
 `panel` is a separate example, in which three Pydantic AI agents answer a question about the documents and vote.
+`ask` searches the documents with a real model, and is the example to copy.
 """

@@ -22,6 +22,7 @@ MAX_DOCUMENTS = 4_000  # per listing, to stay within the result size limit
 MAX_SKIPS = 100
 TEST_FOLDERS = {"test", "tests", "testing", "testdata", "test_data", "fixtures", "idle_test"}
 INSTALLED = {"site-packages", "dist-packages", "node_modules", "__pycache__"}
+OTHER_KIND = "another kind of file"
 
 TIMEOUT_S = 60.0
 
@@ -39,19 +40,9 @@ def list_documents(folder: str, extensions: list[str] | None = None, after: str 
     root = inside(folder)
     if not root.is_dir():
         raise Reject(f"no such folder: {folder}")
-    wanted = tuple(extension.lower() for extension in extensions or EXTENSIONS)
-    documents: list[str] = []
-    skips: list[tuple[str, str]] = []
-    for directory, folders, files in os.walk(root):
-        relative = PurePath(directory).relative_to(root)
-        for name in [*folders, *files]:
-            if why := reason_to_skip(Path(directory, name), wanted):
-                skips.append(((relative / name).as_posix(), why))
-            elif name in files:
-                documents.append((relative / name).as_posix())
-        folders[:] = [name for name in folders if not reason_to_skip(Path(directory, name), wanted)]
+    documents, skips = walk(root, tuple(extension.lower() for extension in extensions or EXTENSIONS))
     remaining = sorted((path for path in documents if not after or sort_key(path) > sort_key(after)), key=sort_key)
-    named = sorted(skip for skip in skips if skip[1] != "another kind of file")
+    named = sorted(skip for skip in skips if skip[1] != OTHER_KIND)
     return {
         "folder": str(root),
         "documents": remaining[:MAX_DOCUMENTS],
@@ -59,6 +50,19 @@ def list_documents(folder: str, extensions: list[str] | None = None, after: str 
         "skipped": dict(sorted(Counter(why for _, why in skips).items())),
         "skips": [{"path": path, "why": why} for path, why in named[:MAX_SKIPS]],
     }
+
+
+def walk(root: Path, extensions: tuple[str, ...]) -> tuple[list[str], list[tuple[str, str]]]:
+    """Return the relative paths of the documents, and each skipped path with its reason."""
+    documents: list[str] = []
+    skips: list[tuple[str, str]] = []
+    for directory, folders, files in os.walk(root):
+        relative = PurePath(directory).relative_to(root)
+        reasons = {name: reason_to_skip(Path(directory, name), extensions) for name in [*folders, *files]}
+        skips += [(bytes(relative / name).decode(errors="replace"), why) for name, why in reasons.items() if why]
+        documents += [(relative / name).as_posix() for name in files if not reasons[name]]
+        folders[:] = [name for name in folders if not reasons[name]]
+    return documents, skips
 
 
 def sort_key(path: str) -> tuple[str, str]:
@@ -73,10 +77,14 @@ def reason_to_skip(path: Path, extensions: tuple[str, ...]) -> str:
         return "hidden"
     if path.is_symlink():
         return "a link"
+    if name.encode(errors="replace").decode() != name:
+        return "its name is not UTF-8"
     if path.is_dir():
+        if not os.access(path, os.R_OK | os.X_OK):
+            return "permission denied"
         return "tests" if name in TEST_FOLDERS else "installed or generated" if name in INSTALLED else ""
     if not name.endswith(extensions) or not path.is_file():
-        return "another kind of file"
+        return OTHER_KIND
     if name.endswith("_test.py") or (name.endswith(".py") and name.startswith(("test_", "conftest."))):
         return "tests"
     size = path.stat().st_size
@@ -89,17 +97,7 @@ def read_document(path: str, folder: str = "", max_text: int = MAX_TEXT) -> dict
 
     Returns {path, title, kind, text, words, bytes, encoding, truncated}. `words` counts the text before truncation.
     """
-    if folder and (PurePath(path).is_absolute() or ".." in PurePath(path).parts):
-        raise Reject(f"{path} leads out of {folder}")
-    resolved = inside(folder, path)
-    if folder and not resolved.is_relative_to(inside(folder)):
-        raise Reject(f"{path} leads out of {folder}")
-    try:
-        data = read(resolved, MAX_BYTES + 1)
-    except OSError as error:
-        raise Reject(f"cannot read {path}: {error.strerror}") from None
-    if len(data) > MAX_BYTES:
-        raise Reject(f"{path} is larger than {MAX_BYTES:,} bytes")
+    data = read_bytes(path, folder)
     kind = PurePath(path).suffix.lower().removeprefix(".")
     text, encoding = decode(data, path)
     title, clean = extract(kind, data, text, path)
@@ -114,6 +112,22 @@ def read_document(path: str, folder: str = "", max_text: int = MAX_TEXT) -> dict
         "encoding": encoding,
         "truncated": len(kept) < len(clean),
     }
+
+
+def read_bytes(path: str, folder: str = "") -> bytes:
+    """Return a document's content. Raises `Reject` with the reason if it cannot be read."""
+    if folder and (PurePath(path).is_absolute() or ".." in PurePath(path).parts):
+        raise Reject(f"{path} leads out of {folder}")
+    resolved = inside(folder, path)
+    if folder and not resolved.is_relative_to(inside(folder)):
+        raise Reject(f"{path} leads out of {folder}")
+    try:
+        data = read(resolved, MAX_BYTES + 1)
+    except OSError as error:
+        raise Reject(f"cannot read {path}: {error.strerror}") from None
+    if len(data) > MAX_BYTES:
+        raise Reject(f"{path} is larger than {MAX_BYTES:,} bytes")
+    return data
 
 
 def extract(kind: str, data: bytes, text: str, path: str) -> tuple[str, str]:

@@ -226,6 +226,14 @@ def workers_use_the_public_interface_only(root: Path) -> list[str]:
                 continue
             if package == "pydantic_ai" or target.startswith("streammesh.integrations.pydantic_ai."):
                 continue  # the panel example
+            if path.parent.name == "ask" and package in (
+                "huggingface_hub",
+                "numpy",
+                "onnxruntime",
+                "openai",
+                "tokenizers",
+            ):
+                continue  # the `demo` extra
             violations.append(f"{name}:{line}: {target} is not public")
     return violations
 

@@ -42,7 +42,7 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
     extras = {
         extra: wanted
         for extra, wanted in project["optional-dependencies"].items()
-        if extra not in {"all", "dev", "test", *ADAPTER_EXTRAS}
+        if extra not in {"all", "demo", "dev", "test", *ADAPTER_EXTRAS}
     }
     declared = names(project["dependencies"]) | {name for wanted in extras.values() for name in names(wanted)}
     imported_as = {
@@ -64,7 +64,7 @@ def test_all_and_dev_extras_include_the_other_extras(project: dict[str, Any]) ->
     [everything] = extras["all"]
     assert (
         set(re.findall(r"[\w-]+", everything))
-        == {"streammesh", *extras} - {"all", "dev", "test", "bench"} - ADAPTER_EXTRAS
+        == {"streammesh", *extras} - {"all", "demo", "dev", "test", "bench"} - ADAPTER_EXTRAS
     )
     assert {name for wanted in extras["dev"] for name in re.findall(r"[\w-]+", wanted)} >= ADAPTER_EXTRAS
     assert "streammesh[all]" in extras["dev"]

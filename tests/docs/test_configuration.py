@@ -15,7 +15,7 @@ from streammesh.store.topology import topology_url
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
-VARIABLE = r"\b_?STREAMMESH_[A-Z_]*[A-Z]\b(?!_)"
+VARIABLE = r"\b(?:_?STREAMMESH|ASK_WRITER)_[A-Z_]*[A-Z]\b(?!_)"
 
 
 def table(heading: str) -> dict[str, list[str]]:
@@ -32,7 +32,7 @@ def source(*patterns: str) -> str:
 
 
 def test_every_environment_variable_is_listed() -> None:
-    code = source("streammesh/**/*.py", "workers/*.py", "compose.yaml", "tests/support/servers.py")
+    code = source("streammesh/**/*.py", "workers/**/*.py", "compose.yaml", "tests/support/servers.py")
     used = {*re.findall(VARIABLE, code), *re.findall(r'(?:environ\.get\(|environ\[|envvar=)"(\w+)"', code)}
     # These set a command-line option by the general rule, or belong to Python.
     generic = {name for name in used if re.match(r"STREAMMESH_(WEB|AGENT)_|PYTHON", name)}
@@ -45,7 +45,7 @@ def test_documented_environment_variable_defaults_match_the_code() -> None:
     assert from_env({name: listed[name] for name in switches}) == from_env({})
     assert f"the URL is `{from_env({}).url}`" in PAGE
     for name, default in re.findall(r"\$\{(STREAMMESH_\w+):-([^}]+)\}", source("compose.yaml")):
-        assert listed[name] == default, name
+        assert default in listed[name].split("` or `"), name
 
 
 def test_every_url_option_is_listed_and_accepted() -> None:

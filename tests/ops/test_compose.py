@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import pkgutil
 import re
 import signal
 import socket
@@ -128,6 +129,17 @@ def test_ha_and_cluster_profiles_add_redundant_servers(
     for name in resolved["services"].keys() - {"valkey"}:
         waits = services[name]["depends_on"]
         assert {other for other in waits if other in servers} == servers - {"replica-1", "replica-2"}
+
+
+def test_the_ask_profile_adds_scalable_agents_of_which_only_the_writer_reaches_outside(resolved) -> None:
+    services = resolve(COMPOSE_PROFILES="ask")["services"]
+    added = {name: service for name, service in services.items() if name not in resolved["services"]}
+    check_rights(added)
+    test_every_agent_can_be_scaled(added)
+    assert {name: pkgutil.resolve_name(option(added[name], "--app")).name for name in added} == {
+        name: name for name in ("ask", *added["ask"]["depends_on"])
+    }
+    assert [name for name in added if list(added[name]["networks"]) != ["mesh"]] == ["writer"]
 
 
 def test_agents_have_the_expected_replica_counts(agents: dict[str, dict[str, Any]]) -> None:

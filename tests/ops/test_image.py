@@ -31,6 +31,8 @@ MODULES = {
 def shipped_commands() -> list[list[str]]:
     """The streammesh commands of compose.yaml and ops/kubernetes."""
     containers = list(yaml.safe_load((ROOT / "compose.yaml").read_text())["services"].values())
+    # The profile `ask` has a separate image, which test_containers.py runs.
+    containers = [service for service in containers if service.get("profiles") != ["ask"]]
     for path in (ROOT / "ops" / "kubernetes").glob("*.yaml"):
         for one in yaml.safe_load_all(path.read_text()):
             if one["kind"] == "Deployment":
@@ -41,7 +43,7 @@ def shipped_commands() -> list[list[str]]:
 def missing_packages() -> list[str]:
     """The top-level packages of the extras that the image does not install."""
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    (installed,) = re.findall(r"pip install '\.\[([\w,]+)\]'", (ROOT / "ops" / "Dockerfile").read_text())
+    installed, _ = re.findall(r"pip install '\.\[([\w,]+)\]'", (ROOT / "ops" / "Dockerfile").read_text())
     names = {extra: {re.split(r"[^\w.-]", one)[0].lower() for one in needs} for extra, needs in extras.items()}
     missing = set().union(*names.values()).difference({"streammesh"}, *(names[one] for one in installed.split(",")))
     if "mcp" in installed.split(","):

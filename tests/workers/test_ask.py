@@ -1,0 +1,45 @@
+"""The document search without its model. tests/ops/test_demo_ask.py runs it with the model."""
+
+import os
+import random
+
+import pytest
+
+from streammesh.testing import working
+from tests.support.seeds import SEED
+from workers.ask import index, specialists, workflow
+
+
+@pytest.fixture(autouse=True)
+def _index(tmp_path, monkeypatch):
+    monkeypatch.setenv("ASK_INDEX", str(tmp_path / ".cache" / "index.db"))
+
+
+def test_the_index_always_matches_the_folder_and_keeps_the_vectors_of_unchanged_files(tmp_path):
+    choice, files = random.Random(SEED).choice, {}
+    for _ in range(40):
+        name, text = choice(["a.md", "b.txt", "c.rst"]), choice(["apple", "lemon", "binary\0", "", None])
+        path, before = tmp_path / name, files.pop(name, None)
+        path.unlink(missing_ok=True) if text is None else path.write_text(text)
+        if text and text.isalpha():
+            files[name] = text
+        scanned = index.scan()
+        assert len(scanned["unembedded"]) == scanned["changed"] == (name in files and text != before)
+        with index.connect() as db:
+            assert sorted(db.execute("SELECT path, text FROM passages")) == sorted(files.items())
+            assert set(db.execute("SELECT rowid, text FROM words")) == set(db.execute("SELECT id, text FROM passages"))
+            db.execute("UPDATE passages SET vectors = ''")
+
+
+def test_a_file_name_that_json_cannot_hold_is_reported(tmp_path):
+    (tmp_path / os.fsdecode(b"caf\xe9.txt")).write_text("Coffee")
+    assert index.scan()["skipped"] == {"caf�.txt": "its name is not UTF-8"}
+
+
+async def test_questions_are_text_and_may_have_no_answer(mesh, tmp_path):
+    (tmp_path / "ferry.txt").write_text("The ferry leaves near the café.", encoding="utf-16")
+    mesh.testing_hooks.replays_every_step = True
+    async with working(mesh, workflow.agent, specialists.lexical):
+        for question, count in {'NEAR("ferries" OR cafe*': 1, "Who feeds the giraffes?": 0, "Is it?": 0}.items():
+            found = await (await mesh.start("ask", question=question, keywords_only=True)).result(30)
+            assert (len(found["passages"]), found["ballots"]) == (count, {"lexical": ["ferry.txt:1"] * count})
