@@ -8,6 +8,7 @@ source: Compose lines against Compose, long-running programs against their help,
 from __future__ import annotations
 
 import inspect
+import json
 import os
 import re
 import shlex
@@ -67,6 +68,8 @@ PAGES = [Page(path) for path in (ROOT / "README.md", *sorted((ROOT / "docs").rgl
 #: Those that test_howtos.py runs, all in one process.
 HOWTOS = [page for page in PAGES if page.path.parent.name == "howto"]
 QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
+#: tests/ops/test_containers.py follows the quickstart from this block on.
+QUICKSTART_COMPOSE = next(block for block in QUICKSTART.blocks if block.kind == "yaml")
 every_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
 #: How a line begins that is not run here -> what it is held to instead.
@@ -260,7 +263,7 @@ def _web(line: Line) -> None:
 @held("docker compose")
 def _compose(line: Line) -> None:
     _, _, verb, *arguments = line.words
-    services = compose("config", "--services").stdout.split()
+    services = compose("--profile", "ask", "config", "--services").stdout.split()
     options = compose(verb, "--help").stdout
     if verb == "exec":
         service, *command = arguments
@@ -275,7 +278,14 @@ def _compose(line: Line) -> None:
         else:
             service, _, count = argument.partition("=")
             assert service in services
-            assert count.isdigit()
+            assert count.isdigit() or argument == service
+
+
+def test_compose_accepts_the_file_of_the_quickstart(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(QUICKSTART_COMPOSE.text)
+    resolved = json.loads(compose("config", "--format", "json", file=tmp_path / "compose.yaml").stdout)
+    assert known(resolved["services"]["agent"]["command"][1:]) == ""
+    assert not any(network.get("internal") for network in resolved["networks"].values())
 
 
 def known(arguments: list[str]) -> str:
@@ -326,7 +336,7 @@ def test_page_commands_produce_the_documented_output(page: Page, folder: Path) -
     [
         pytest.param(line, id=f"{page}:{line.number}: {line.command[:60]}")
         for page in PAGES
-        if page not in HOWTOS
+        if page not in (QUICKSTART, *HOWTOS)
         for line in page.lines
         if held_by(line)
     ],
@@ -417,8 +427,9 @@ def test_each_benchmark_ratio_agrees_with_its_two_figures() -> None:
 
 @every_page
 def test_every_code_block_has_a_known_language(page: Page) -> None:
-    # tests/gateway and tests/sql run these blocks in Chromium, nginx and PostgreSQL.
+    # Other tests run these blocks in Docker, Chromium, nginx and PostgreSQL.
     run_elsewhere = {
+        "docs/quickstart.md": {"yaml"},
         "docs/gateway/http.md": {"html"},
         "docs/gateway/deployment.md": {"nginx"},
         "docs/reference/sql.md": {"sql"},

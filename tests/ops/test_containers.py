@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import secrets
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -17,12 +19,14 @@ import httpx
 import pytest
 
 import streammesh
+from tests.docs.test_pages import QUICKSTART, QUICKSTART_COMPOSE, save, typed
 from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENTS = 12
+ASK_IMAGE = "streammesh-ask:test"
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1800)]
 
@@ -44,6 +48,7 @@ class Project:
         self._environment = own | {
             "COMPOSE_PROJECT_NAME": self.name,
             "STREAMMESH_IMAGE": image,
+            "STREAMMESH_ASK_IMAGE": ASK_IMAGE,
             "STREAMMESH_PORT": str(self.port),
             "STREAMMESH_CONSOLE_PORT": str(free_port()),
             "STREAMMESH_NET": f"172.30.{secrets.randbelow(250)}",
@@ -196,3 +201,66 @@ def test_example_workflow_survives_a_killed_redis_primary(project: Project, prof
     assert (said["state"], said["result"]["documents"]) == ("succeeded", DOCUMENTS), said
     assert project.streammesh("call", "count-terms", "text=one two", "--timeout", "30s")
     project("stop", "--timeout", "60")
+
+
+def test_the_ask_profile_shares_its_batches_and_waits_for_a_killed_role(project: Project, tmp_path: Path) -> None:
+    docker(
+        "build",
+        "-q",
+        "--network",
+        "host",
+        "-f",
+        "ops/Dockerfile",
+        "--build-arg",
+        "WITH_MODEL=yes",
+        "-t",
+        ASK_IMAGE,
+        ".",
+    )
+    (tmp_path / "refunds.md").write_text("Refunds take five days.\n")
+    (tmp_path / "long.md").write_text("".join(f"# Crate {n}\n\nThis crate holds {n} apples.\n\n" for n in range(300)))
+
+    def cli(*words: str) -> str:
+        return project("exec", "-T", "ask", "streammesh", *words)
+
+    try:
+        project("up", "-d", "--wait", "--scale", "embedder=2", "ask")
+    finally:
+        project.choose("ask")
+    ask = "run", "start", "ask", "question=When do I get my money back?"
+    first = json.loads(cli(*ask, "--wait"))
+    assert first["passages"][0]["path"] == "refunds.md"
+    assert {"embedder.1", "embedder.2"} <= set(re.findall(r"embedder\.\d", cli("--json", "task", "ls")))
+
+    docker("kill", f"{project.name}-semantic-1")
+    cli(*ask, "--id", "again")
+    eventually_sync(lambda: "semantic" in cli("run", "explain", "again"), timeout=120)
+    project("up", "-d", "--wait", "--scale", "semantic=2", "ask")
+    assert json.loads(cli("run", "wait", "again")) == first | {"index": first["index"] | {"changed": 0, "embedded": 0}}
+
+
+def test_the_quickstart_survives_a_killed_container(image: str, tmp_path: Path) -> None:
+    port, name, program = free_port(), f"shop{secrets.token_hex(3)}", compose_program()
+    lines = typed(QUICKSTART.blocks[QUICKSTART.blocks.index(QUICKSTART_COMPOSE) :])
+    file, script = QUICKSTART_COMPOSE.text, "\necho ---\n".join(line.command for line in lines)
+    for shown, used in {
+        "127.0.0.1:6379": f"127.0.0.1:{port}",
+        "redis-cli": f"redis-cli -p {port}",
+        "streammesh:local": image,
+        "name: shop": f"name: {name}",
+        "shop-agent": f"{name}-agent",
+        "docker compose down": f"redis-cli -p {port} ZCARD '{{mesh}}:agents'",
+        "docker compose": shlex.join(program),
+    }.items():
+        file, script = file.replace(shown, used), script.replace(shown, used)
+    tmp_path.chmod(0o755)
+    save(QUICKSTART.blocks, tmp_path)
+    (tmp_path / "compose.yaml").write_text(file)
+    try:
+        printed = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True, timeout=900)
+    finally:
+        subprocess.run([*program, "down", "--volumes"], cwd=tmp_path, timeout=300, check=True)
+    *_, queue, pending, registry, journal, _, results, survivors = printed.split("---\n")
+    assert (int(queue), pending.split()[0], len(registry.split()), int(survivors)) == (9, "6", 3, 2)
+    assert "payment-17" in journal
+    assert all(f"packed {order}" in results for order in range(1, 10))
