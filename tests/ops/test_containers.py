@@ -230,7 +230,7 @@ def test_the_ask_profile_shares_its_batches_and_waits_for_a_killed_role(project:
     ask = "run", "start", "ask", "question=When do I get my money back?"
     first = json.loads(cli(*ask, "--wait"))
     assert first["passages"][0]["path"] == "refunds.md"
-    assert {"embedder.1", "embedder.2"} <= set(re.findall(r"embedder\.\d", cli("--json", "task", "ls")))
+    assert len(set(re.findall(r"embedder\.\d+", cli("--json", "task", "ls")))) == 2
 
     docker("kill", f"{project.name}-semantic-1")
     cli(*ask, "--id", "again")
