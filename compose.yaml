@@ -289,6 +289,7 @@ services:
       ASK_WRITER_MODEL: ${ASK_WRITER_MODEL:-}
       ASK_WRITER_KEY: ${ASK_WRITER_KEY:-}
     volumes: ["secret:/run/streammesh:ro"]
+    extra_hosts: ["host.docker.internal:host-gateway"]
     networks: [mesh, loopback] # the only agent that can reach outside services
 
   console:

@@ -178,7 +178,7 @@ class Demo:
             print("\nAnswer:", flush=True)
         async for chunk in run.stream(idle=1):
             if isinstance(chunk, Restarted):
-                note("\nThe writer was interrupted, and starts again.")
+                note("\nThe writer's attempt failed. It starts again.")
             elif not isinstance(chunk, Chunk):
                 await self.is_open(run)
             elif show:

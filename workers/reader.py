@@ -5,6 +5,7 @@ in a mesh must see the same folder. An unreadable file raises `Reject`, so its t
 without prose is not an error, and returns `words` 0.
 """
 
+import codecs
 import os
 from collections import Counter
 from pathlib import Path, PurePath
@@ -52,13 +53,13 @@ def list_documents(folder: str, extensions: list[str] | None = None, after: str 
     }
 
 
-def walk(root: Path, extensions: tuple[str, ...]) -> tuple[list[str], list[tuple[str, str]]]:
-    """Return the relative paths of the documents, and each skipped path with its reason."""
+def walk(root: Path, extensions: tuple[str, ...], tests: bool = False) -> tuple[list[str], list[tuple[str, str]]]:
+    """Return the documents' relative paths, and each skipped path with its reason. `tests` includes tests."""
     documents: list[str] = []
     skips: list[tuple[str, str]] = []
     for directory, folders, files in os.walk(root):
         relative = PurePath(directory).relative_to(root)
-        reasons = {name: reason_to_skip(Path(directory, name), extensions) for name in [*folders, *files]}
+        reasons = {name: reason_to_skip(Path(directory, name), extensions, tests) for name in [*folders, *files]}
         skips += [(bytes(relative / name).decode(errors="replace"), why) for name, why in reasons.items() if why]
         documents += [(relative / name).as_posix() for name in files if not reasons[name]]
         folders[:] = [name for name in folders if not reasons[name]]
@@ -70,7 +71,7 @@ def sort_key(path: str) -> tuple[str, str]:
     return PurePath(path).parent.as_posix(), path
 
 
-def reason_to_skip(path: Path, extensions: tuple[str, ...]) -> str:
+def reason_to_skip(path: Path, extensions: tuple[str, ...], tests: bool = False) -> str:
     """Return the reason to skip a file or folder, or "" if it should be read."""
     name = path.name.lower()
     if name.startswith("."):
@@ -82,10 +83,10 @@ def reason_to_skip(path: Path, extensions: tuple[str, ...]) -> str:
     if path.is_dir():
         if not os.access(path, os.R_OK | os.X_OK):
             return "permission denied"
-        return "tests" if name in TEST_FOLDERS else "installed or generated" if name in INSTALLED else ""
+        return "tests" if name in TEST_FOLDERS and not tests else "installed or generated" if name in INSTALLED else ""
     if not name.endswith(extensions) or not path.is_file():
         return OTHER_KIND
-    if name.endswith("_test.py") or (name.endswith(".py") and name.startswith(("test_", "conftest."))):
+    if not tests and (name.endswith("_test.py") or (name.endswith(".py") and name.startswith(("test_", "conftest.")))):
         return "tests"
     size = path.stat().st_size
     return f"larger than {MAX_BYTES:,} bytes" if size > MAX_BYTES else "empty" if size == 0 else ""
@@ -145,12 +146,17 @@ def extract(kind: str, data: bytes, text: str, path: str) -> tuple[str, str]:
 
 def decode(data: bytes, path: str) -> tuple[str, str]:
     """Return the text and its encoding. Use the BOM, or try UTF-8, Windows-1252 and Latin-1. Reject binary data."""
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+    if data.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        attempts = ["utf-32"]
+    elif data.startswith((b"\xff\xfe", b"\xfe\xff")):
         attempts = ["utf-16"]
     elif b"\0" in data:
         raise Reject(f"{path} is binary, not text")
     else:
         attempts = ["utf-8-sig", "cp1252", "latin-1"]
+        repaired = data.decode(errors="replace")
+        if 0 < 2 * repaired.count("\ufffd") < len(repaired) - len(repaired.encode("ascii", "ignore")):
+            data = repaired.encode()  # most of its special characters are valid UTF-8, so the others are stray bytes
     for encoding in attempts:
         try:
             return data.decode(encoding).replace("\r\n", "\n").replace("\r", "\n"), encoding.removesuffix("-sig")

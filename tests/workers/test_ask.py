@@ -31,6 +31,26 @@ def test_the_index_always_matches_the_folder_and_keeps_the_vectors_of_unchanged_
             db.execute("UPDATE passages SET vectors = ''")
 
 
+@pytest.mark.parametrize(
+    ("path", "content"),
+    [
+        ("stray.txt", "The café’s open".encode() + b"\xa0"),
+        ("windows.txt", "The café’s open".encode("cp1252")),
+        ("wide.txt", "The café’s open".encode("utf-32")),
+        ("section.html", "<p>if a<![b] c</p><![ x ]><p>The café’s open".encode()),
+        ("unclosed.html", "<nav>Home<main>The café’s open".encode()),
+        ("testing/notes.md", "The café’s open".encode()),
+    ],
+)
+def test_untidy_files_are_read_and_a_file_without_text_is_named(tmp_path, path, content):
+    (tmp_path / "testing").mkdir()
+    (tmp_path / path).write_bytes(content)
+    (tmp_path / "app.html").write_text("<script>render()</script>")
+    assert index.scan()["skipped"] == {"app.html": "no text was found in it"}
+    with index.connect() as db:
+        assert "The café’s open" in db.execute("SELECT text FROM passages").fetchone()[0]
+
+
 def test_a_file_name_that_json_cannot_hold_is_reported(tmp_path):
     (tmp_path / os.fsdecode(b"caf\xe9.txt")).write_text("Coffee")
     assert index.scan()["skipped"] == {"caf�.txt": "its name is not UTF-8"}
@@ -40,6 +60,11 @@ async def test_questions_are_text_and_may_have_no_answer(mesh, tmp_path):
     (tmp_path / "ferry.txt").write_text("The ferry leaves near the café.", encoding="utf-16")
     mesh.testing_hooks.replays_every_step = True
     async with working(mesh, workflow.agent, specialists.lexical):
-        for question, count in {'NEAR("ferries" OR cafe*': 1, "Who feeds the giraffes?": 0, "Is it?": 0}.items():
+        for question, count in {
+            'NEAR("ferries" OR cafe*': 1,
+            "How long is the ferry?": 1,
+            "Giraffes?": 0,
+            "Is it?": 0,
+        }.items():
             found = await (await mesh.start("ask", question=question, keywords_only=True)).result(30)
             assert (len(found["passages"]), found["ballots"]) == (count, {"lexical": ["ferry.txt:1"] * count})

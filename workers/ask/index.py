@@ -41,18 +41,17 @@ def connect() -> Iterator[sqlite3.Connection]:
 
 def scan() -> dict[str, Any]:
     """Make the index match the folder. Return {files, changed, skipped, more_skipped, unembedded: [ID]}."""
-    paths, skipped = reader.walk(document_folder.inside("."), EXTENSIONS)
+    paths, skipped = reader.walk(document_folder.inside("."), EXTENSIONS, tests=True)
     readable, changed = set(), 0
     with connect() as db:
         db.executescript(SCHEMA)
         for path in sorted(paths):
             try:
                 text, _ = reader.decode(reader.read_bytes(path), path)
+                changed += store(db, path, text)
+                readable.add(path)
             except Reject as error:
                 skipped.append((path, str(error)))
-            else:
-                readable.add(path)
-                changed += store(db, path, text)
         for path in {path for (path,) in db.execute("SELECT path FROM files")} - readable:
             remove(db, path)
         unembedded = [id for (id,) in db.execute("SELECT id FROM passages WHERE vectors IS NULL")]
@@ -70,7 +69,8 @@ def store(db: sqlite3.Connection, path: str, text: str) -> bool:
         if db.execute("SELECT 1 FROM files WHERE path = ? AND digest = ?", (path, digest)).fetchone():
             return False
         remove(db, path)
-        found = passages(text, file.suffix[1:].lower())
+        if not (found := passages(text, file.suffix[1:].lower())):
+            raise Reject("no text was found in it")
         rows = [(path, item.line, f"{file.stem}: {item.heading}", item.text) for item in found]
         db.executemany("INSERT INTO passages (path, line, title, text) VALUES (?, ?, ?, ?)", rows)
         db.execute("INSERT INTO words (rowid, title, text) SELECT id, title, text FROM passages WHERE path = ?", [path])

@@ -19,20 +19,20 @@ PROPOSALS = 8
 
 class Method(ABC):
     @abstractmethod
-    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, bool]:
-        """Return passage IDs, best first, and whether each passage seems relevant."""
+    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, float]:
+        """Return passage IDs, best first, with their relevance. From 1.0 on, a passage seems relevant."""
 
 
 class Keywords(Method):
     """BM25. It finds exact names, and misses paraphrases."""
 
-    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, bool]:
+    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, float]:
         # The quotes keep a word such as NEAR from being read as query syntax.
         words = [f'"{word}"' for word in sorted({*re.findall(r"\w\w+", question.lower())} - {*FUNCTION_WORDS.split()})]
         query = "SELECT rowid FROM words WHERE words MATCH ? ORDER BY rank, rowid"
         matches = Counter(id for word in words for (id,) in db.execute(query, [word]))
         enough = max(min(2, len(words)), 0.4 * len(words))
-        return {id: matches[id] >= enough for (id,) in db.execute(query, [" OR ".join(words) or '""'])}
+        return {id: matches[id] / enough for (id,) in db.execute(query, [" OR ".join(words) or '""'])}
 
 
 class WholePassage(Method):
@@ -46,13 +46,13 @@ class WholePassage(Method):
     def score(self, similarities: np.ndarray) -> float:
         return float(similarities[0])
 
-    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, bool]:
+    def rank(self, db: sqlite3.Connection, question: str) -> dict[int, float]:
         wanted = self.encoder.encode(question)
         scores = {
             id: self.score(np.frombuffer(vectors, np.float32).reshape(-1, DIMENSIONS) @ wanted)
             for id, vectors in db.execute("SELECT id, vectors FROM passages WHERE vectors IS NOT NULL")
         }
-        return {id: scores[id] >= self.threshold for id in sorted(scores, key=lambda id: -scores[id])}
+        return {id: scores[id] / self.threshold for id in sorted(scores, key=lambda id: -scores[id])}
 
 
 class BestSentence(WholePassage):
@@ -75,7 +75,8 @@ def specialist(role: str, load: type[Method]) -> Agent:
     def propose(message: Message, method: Method = injected) -> list[dict[str, Any]]:
         with index.connect() as db:
             db.execute("BEGIN")  # one snapshot for both reads
-            best = [id for id, relevant in method.rank(db, message.payload).items() if relevant][:PROPOSALS]
+            ranking = method.rank(db, message.payload["question"])
+            best = [id for id in ranking if ranking[id] >= message.payload["relevance"]][:PROPOSALS]
             rows = [
                 db.execute("SELECT id, path, line, text FROM passages WHERE id = ?", [id]).fetchone() for id in best
             ]

@@ -43,8 +43,10 @@ async def embed(run: Run, ids: list[int]) -> int:
 
 
 async def search(run: Run, question: str, roles: Sequence[str]) -> dict[str, Any]:
+    # A lone role also proposes weak matches, because no other role makes up for what it misses.
+    request = {"question": question, "relevance": 1.0 if len(roles) > 1 else 0.5}
     # Both steps wait for every role, so the result does not depend on which agent is slow or restarting.
-    answers = dict((await run.collect("find-passages", question, roles=roles, at_least=len(roles))).responses)
+    answers = dict((await run.collect("find-passages", request, roles=roles, at_least=len(roles))).responses)
     proposals = {role: [passage["id"] for passage in answers[role]] for role in roles}
     passages = {passage["id"]: passage for role in roles for passage in answers[role]}
     ballots: dict[str, list[str]] = {role: [] for role in roles}

@@ -9,7 +9,7 @@ from workers.text.cleaning import RULE
 from workers.text.extraction import INLINE
 
 SHORT, LONG = 300, 900  # characters; a shorter passage also gets the next paragraph, and a longer one is split
-HEADING = re.compile(r" {0,3}#{1,6}\s+(\S.*)")
+HEADING = re.compile(r" {0,3}(?:#{1,6}|={1,6})\s+(\S.*)")
 FENCE = re.compile(r"\s*(```|~~~)[^`]*$")
 #: A rule, an anchor or a directive, which is no passage by itself.
 MARKUP = re.compile(r"[\W_]*|\.\. .*|\(\S+\)=")
@@ -51,8 +51,8 @@ def text_lines(text: str, kind: str) -> Iterator[Line]:
     for number, (line, below) in enumerate(zip(lines, [*lines[1:], ""], strict=True), 1):
         is_markdown = kind in ("md", "mdx", "markdown")
         fenced ^= is_markdown and bool(FENCE.match(line))
-        marked = HEADING.match(line) if is_markdown else None
-        underlined = RULE.match(below) and not FENCE.match(below if is_markdown else "") and kind != "py"
+        marked = HEADING.match(line) if is_markdown or kind == "adoc" else None
+        underlined = RULE.match(below) and not FENCE.match(below if is_markdown else "") and kind not in ("py", "adoc")
         yield number, line, "" if fenced else marked[1] if marked else line.strip() if underlined else ""
 
 
@@ -67,7 +67,7 @@ class Elements(HTMLParser):
         self.tag, self.hidden, self.in_block = "", "", False
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.hidden = self.hidden or (tag if tag in self.HIDDEN else "")
+        self.hidden = "" if tag == "main" else self.hidden or (tag if tag in self.HIDDEN else "")
         if tag in ("td", "th"):
             self.handle_data(" ")
         elif tag not in INLINE:
@@ -90,7 +90,8 @@ class Elements(HTMLParser):
 
 def web_lines(text: str) -> Iterator[Line]:
     page = Elements()
-    page.feed(text)
+    # Older versions of the parser raise on an unknown marked section. Browsers read it as a comment.
+    page.feed(re.sub(r"<!\[(?!CDATA\[)", "<! [", text))
     page.close()
     for number, tag, fragments in page.blocks:
         line = " ".join("".join(fragments).split())
