@@ -13,7 +13,17 @@ local now = clock()
 local at = iso(now)
 local moved, buried, limit, seen = 0, 0, tonumber(ARGV[2]), 0
 
-local function drain_message(values, entry)
+-- Returns whether the agent shut down without reading this entry. After a crash, its read could be a lost write.
+local function left_unread(stream, entry)
+  local delivery = soft('XPENDING', stream, 'agents', entry, entry, 1)
+  if not delivery or delivery[1] then return false end
+  for _, e in ipairs(soft('XREVRANGE', TAG .. 'members', '+', '-', 'COUNT', 50) or {}) do
+    local change = fields(e[2])
+    if change.agent == agent then return change.reason == 'left' end
+  end
+end
+
+local function drain_message(values, stream, entry)
   if values.vote then return voter_died(values.vote, agent, now) end
   local why = agent .. ' died before it answered'
   if values.correlation then
@@ -22,6 +32,8 @@ local function drain_message(values, entry)
   -- These need no dead letter. An auction tracks its own outcome, and a task's next agent sees the cancel flag.
   if string.sub(values.type or '', 1, 8) == 'auction.' or values.type == 'task.cancel' then return end
   if values.reply_to then
+    -- Must match UNREAD in routing/router.py. Another handler has already seen a forwarded request.
+    if not values.request and left_unread(stream, entry) then why = why .. '; it never read the request' end
     return notify_waiters(values.request or values.id or '', {waiters = values.reply_to}, 'died', why, now)
   end
   write_dead_letter('inbox', values.id or entry, values.payload, 'message_undelivered',
@@ -94,7 +106,7 @@ for _, prefix in ipairs({'mail:', 'inbox:'}) do
       for _, value in ipairs(e[2]) do bytes = bytes + #value end
       local values = fields(e[2])
       if values.type or prefix == 'mail:' then
-        drain_message(values, e[1])
+        drain_message(values, stream, e[1])
       else
         drain_task(values, e[1], #e[2] > WIDEST)
       end

@@ -46,6 +46,9 @@ _REASON_TEXTS = {
     "all_tried": "all matching agents have been tried",
 }
 
+#: Ends the reply of lua/inbox_drain.lua to a request that arrived too late in a drain.
+UNREAD = "; it never read the request"
+
 
 class Router:
     """Chooses among the agents in a roster on behalf of one client."""
@@ -178,7 +181,7 @@ class Router:
                 # The agent did not run the request, so a retry is safe.
                 error = rejection
             except AgentDied as died:
-                if not idempotent:
+                if not (idempotent or str(died).endswith(UNREAD)):
                     raise
                 error = died
             tried.append(to)

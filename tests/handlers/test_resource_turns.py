@@ -5,12 +5,12 @@ import random
 import threading
 import time
 from collections.abc import AsyncIterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 
 import pytest
 
 from streammesh import Agent, Ballot, Message, Run, TaskContext, Work, injected
-from streammesh.errors import ConfigError, NoBids, Refused, TaskDead
+from streammesh.errors import AgentDied, ConfigError, NoBids, Refused, TaskDead
 from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.seeds import seeds
@@ -321,6 +321,47 @@ async def test_a_request_without_a_turn_is_refused_at_the_end_of_a_drain(mesh):
             await request
     await eventually(lambda: model.closed)
     assert model.calls == ["hold"]
+
+
+async def test_a_request_that_a_draining_agent_never_read_goes_to_a_replica(mesh, monkeypatch):
+    (agent, model), (replica, spare) = owner(), owner()
+    async with AsyncExitStack() as later:
+        async with working(mesh, agent):
+            with model.held():
+                holding = asyncio.create_task(use(mesh, "request", "hold"))
+                await eventually(lambda: model.inside)
+                cached, peers, parts = await mesh.peers(), mesh.roster.peers, agent.serving.parts
+                await later.enter_async_context(working(mesh, replica))
+                agent.stop()
+                await eventually(lambda: parts.mail.slots.draining and not any(s.reading for s in parts.mail.shards))
+
+                async def outdated(capability=None, *, fresh=False):
+                    return await peers(capability, fresh=True) if fresh else cached
+
+                async def delivered():
+                    return await mesh.store.command("XLEN", mesh.keys.mail(parts.id)) == 2
+
+                monkeypatch.setattr(mesh.roster, "peers", outdated)
+                late = asyncio.create_task(use(mesh, "request", "late"))
+                await eventually(delivered)
+        assert [await holding, await late] == ["hold", "late"]
+    assert (model.calls, spare.calls) == (["hold"], ["late"])
+
+
+@pytest.mark.leaves_work
+async def test_a_request_that_a_drain_interrupted_is_not_repeated(mesh):
+    (agent, model), (replica, spare) = owner(grace=0), owner()
+    with model.held():
+        async with working(mesh, agent):
+            request = asyncio.create_task(use(mesh, "request", "hold"))
+            await eventually(lambda: model.inside)
+            spare.gate.set()
+            async with working(mesh, replica):
+                agent.stop()
+                with pytest.raises(AgentDied):
+                    await request
+    await eventually(lambda: model.closed)
+    assert not spare.calls
 
 
 async def test_uses_that_cannot_take_turns_are_rejected(mesh):
