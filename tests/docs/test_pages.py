@@ -70,6 +70,7 @@ HOWTOS = [page for page in PAGES if page.path.parent.name == "howto"]
 QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
 #: tests/ops/test_containers.py follows the quickstart from this block on.
 QUICKSTART_COMPOSE = next(block for block in QUICKSTART.blocks if block.kind == "yaml")
+QUICKSTART_WITHOUT_DOCKER = QUICKSTART.blocks[: QUICKSTART.blocks.index(QUICKSTART_COMPOSE)]
 every_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
 #: How a line begins that is not run here -> what it is held to instead.

@@ -1,8 +1,7 @@
 """The quickstart works as written. It has a separate file because it belongs to the core set."""
 
-from tests.docs.test_pages import QUICKSTART, QUICKSTART_COMPOSE, follow
+from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, follow
 
 
 def test_quickstart_produces_the_documented_output(tmp_path_factory):
-    without_docker = QUICKSTART.blocks[: QUICKSTART.blocks.index(QUICKSTART_COMPOSE)]
-    assert follow(without_docker, tmp_path_factory.mktemp("page")) == {}
+    assert follow(QUICKSTART_WITHOUT_DOCKER, tmp_path_factory.mktemp("page")) == {}

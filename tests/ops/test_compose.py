@@ -260,7 +260,7 @@ def test_dockerfile_copies_exactly_the_paths_that_dockerignore_allows(agents: di
     visible = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     lines = (ROOT / "ops" / "Dockerfile").read_text().splitlines()
     copied = {word for line in lines if re.match(r"COPY (?!--from)", line) for word in line.split()[1:-1]}
-    assert copied == visible
+    assert {name.partition("/")[0] for name in copied} == visible
     assert all((ROOT / name).exists() for name in copied)
     for service in agents.values():
         assert service["build"]["dockerfile"] == "ops/Dockerfile"

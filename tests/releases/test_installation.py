@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import streammesh
-from tests.docs.test_pages import Page, save, type_into
+from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, save, type_into, typed
 from tests.releases.release_code import PREVIOUS_RELEASE, ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
@@ -55,16 +55,15 @@ def test_the_quickstart_runs_from_the_wheel(extras: str, venv: Path, tmp_path_fa
     assert package_files(package) == package_files(ROOT / "streammesh")
 
     # The folder's name is short because it will hold a Unix socket.
-    page, folder = Page(ROOT / "docs" / "quickstart.md"), tmp_path_factory.mktemp("app")
-    save(page.blocks, folder)
+    folder = tmp_path_factory.mktemp("app")
+    save(QUICKSTART_WITHOUT_DOCKER, folder)
     # A new user's machine has no server, so the one from the `embedded` extra must work.
     system = tmp_path_factory.mktemp("bin")
     programs = {path.name: path for directory in os.get_exec_path({}) for path in Path(directory).iterdir()}
     for name in programs.keys() - {"redis-server", "valkey-server"}:
         (system / name).symlink_to(programs[name])
     environment = CLEAN | {"PATH": os.pathsep.join((str(venv / "bin"), str(system))), "NO_COLOR": "1"}
-    lines = [line for line in page.lines if not line.command.startswith("redis-cli")]
-    assert type_into(Shell(folder, environment), lines) == {}
+    assert type_into(Shell(folder, environment), typed(QUICKSTART_WITHOUT_DOCKER)) == {}
 
 
 def package_files(package: Path) -> dict[Path, bytes]:
