@@ -5,8 +5,10 @@ import random
 
 import pytest
 
+from streammesh import Reject
 from streammesh.testing import working
 from tests.support.seeds import SEED
+from workers import document_folder
 from workers.ask import index, specialists, workflow
 
 
@@ -49,6 +51,16 @@ def test_untidy_files_are_read_and_a_file_without_text_is_named(tmp_path, path, 
     assert index.scan()["skipped"] == {"app.html": "no text was found in it"}
     with index.connect() as db:
         assert "The café’s open" in db.execute("SELECT text FROM passages").fetchone()[0]
+
+
+def test_a_folder_that_cannot_be_listed_is_rejected_and_keeps_its_index(tmp_path, monkeypatch):
+    (tmp_path / "ferry.txt").write_text("The ferry leaves at dawn.")
+    index.scan()
+    monkeypatch.setattr(document_folder, "ROOT", tmp_path / "unmounted")
+    with pytest.raises(Reject, match=r"cannot list .*unmounted"):
+        index.scan()
+    with index.connect() as db:
+        assert db.execute("SELECT path FROM passages").fetchall() == [("ferry.txt",)]
 
 
 def test_a_file_name_that_json_cannot_hold_is_reported(tmp_path):

@@ -41,7 +41,10 @@ def connect() -> Iterator[sqlite3.Connection]:
 
 def scan() -> dict[str, Any]:
     """Make the index match the folder. Return {files, changed, skipped, more_skipped, unembedded: [ID]}."""
-    paths, skipped = reader.walk(document_folder.inside("."), EXTENSIONS, tests=True)
+    root = document_folder.inside(".")
+    if not (root.is_dir() and os.access(root, os.R_OK | os.X_OK)):
+        raise Reject(f"user {os.getuid()} cannot list {root}; check STREAMMESH_DOCUMENTS and the folder's permissions")
+    paths, skipped = reader.walk(root, EXTENSIONS, tests=True)
     readable, changed = set(), 0
     with connect() as db:
         db.executescript(SCHEMA)
