@@ -10,7 +10,7 @@
 #   docker compose up -d --wait --scale embedder=3 ask                  start only the profile `ask`, a document search
 #   docker compose exec ask streammesh run start ask question="Can a task run twice?" --wait
 #
-# Each profile has separate data. Before you switch, stop the current one, as in `docker compose --profile ha down`.
+# The profiles ha and cluster have separate data. Stop one before you switch, as in `docker compose --profile ha down`.
 #
 # No port is reachable from other machines. Valkey generates a password when it starts. To use `streammesh` or
 # `redis-cli` on the host, put the password in the URL:

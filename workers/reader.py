@@ -54,7 +54,7 @@ def list_documents(folder: str, extensions: list[str] | None = None, after: str 
 
 
 def walk(root: Path, extensions: tuple[str, ...], tests: bool = False) -> tuple[list[str], list[tuple[str, str]]]:
-    """Return the documents' relative paths, and each skipped path with its reason. `tests` includes tests."""
+    """Return the documents' relative paths, and each skipped path with its reason. Skip test files unless `tests`."""
     documents: list[str] = []
     skips: list[tuple[str, str]] = []
     for directory, folders, files in os.walk(root):

@@ -8,7 +8,7 @@ from typing import Any
 
 
 class _ChoicesSlot:
-    """A new field would change ``asdict(decision)``, which open runs may have passed to a step."""
+    """Holds `Decision.choices`. A field would change ``asdict(decision)``, which open runs may have given a step."""
 
     __slots__ = ("_choices",)
 

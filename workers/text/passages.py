@@ -27,7 +27,7 @@ class Passage(NamedTuple):
 
 
 def passages(text: str, kind: str) -> list[Passage]:
-    """Split a text with the file extension ``kind``. Except in HTML, each passage is a verbatim quote."""
+    """Split a document. ``kind`` is its file extension. Except in HTML, each passage is a verbatim quote."""
     found: list[Passage] = []
     heading, has_body, after_blank = "", False, False
     for number, line, title in web_lines(text) if kind in ("html", "htm") else text_lines(text, kind):
