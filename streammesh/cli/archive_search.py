@@ -9,8 +9,8 @@ from streammesh.cli.output import Output
 from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.inspection.archive_listing import search_archive
 from streammesh.inspection.list_filters import states_of
+from streammesh.inspection.runs.archive_listing import search_archive
 from streammesh.runs.archive.file_format import ArchivedHead
 from streammesh.runs.record import CONTINUED, RunRecord, RunState, is_generation
 

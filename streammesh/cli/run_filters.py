@@ -46,7 +46,7 @@ def run_filters(states: Sequence[str]) -> Callable[[F], F]:
 
 async def search_of(mesh: Mesh, filters: Mapping[str, Any]) -> dict[str, Any]:
     """Convert the options, except ``--state``, to the keyword arguments of `RunListing.runs` and `RunListing.every`."""
-    from streammesh.inspection.run_conditions import RunConditions
+    from streammesh.inspection.runs.run_conditions import RunConditions
 
     since, until, ended_since, ended_until = [
         await start_of(mesh, filters.get(name)) for name in ("since", "until", "ended_since", "ended_until")

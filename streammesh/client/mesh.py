@@ -23,7 +23,7 @@ from streammesh.deprecated import renamed_argument
 from streammesh.errors import InvalidPayload, MeshError, PayloadConflict
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.paging import Page
-from streammesh.inspection.run_conditions import RunConditions
+from streammesh.inspection.runs.run_conditions import RunConditions
 from streammesh.runs.handle import RunHandle
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.start_options import start_pairs

@@ -39,7 +39,7 @@ from streammesh.wire.runaway_limits import FlowLimits
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auctions
     from streammesh.inspection.overview import MeshOverview
-    from streammesh.inspection.run_listing import RunListing
+    from streammesh.inspection.runs.run_listing import RunListing
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.limits.limit_store import Limits
     from streammesh.messaging.messages import Messages
@@ -367,7 +367,7 @@ class Services:
     @cached_property
     def runlist(self) -> RunListing:
         """Run search and listing."""
-        from streammesh.inspection.run_listing import RunListing
+        from streammesh.inspection.runs.run_listing import RunListing
 
         return RunListing(self.store, self.keys)
 

@@ -30,7 +30,7 @@ from streammesh.gateway.paths import path_of, routed
 from streammesh.gateway.problems import BadRequest, CallError
 from streammesh.gateway.shutdown import before_server_stops
 from streammesh.gateway.webhooks import parse_hooks
-from streammesh.inspection.prometheus_text import CONTENT_TYPE, prometheus_text
+from streammesh.inspection.metrics.prometheus_text import CONTENT_TYPE, prometheus_text
 from streammesh.serialization import codec
 from streammesh.web.access import LOOPBACK, host_name
 from streammesh.wire.option_checks import whole

@@ -14,7 +14,7 @@ from starlette.responses import Response
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from streammesh.inspection.prometheus_text import Metric, histogram_samples
+from streammesh.inspection.metrics.prometheus_text import Metric, histogram_samples
 from streammesh.text.printable import logger
 
 _BOUNDS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60)

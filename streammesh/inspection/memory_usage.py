@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any, Literal
 
 from streammesh.inspection.overview import MeshOverview
-from streammesh.inspection.run_listing import MAX_WORKFLOWS, RunListing
+from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing
 from streammesh.inspection.server_memory import ServerMemory
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.all_records import matching
 from streammesh.inspection.list_filters import since_text
-from streammesh.inspection.run_conditions import NO_CONDITIONS, RunConditions
+from streammesh.inspection.runs.run_conditions import NO_CONDITIONS, RunConditions
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import sent_headers

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from streammesh.inspection.run_listing import offered_by
+from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import Store

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.errors import MeshError, PayloadError, RunNotFound, TaskNotFound
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.run_history import RunHistory
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of
 from streammesh.store.store import Store

@@ -27,11 +27,11 @@ import streammesh
 from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, MeshError
 from streammesh.inspection.agent_versions import version_of
-from streammesh.inspection.failed_run_groups import root_error
 from streammesh.inspection.large_value_sizes import size_text, sized_field
 from streammesh.inspection.overview import Overview
 from streammesh.inspection.redis_cli_call import redis_auth, redis_cli
-from streammesh.inspection.run_listing import WorkflowCounts
+from streammesh.inspection.runs.failed_run_groups import root_error
+from streammesh.inspection.runs.run_listing import WorkflowCounts
 from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from streammesh.errors import InvalidPayload
-from streammesh.inspection.run_conditions import RunConditions
+from streammesh.inspection.runs.run_conditions import RunConditions
 
 #: Each is a query parameter and an option of `run ls` and `task ls`.
 SEARCH_PARAMETERS = ("header", "prefix", "since", "until", "cursor")

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from streammesh.inspection.recent_calls import Call, Traffic
-from streammesh.inspection.run_listing import offered_by
+from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.agent_info import AgentInfo, queues_of
 
 #: Lengths are in SVG units.

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from streammesh.inspection.run_history import Step
+from streammesh.inspection.runs.run_history import Step
 from streammesh.runs.model_steps import is_model_step
 
 #: Positions and widths are percentages of the axis.

@@ -20,8 +20,8 @@ import pytest
 
 from streammesh import Agent, Mesh, Retry, Run, TaskContext, TaskState, Work
 from streammesh.errors import NoBids, ResultTimeout, TaskCancelled, TaskDead, TaskExpired
-from streammesh.inspection import run_explain
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
+from streammesh.inspection.runs import run_explain
 from streammesh.inspection.task_explain import TaskExplainer
 from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually

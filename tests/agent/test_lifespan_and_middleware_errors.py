@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from streammesh import Agent, Mesh, Run, Work
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing import working
 from tests.support.eventually import eventually
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh import Agent, Bid, Mesh, Run, errors
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from tests.support.eventually import eventually
 from tests.support.run_ids import made
 from tests.support.serving import Serve

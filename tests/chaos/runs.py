@@ -22,7 +22,7 @@ from pathlib import Path
 import redis
 
 from streammesh import Mesh, MeshError
-from streammesh.inspection.run_statistics import run_totals
+from streammesh.inspection.runs.run_statistics import run_totals
 from tests.chaos import faults, limited_runs
 from tests.chaos.history import read_history
 from tests.chaos.run_checks import Judgement, Tale, judge, leftovers, read_runs

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from streammesh.cli.views.run_graph import Node, dot, mermaid, tree
-from streammesh.inspection.run_history import Step
+from streammesh.inspection.runs.run_history import Step
 from tests.cli.conftest import PRESS, Cli
 from tests.cli.test_run import in_state
 

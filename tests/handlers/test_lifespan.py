@@ -17,7 +17,7 @@ from streammesh import Agent, Ballot, Mesh, Message, Run, TaskContext, Work, inj
 from streammesh.agent.runs import run_executor
 from streammesh.errors import ConfigError, RunFailed, TaskDead
 from streammesh.handlers import around, lifespan_scope
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing import working
 from tests.support.eventually import eventually
 

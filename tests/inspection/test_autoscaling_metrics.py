@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.inspection import overview, runnable_work
-from streammesh.inspection.prometheus_text import LISTED, metrics_of
-from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection import overview
+from streammesh.inspection.metrics import runnable_work
+from streammesh.inspection.metrics.prometheus_text import LISTED, metrics_of
+from streammesh.inspection.runs.run_listing import RunNumbers
 from streammesh.limits.limit import Limit
 from tests.inspection.test_metrics import scraped
 from tests.support.eventually import eventually

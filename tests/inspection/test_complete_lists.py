@@ -15,7 +15,7 @@ from streammesh import Agent, Debounce, Mesh, Page, Reject, Run
 from streammesh.errors import InvalidPayload, RunFailed
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.paging import Query
-from streammesh.inspection.run_listing import WorkflowCounts
+from streammesh.inspection.runs.run_listing import WorkflowCounts
 from streammesh.sync import Mesh as SyncMesh
 from streammesh.wire.times import iso
 from tests.cli.conftest import Cli

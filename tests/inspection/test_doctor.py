@@ -12,7 +12,7 @@ import streammesh
 from streammesh import Agent, Mesh, Run
 from streammesh.inspection.doctor import mesh_checks
 from streammesh.inspection.doctor.mesh_checks import _INCIDENTS, INCIDENT_WINDOW_MS, examine_mesh
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing.until_idle import run_until_idle, working
 
 LUA = "".join(path.read_text() for path in (Path(streammesh.__file__).parent / "lua").rglob("*.lua"))

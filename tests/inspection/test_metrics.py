@@ -14,8 +14,8 @@ import tenacity
 from prometheus_client.parser import text_string_to_metric_families
 
 from streammesh import Agent, Mesh, Reject, TaskContext
-from streammesh.inspection.prometheus_text import LISTED, metrics_of, prometheus_text, read_metrics
-from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.metrics.prometheus_text import LISTED, metrics_of, prometheus_text, read_metrics
+from streammesh.inspection.runs.run_listing import RunNumbers
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.wire.task_statistics import ENDS
 from tests.support.eventually import eventually

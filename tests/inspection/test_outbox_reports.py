@@ -11,10 +11,10 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
+from streammesh.inspection.metrics.prometheus_text import read_metrics
 from streammesh.inspection.outbox_reports import OutboxReport, forget_outbox, publish_report
 from streammesh.inspection.overview import MeshOverview
-from streammesh.inspection.prometheus_text import read_metrics
-from streammesh.inspection.run_listing import RunListing
+from streammesh.inspection.runs.run_listing import RunListing
 from streammesh.testing.clock import MeshClock
 
 HEALTHY = OutboxReport("shop", 0, None, 0)

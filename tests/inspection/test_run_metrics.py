@@ -9,8 +9,8 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import StepFailed
-from streammesh.inspection.prometheus_text import LISTED, prometheus_text, run_metrics
-from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS
+from streammesh.inspection.metrics.prometheus_text import LISTED, prometheus_text, run_metrics
+from streammesh.inspection.runs.run_statistics import RUN_BOUNDS, RUN_ENDS
 from streammesh.wire.times import iso
 from tests.inspection.test_metrics import parsed, scraped
 from tests.support.library import reaches

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.inspection.prometheus_text import memory_metrics, read_metrics
+from streammesh.inspection.metrics.prometheus_text import memory_metrics, read_metrics
 from streammesh.inspection.server_memory import ServerMemory, fullest, memory_text, read_server_memory
 from streammesh.web.access import Access
 from streammesh.web.application import application_of

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import streammesh
 from streammesh import Agent, Mesh, Run
-from streammesh.inspection.run_history import RunHistory, RunSteps
+from streammesh.inspection.runs.run_history import RunHistory, RunSteps
 from streammesh.runs.engine.journal_records import is_user_patch
 from streammesh.testing import run_until_idle
 from streammesh.wire.times import iso

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run, TokenUsage
-from streammesh.inspection.conversation import conversation
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.conversation import conversation
+from streammesh.inspection.runs.run_history import RunHistory
 from tests.support.serving import Serve
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("dropped_runs")]

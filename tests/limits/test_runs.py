@@ -11,7 +11,7 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.agent import live_declarations, workflow_limits
 from streammesh.errors import ConfigError, InvalidName, InvalidSchedule, RunCancelled, RunFailed, StepFailed
-from streammesh.inspection.run_listing import RunListing
+from streammesh.inspection.runs.run_listing import RunListing
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runs.replay import replay
 from streammesh.testing import run_until_idle, working

@@ -14,7 +14,7 @@ import pytest
 
 import streammesh
 from streammesh.auctions.record import ENDED
-from streammesh.inspection.run_listing import STATES
+from streammesh.inspection.runs.run_listing import STATES
 from streammesh.limits.limit import Limit
 from streammesh.tasks.record import TaskState
 from tests.lua.limit_helpers import declare, flaws, members

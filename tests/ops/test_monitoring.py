@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from streammesh.inspection.alert_rules import ALERTS, alert_rules, rules_text
 from streammesh.inspection.doctor.storage_check import StorageHealth
-from streammesh.inspection.overview import Overview
-from streammesh.inspection.prometheus_text import (
+from streammesh.inspection.metrics.alert_rules import ALERTS, alert_rules, rules_text
+from streammesh.inspection.metrics.prometheus_text import (
     archive_metrics,
     memory_metrics,
     metrics_of,
@@ -23,7 +22,8 @@ from streammesh.inspection.prometheus_text import (
     run_metrics,
     storage_metrics,
 )
-from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.overview import Overview
+from streammesh.inspection.runs.run_listing import RunNumbers
 from streammesh.runs.archive.queue import Backlog
 from tests.cli.conftest import Cli, cli
 

@@ -17,7 +17,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.errors import MeshError, StorageUnavailable
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
-from streammesh.inspection.prometheus_text import read_metrics
+from streammesh.inspection.metrics.prometheus_text import read_metrics
 from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.serialization.large_reference import MARK
 from streammesh.store.storage.url import open_storage

@@ -10,7 +10,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidPayload, RunCancelled, RunConflict, RunFailed, RunNotFound, StepNotFound
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing import MeshClock
 from streammesh.testing.replay import assert_replays
 from streammesh.testing.until_idle import run_until_idle

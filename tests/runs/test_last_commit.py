@@ -7,7 +7,7 @@ import gc
 import pytest
 
 from streammesh import Agent, Mesh, Run
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.run_history import RunHistory
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.serving import serving

@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.runs.lost_waits import KEYS_PER_CHECK, LostWaits
 from streammesh.testing.until_idle import working
 from tests.support.eventually import eventually

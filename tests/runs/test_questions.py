@@ -11,7 +11,7 @@ from pydantic import BaseModel, field_validator
 
 from streammesh import Agent, Mesh, Question, Run, RunHandle
 from streammesh.errors import ConfigError, InvalidPayload, QuestionClosed, QuestionNotFound, RunCancelled, RunFailed
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from tests.support.eventually import eventually
 from tests.support.library import library, reaches
 from tests.support.serving import Serve

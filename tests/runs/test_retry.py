@@ -13,7 +13,7 @@ import pytest
 
 from streammesh import Agent, Idle, Mesh, Run, RunHandle, TaskContext
 from streammesh.errors import ResultTimeout, RunConflict, RunFailed, StepFailed
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.run_history import RunHistory
 from streammesh.store.reply_listener import Answer
 from streammesh.testing import assert_replays
 from tests.support.eventually import eventually

@@ -14,7 +14,7 @@ import pytest
 
 from streammesh import Run
 from streammesh.errors import RunConflict, StepFailed
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.run_history import RunHistory
 from tests.runs.retry_bank import Bank, Payee, each, ended
 from tests.support.eventually import eventually
 

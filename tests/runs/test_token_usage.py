@@ -13,7 +13,7 @@ import pytest
 
 from streammesh import Mesh, TokenUsage
 from streammesh.errors import RunNotFound
-from streammesh.inspection.run_history import RunHistory
+from streammesh.inspection.runs.run_history import RunHistory
 from streammesh.runs.model_steps import output_of, reply_of
 from streammesh.runs.token_usage import usage_of
 from streammesh.store.storage.url import open_storage

@@ -8,7 +8,7 @@ import pytest
 from pydantic import AliasChoices, Field, create_model
 
 from streammesh import Agent
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.runs.release_check import ReleaseCheck, read_run
 from streammesh.testing import assert_replays, run_until_idle
 from tests.support.eventually import eventually

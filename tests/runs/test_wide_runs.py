@@ -15,7 +15,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, RunHandle
 from streammesh.errors import RunConflict, RunFailed
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.run_store import Commit, Journal
 from tests.support.eventually import eventually

@@ -14,8 +14,8 @@ import pytest
 from streammesh import Mesh, Run, idempotency_key
 from streammesh.errors import StepInDoubt
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
+from streammesh.inspection.metrics.prometheus_text import outbox_metrics
 from streammesh.inspection.outbox_reports import read_outboxes
-from streammesh.inspection.prometheus_text import outbox_metrics
 from streammesh.sql import Database, relay, relay_checks, sent_rows
 from streammesh.testing import MeshClock, run_until_idle, working
 from tests.sql.libraries import POSTGRES, SQLITE

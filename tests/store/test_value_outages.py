@@ -22,7 +22,7 @@ from streammesh.errors import (
     StorageUnavailable,
     TaskCancelled,
 )
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.store.storage import large_values
 from streammesh.store.storage.external_storage import DirectoryStorage

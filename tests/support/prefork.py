@@ -34,7 +34,7 @@ MODULES = (
     "streammesh.cli.main",
     "streammesh.cli.views.run",
     "streammesh.health",
-    "streammesh.inspection.run_explain",
+    "streammesh.inspection.runs.run_explain",
     "streammesh.inspection.task_explain",
     "streammesh.messaging.topics",
     "streammesh.routing.router",

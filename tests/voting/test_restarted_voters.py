@@ -6,7 +6,7 @@ import pytest
 
 from streammesh import Agent, Run, solve
 from streammesh.errors import RunFailed
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing import run_until_idle, working
 from tests.support.eventually import eventually
 

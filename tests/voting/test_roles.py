@@ -12,7 +12,7 @@ import pytest
 from streammesh import Agent, Ballot, Mesh, Message, Refuse, Run, Veto, idempotency_key, injected, solve, sync
 from streammesh.errors import ConfigError, InvalidName, InvalidVote, RemoteError, RunFailed, TooFewAnswers, VoteConflict
 from streammesh.gateway.catalog import Catalog
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.testing import MeshClock, run_until_idle, working
 from streammesh.voting import tally

@@ -6,7 +6,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import RunFailed
-from streammesh.inspection.run_history import Step
+from streammesh.inspection.runs.run_history import Step
 from streammesh.web.waterfall import MAX_ROWS, Fold, Row, waterfall
 from tests.support.serving import Serve
 from tests.web.browser import Browser

@@ -14,7 +14,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext, errors, new_flow, sync
 from streammesh.errors import ConfigError, InvalidPayload, PayloadConflict, RunConflict, RunFailed, VoteConflict
-from streammesh.inspection.run_explain import RunExplainer
+from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.testing.until_idle import working
 from tests.support.serving import seen_ready, serving
 from tests.wire.test_options import records

@@ -19,7 +19,7 @@ from streammesh.wire.names import check_name
 def alerts(session: Session, late: tuple[str, ...]) -> None:
     """Print Prometheus alerting rules for the metrics of `streammesh metrics`."""
     from streammesh.client.settings import from_env
-    from streammesh.inspection.alert_rules import alert_rules, rules_text
+    from streammesh.inspection.metrics.alert_rules import alert_rules, rules_text
 
     thresholds = {}
     for argument in late:

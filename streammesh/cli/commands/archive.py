@@ -41,7 +41,7 @@ async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: A
     """
     from streammesh.cli.archive_search import archived_runs
     from streammesh.cli.views.run import state_of
-    from streammesh.inspection.run_listing import stream_of
+    from streammesh.inspection.runs.run_listing import stream_of
 
     found, damaged = await archived_runs(mesh, out, filters, None if everything else limit + 1)
     runs = found if everything else found[:limit]

@@ -17,7 +17,7 @@ from streammesh.wire.times import duration
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
     from streammesh.inspection.overview import CapabilityStatus, Overview, Rates
-    from streammesh.inspection.run_listing import RunNumbers
+    from streammesh.inspection.runs.run_listing import RunNumbers
 
 
 COLUMNS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/s", "OUT/s", "AGENTS", "")

@@ -197,7 +197,7 @@ def _cookbook(mesh: Mesh, cli: str, named: dict[str, str]) -> list[tuple[str, st
 
 async def _example_names(mesh: Mesh) -> dict[str, str]:
     """Return a value for each placeholder, using real names from the mesh if there are any."""
-    from streammesh.inspection.run_listing import STATES, RunListing, stream_of
+    from streammesh.inspection.runs.run_listing import STATES, RunListing, stream_of
     from streammesh.inspection.task_listing import TaskListing
     from streammesh.tasks.record import TaskState
 

@@ -132,7 +132,7 @@ async def show(mesh: Mesh, out: Output, name: str, key: str | None) -> None:
 
     For a per-key limit on runs, lists up to 20 keys, starting with those whose runs have waited longest.
     """
-    from streammesh.inspection.run_limit_explain import line_of, lines_of
+    from streammesh.inspection.runs.run_limit_explain import line_of, lines_of
     from streammesh.wire.limit_options import check_key
 
     limit = await _get(mesh, name)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @click.option("--once", is_flag=True, help="Print the metrics once and exit. This is the default.")
 async def metrics(mesh: Mesh, out: Output, once: bool) -> None:
     """Print the mesh's metrics in the Prometheus text format."""
-    from streammesh.inspection.prometheus_text import prometheus_text, read_metrics
+    from streammesh.inspection.metrics.prometheus_text import prometheus_text, read_metrics
 
     found = await read_metrics(mesh.store, mesh.keys, await mesh.status.overview(), await mesh.runlist.numbers())
     if out.json:

@@ -131,7 +131,7 @@ async def graph(mesh: Mesh, out: Output, id: str, form: str, generation: int | N
     """Draw a run's steps with their states, durations, attempts and agents."""
     from streammesh.cli.views.run import state_of, step_json
     from streammesh.cli.views.run_graph import dot, flow, mermaid, tree
-    from streammesh.inspection.run_history import RunHistory
+    from streammesh.inspection.runs.run_history import RunHistory
 
     seen = await RunHistory(mesh.store, mesh.keys).read(id, generation=generation)
     nodes, state = flow(seen), state_of(seen.head)

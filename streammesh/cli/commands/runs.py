@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from streammesh.client.mesh import Mesh
-    from streammesh.inspection.run_explain import RunCause
-    from streammesh.inspection.run_history import RunSteps
+    from streammesh.inspection.runs.run_explain import RunCause
+    from streammesh.inspection.runs.run_history import RunSteps
     from streammesh.runs.handle import RunHandle
     from streammesh.runs.record import RunRecord
     from streammesh.wire.option_checks import OnConflict
@@ -140,7 +140,7 @@ def _parse_signal(argument: str) -> tuple[str, Any]:
 
 
 async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int) -> None:
-    from streammesh.inspection.run_listing import offered_by
+    from streammesh.inspection.runs.run_listing import offered_by
 
     if out.quiet:
         return
@@ -204,8 +204,8 @@ async def ls(
 
 
 def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
-    from streammesh.inspection.run_listing import stream_of
-    from streammesh.inspection.run_waits import waits_summary
+    from streammesh.inspection.runs.run_listing import stream_of
+    from streammesh.inspection.runs.run_waits import waits_summary
 
     detail = head.fields.get("error", "")
     if head.state == "paused":
@@ -265,8 +265,8 @@ async def _with_children(
 ) -> AsyncIterator[tuple[RunSteps, RunCause, dict[str, str]]]:
     """Yield a run and its descendants depth-first, each with its cause and the reasons its open tasks wait."""
     from streammesh.errors import RunNotFound, TaskNotFound
-    from streammesh.inspection.run_explain import RunExplainer
-    from streammesh.inspection.run_history import RunHistory
+    from streammesh.inspection.runs.run_explain import RunExplainer
+    from streammesh.inspection.runs.run_history import RunHistory
     from streammesh.inspection.task_explain import TaskExplainer
 
     visited.add(id)
@@ -289,7 +289,7 @@ async def _with_children(
 async def explain(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
     """Explain in one line why a run is waiting or how it finished."""
     from streammesh.cli.views.causes import show_causes
-    from streammesh.inspection.run_explain import RunExplainer
+    from streammesh.inspection.runs.run_explain import RunExplainer
 
     await show_causes(out, ids, RunExplainer(mesh.store, mesh.keys).explain)
 
@@ -325,7 +325,7 @@ async def signal(
     mesh: Mesh, out: Output, id: str, name: str, fields: tuple[str, ...], payload: str | None, signal_id: str
 ) -> None:
     """Send a signal to a run. It is buffered until the workflow reads it."""
-    from streammesh.inspection.run_waits import signals_of
+    from streammesh.inspection.runs.run_waits import signals_of
 
     value: Any = None
     if fields:
@@ -382,7 +382,7 @@ async def _print_outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeou
     import asyncio
 
     from streammesh.errors import ResultTimeout, RunCancelled, RunFailed
-    from streammesh.inspection.run_explain import RunExplainer
+    from streammesh.inspection.runs.run_explain import RunExplainer
 
     id = handle.id
     try:

@@ -55,7 +55,7 @@ async def _live(mesh: Mesh) -> str:
     """Return the stub module for everything that the live agents offer."""
     from streammesh.cli.exit_codes import Ended
     from streammesh.cli.views.stubs import Offered, module_text
-    from streammesh.inspection.run_listing import offered_by
+    from streammesh.inspection.runs.run_listing import offered_by
 
     agents = await mesh.agents()
     names = sorted({name for agent in agents for name in agent.capabilities})

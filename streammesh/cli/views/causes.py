@@ -9,7 +9,7 @@ from streammesh.cli.output import Output
 from streammesh.errors import RunNotFound, TaskNotFound
 
 if TYPE_CHECKING:
-    from streammesh.inspection.run_explain import RunCause
+    from streammesh.inspection.runs.run_explain import RunCause
     from streammesh.inspection.task_explain import Cause
 
 

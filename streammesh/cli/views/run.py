@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from streammesh.cli.output import Output
 from streammesh.cli.views.task_json import shown
 from streammesh.inspection.large_value_sizes import size_text, sized_field
-from streammesh.inspection.run_waits import waits_of_head
+from streammesh.inspection.runs.run_waits import waits_of_head
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.record import CONTINUED, is_generation
 from streammesh.serialization.large_reference import LargeValue
@@ -19,9 +19,9 @@ from streammesh.text.printable import json_text
 from streammesh.wire.times import duration, iso
 
 if TYPE_CHECKING:
-    from streammesh.inspection.run_explain import RunCause
-    from streammesh.inspection.run_history import RunSteps, Step
-    from streammesh.inspection.run_waits import Wait
+    from streammesh.inspection.runs.run_explain import RunCause
+    from streammesh.inspection.runs.run_history import RunSteps, Step
+    from streammesh.inspection.runs.run_waits import Wait
     from streammesh.runs.record import RunRecord
     from streammesh.runs.token_usage import TokenUsage
 

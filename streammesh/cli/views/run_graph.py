@@ -15,7 +15,7 @@ from streammesh.text.printable import clean
 from streammesh.wire.times import duration
 
 if TYPE_CHECKING:
-    from streammesh.inspection.run_history import RunSteps, Step
+    from streammesh.inspection.runs.run_history import RunSteps, Step
 
 
 _COLOURS = {

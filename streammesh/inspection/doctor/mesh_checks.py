@@ -16,8 +16,8 @@ from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.doctor.storage_check import examine_storage
 from streammesh.inspection.limit_explain import holders_of
 from streammesh.inspection.overview import MeshOverview, Overview
-from streammesh.inspection.run_limit_explain import examine_run_limits
-from streammesh.inspection.run_listing import MAX_WORKFLOWS, RunListing, RunNumbers
+from streammesh.inspection.runs.run_limit_explain import examine_run_limits
+from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing, RunNumbers
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules

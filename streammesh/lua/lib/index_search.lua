@@ -6,7 +6,7 @@
 --   before, since  positions must be below `before` and not below `since`
 --   states         ' <state> … '
 --   name, prefix   the capability or workflow, and the start of the ID. Both are ignored if ''.
---   ended_since, ended_until, error_type, top_level  see inspection/run_conditions.py. Each is ignored if ''.
+--   ended_since, ended_until, error_type, top_level  see inspection/runs/run_conditions.py. Each is ignored if ''.
 --   headers        a flat list of record fields and values
 --   fields         the fields to return. The first four are the state, the time, the name and a run's version.
 --   limit, most    the maximum number of rows, and of positions to examine

@@ -14,7 +14,7 @@ local function epoch_ms(stamp)
   return (((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + ms
 end
 
--- Adds a run that ends `now` to its workflow's histogram. inspection/run_statistics.py has the same bounds.
+-- Adds a run that ends `now` to its workflow's histogram. inspection/runs/run_statistics.py has the same bounds.
 local function count_duration(head, now)
   local started = epoch_ms(head.started_at)
   if not started then return end

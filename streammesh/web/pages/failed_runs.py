@@ -11,8 +11,8 @@ from starlette.responses import Response
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import InvalidPayload, RunNotFound
-from streammesh.inspection.failed_run_groups import cause_of_run, group_id_of, grouped_runs, pattern_of_cause
-from streammesh.inspection.run_listing import RunsListed
+from streammesh.inspection.runs.failed_run_groups import cause_of_run, group_id_of, grouped_runs, pattern_of_cause
+from streammesh.inspection.runs.run_listing import RunsListed
 from streammesh.runs.bulk_actions import belongs_to_parent, oldest_first, retry_each
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.retry.reopen import check_retry, retry_run

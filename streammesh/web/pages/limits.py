@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.limit_explain import Holder, backlog_of, holders_of
-from streammesh.inspection.run_limit_explain import holder_states, lines_of
+from streammesh.inspection.runs.run_limit_explain import holder_states, lines_of
 from streammesh.limits.limit_store import LimitState
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of

@@ -16,9 +16,9 @@ from streammesh.errors import MeshError
 from streammesh.inspection.doctor.memory_check import examine_memory
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.doctor.server_checks import Finding, examine_server
+from streammesh.inspection.metrics.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
 from streammesh.inspection.overview import Overview, Rates
-from streammesh.inspection.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
-from streammesh.inspection.run_listing import WorkflowCounts, offered_by
+from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by
 from streammesh.inspection.server_memory import fullest, memory_text, read_server_memory
 from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED, SharedReads

@@ -8,10 +8,10 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.inspection.conversation import RequestedCalls, conversation, turn_of
 from streammesh.inspection.large_value_sizes import fetched
-from streammesh.inspection.run_history import RunSteps, Step
-from streammesh.inspection.step_inputs import full_input, step_inputs
+from streammesh.inspection.runs.conversation import RequestedCalls, conversation, turn_of
+from streammesh.inspection.runs.run_history import RunSteps, Step
+from streammesh.inspection.runs.step_inputs import full_input, step_inputs
 from streammesh.runs.model_steps import is_model_step, output_of
 from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_of

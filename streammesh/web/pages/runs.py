@@ -11,12 +11,12 @@ from starlette.responses import RedirectResponse, Response
 
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.inspection.list_filters import states_of
-from streammesh.inspection.run_explain import RunCause, RunExplainer
-from streammesh.inspection.run_history import RunHistory, RunSteps
-from streammesh.inspection.run_limit_explain import places_of
-from streammesh.inspection.run_listing import WorkflowCounts, offered_by
-from streammesh.inspection.run_waits import Wait, waits_summary
-from streammesh.inspection.step_inputs import step_inputs
+from streammesh.inspection.runs.run_explain import RunCause, RunExplainer
+from streammesh.inspection.runs.run_history import RunHistory, RunSteps
+from streammesh.inspection.runs.run_limit_explain import places_of
+from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by
+from streammesh.inspection.runs.run_waits import Wait, waits_summary
+from streammesh.inspection.runs.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.model_steps import is_model_step
 from streammesh.runs.record import RunState, is_generation

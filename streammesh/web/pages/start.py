@@ -10,7 +10,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import InvalidName, InvalidPayload, PayloadConflict, PayloadError, RunConflict
-from streammesh.inspection.run_listing import offered_by
+from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.interfaces import Interface, Kind, read_interface
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value

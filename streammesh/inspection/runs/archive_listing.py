@@ -7,7 +7,7 @@ from datetime import datetime
 
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.list_filters import since_text
-from streammesh.inspection.run_conditions import RunConditions
+from streammesh.inspection.runs.run_conditions import RunConditions
 from streammesh.runs.archive.file_format import ArchivedHead, folder_of, read_heads
 from streammesh.store.storage.external_storage import ExternalStorage
 

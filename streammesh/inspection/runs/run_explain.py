@@ -11,10 +11,10 @@ from itertools import groupby
 
 from streammesh.errors import RunNotFound, TaskNotFound
 from streammesh.inspection.overview import MeshOverview
-from streammesh.inspection.run_history import RunHistory, RunSteps
-from streammesh.inspection.run_limit_explain import explain_wait
-from streammesh.inspection.run_listing import RunListing, offered_by, stream_of
-from streammesh.inspection.run_waits import Wait, in_words, signals_of, waited
+from streammesh.inspection.runs.run_history import RunHistory, RunSteps
+from streammesh.inspection.runs.run_limit_explain import explain_wait
+from streammesh.inspection.runs.run_listing import RunListing, offered_by, stream_of
+from streammesh.inspection.runs.run_waits import Wait, in_words, signals_of, waited
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.registry.registry import Registry
 from streammesh.runs.engine.journal_records import AGENT_LOOKUP, COMMANDS, of_kind

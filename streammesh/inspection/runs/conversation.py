@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from streammesh.inspection.run_history import RunSteps, Step
+from streammesh.inspection.runs.run_history import RunSteps, Step
 from streammesh.runs.engine.earlier_calls import scope_of
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import Record

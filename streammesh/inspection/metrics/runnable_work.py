@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from streammesh.inspection.overview import CapabilityStatus, Overview
-from streammesh.inspection.run_listing import RunNumbers
+from streammesh.inspection.runs.run_listing import RunNumbers
 from streammesh.limits.limit_store import LimitState
 from streammesh.store.lenient_replies import whole
 from streammesh.store.store import Store

@@ -13,7 +13,7 @@ from datetime import datetime
 from streammesh.errors import Forbidden
 from streammesh.inspection.list_filters import LOOKED_AT, check_limit
 from streammesh.inspection.paging import Query
-from streammesh.inspection.run_conditions import NO_CONDITIONS, RunConditions
+from streammesh.inspection.runs.run_conditions import NO_CONDITIONS, RunConditions
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.runs.record import RunRecord, RunState

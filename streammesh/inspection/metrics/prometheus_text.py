@@ -9,11 +9,11 @@ from itertools import accumulate
 from operator import attrgetter
 
 from streammesh.inspection.doctor.storage_check import StorageHealth, read_storage_health
+from streammesh.inspection.metrics.runnable_work import RunnableWork, read_runnable_work
 from streammesh.inspection.outbox_reports import OutboxStatus, read_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
-from streammesh.inspection.run_listing import RunNumbers
-from streammesh.inspection.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
-from streammesh.inspection.runnable_work import RunnableWork, read_runnable_work
+from streammesh.inspection.runs.run_listing import RunNumbers
+from streammesh.inspection.runs.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.server_memory import ServerMemory, read_server_memory
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState

@@ -14,7 +14,7 @@ from typing import Any
 
 from streammesh.auctions.bid import LONGEST_ID
 from streammesh.inspection.large_value_sizes import sized_field, sized_run
-from streammesh.inspection.run_waits import Wait, asked_by_code, awaited, in_order
+from streammesh.inspection.runs.run_waits import Wait, asked_by_code, awaited, in_order
 from streammesh.runs.child_ids import child_id
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.journal_records import (

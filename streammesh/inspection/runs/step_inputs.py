@@ -12,9 +12,9 @@ from functools import cache, partial
 from typing import Any, cast
 
 from streammesh.errors import PayloadError
-from streammesh.inspection.conversation import RequestedCalls
 from streammesh.inspection.large_value_sizes import sized_field
-from streammesh.inspection.run_history import RunSteps, Step
+from streammesh.inspection.runs.conversation import RequestedCalls
+from streammesh.inspection.runs.run_history import RunSteps, Step
 from streammesh.runs.engine.journal_records import Record, read_record
 from streammesh.runs.model_steps import is_model_step, parsed, tool_name
 from streammesh.runs.run_store import Journal

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from streammesh.inspection.run_listing import RunListing
+from streammesh.inspection.runs.run_listing import RunListing
 from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys

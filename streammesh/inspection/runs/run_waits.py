@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from streammesh.errors import MeshError
-from streammesh.inspection.run_limit_explain import bucket_in_words
+from streammesh.inspection.runs.run_limit_explain import bucket_in_words
 from streammesh.runs.engine.journal_records import AWAITED, KINDS
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec

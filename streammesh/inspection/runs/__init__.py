@@ -1,0 +1,1 @@
+"""Views of runs: lists, histories, explanations and statistics."""
