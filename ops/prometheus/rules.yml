@@ -130,6 +130,14 @@ groups:
         annotations:
           summary: "Redis has lost work that the outbox of {{ $labels.database }} had sent"
           cure: "send it again or dismiss it with streammesh outbox recover"
+      - alert: StreammeshDatabaseWentBack
+        expr: |
+          max by (mesh, database) (streammesh_outbox_rewound_seconds{mesh="mesh"}) > 0
+        for: 0m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "The database {{ $labels.database }} has gone back in time by about {{ $value | humanizeDuration }}"
+          cure: "streammesh doctor shows the time span; reconcile the work of that time by hand"
       - alert: StreammeshLimitStarves
         expr: |
           max by (mesh, limit) (streammesh_limit_waiting{mesh="mesh"}) > 0

@@ -59,6 +59,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshOutboxLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxUndeliverable, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxLost, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshDatabaseWentBack, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshLimitStarves, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshMemoryFills, exp_alerts: [] }
@@ -233,6 +234,18 @@ tests:
             exp_annotations:
               summary: "Redis has lost work that the outbox of shop had sent"
               cure: "send it again or dismiss it with streammesh outbox recover"
+  - name: StreammeshDatabaseWentBack fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_outbox_rewound_seconds{mesh="mesh",database="shop"}', values: '90x10' }
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: StreammeshDatabaseWentBack
+        exp_alerts:
+          - exp_labels: { mesh: mesh, database: shop, severity: critical }
+            exp_annotations:
+              summary: "The database shop has gone back in time by about 1m 30s"
+              cure: "streammesh doctor shows the time span; reconcile the work of that time by hand"
   - name: StreammeshOutboxUndeliverable fires
     interval: 1m
     input_series:

@@ -39,7 +39,7 @@ async def ask(store: Store, keys: Keys, outbox: str, fields: Mapping[str, Any], 
             return None
         await asyncio.sleep(_POLL_S)
     await store.command("DEL", keys.outbox_answer(id))
-    return codec.decode_object(found)
+    return codec.decode_object(found, limit=codec.MAX_VALUE_BYTES)
 
 
 async def open_requests(store: Store, keys: Keys, outbox: str) -> list[Request]:
@@ -53,7 +53,7 @@ async def open_requests(store: Store, keys: Keys, outbox: str) -> list[Request]:
 
 async def answer(store: Store, keys: Keys, request: Request, result: Mapping[str, Any]) -> None:
     """Close a request."""
-    await _run(store, keys, request.outbox, "answer", request.id, codec.encode(result))
+    await _run(store, keys, request.outbox, "answer", request.id, codec.encode(result, limit=codec.MAX_VALUE_BYTES))
 
 
 async def _run(store: Store, keys: Keys, outbox: str, verb: str, id: str, body: bytes) -> None:

@@ -2,7 +2,7 @@
 -- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
 -- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
--- Uses run_limits, failure_tasks
+-- Uses run_limits, failure_tasks, outbox_watermarks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
@@ -20,8 +20,11 @@ local NEVER_EARLY = {schedule = true, deadline = true, ['end'] = true}
 local due = TAG .. 'due'
 local horizon = now + tonumber(ARGV[2])
 local keeps_runs = ARGV[3] == 'run'
--- Timers that stay must not hide the items behind them.
-local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', 0, keeps_runs and '-1' or ARGV[1])
+-- Timers that stay must not hide the items behind them. While timers wait for an outbox, the calls page through them.
+local skipped = horizon == now and finite(soft('HGET', TAG .. 'sweep', 'held')) or 0
+local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', text(skipped),
+  keeps_runs and '-1' or ARGV[1])
+local held, watermark = 0, horizon > now and math.huge or nil
 -- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
 -- A queued task has its payload in its entry too. The limit lets the next call notice that the server has become full.
@@ -68,6 +71,12 @@ local function fire(member)
   local run, path = string.match(member, '^run (%S+) (%S+)$')
   if run then
     if keeps_runs and (finite(redis.call('ZSCORE', due, member)) or 0) > now then return false, true end
+    watermark = watermark or wait_for_outboxes(now)
+    -- On a later page, a timer could overtake an earlier one.
+    if skipped > 0 or watermark < now and (finite(redis.call('ZSCORE', due, member)) or 0) > watermark then
+      held = held + 1
+      return false, true
+    end
     local status, open = tell_timer(run, path, now)
     if open and string.sub(open, 1, 4) == 'ask ' then close_question(run, path, 'expired', '', now) end
     timers[#timers + 1] = member
@@ -135,4 +144,7 @@ for _, member in ipairs(members) do
   if not stays then redis.call('ZREM', due, member) end
 end
 for from = 1, #timers, 1000 do redis.call('ZREM', due, unpack(timers, from, math.min(from + 999, #timers))) end
-return {fired, until_due(now), unpack(others)}
+if held + skipped == 0 then return {fired, until_due(now), unpack(others)} end
+local more = #members == tonumber(ARGV[1])
+if more then soft('HSET', TAG .. 'sweep', 'held', text(skipped + held)) else soft('HDEL', TAG .. 'sweep', 'held') end
+return {fired, more and '10' or '100', unpack(others)}

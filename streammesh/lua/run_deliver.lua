@@ -6,12 +6,13 @@
 -- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
 --      6 journal length at which signals are rejected  7 update ID, if the signal carries an update
 --      8 digest of the update's name and arguments, if the caller chose the update ID
---      9 the link, if an SQL outbox relay sends the signal (see lib/outbox_links.lua)
+--      9 the link, if an SQL outbox relay sends the signal (see lib/outbox_links.lua), or ''
+--      10 the start of the second in which the signal was written to that outbox, in epoch ms
 -- Returns 'ok' | 'duplicate' (the signal ID was already accepted) | 'conflict' (the ID belongs to another update) |
 --      'closed' | 'missing' | 'full <what>' (too many records or signal bytes; an event reports this once) |
 --      'unlinked' (the link does not follow the outbox's position)
 -- Called by runs.run_store.Journal.deliver
-if ARGV[9] and not follow_link(ARGV[9]) then return 'unlinked' end
+if (ARGV[9] or '') ~= '' and not follow_link(ARGV[9]) then return 'unlinked' end
 local now = clock()
 local key = TAG .. 'run:' .. ARGV[1]
 local state = redis.call('HGET', key, 'state')
@@ -57,9 +58,18 @@ if update then
   redis.call('HSET', key, 'update ' .. ARGV[7], '1')
 end
 if ARGV[2] == 'signal' then
-  tell_late_timers(ARGV[1], now)
+  local written, at = math.min(now, tonumber(ARGV[10]) or now), iso(now)
+  if written < now - 1000 then
+    -- A history should not show the signal before the records that precede it. The run's clock ignores an earlier time.
+    at = iso(written + 1000)
+    for _, record in ipairs(redis.call('LRANGE', TAG .. 'journal:' .. ARGV[1], -8, -1)) do
+      local earlier = string.match(record, ',"at":"([^"]+)"}$', -40)
+      if earlier and earlier > at then at = earlier end
+    end
+  end
+  tell_late_timers(ARGV[1], now, written, at)
   tell_run(ARGV[1], '', '{"what":"signal","name":' .. cjson.encode(ARGV[3]) .. ',"payload":' .. ARGV[4] .. ',"at":"' ..
-    iso(now) .. '"}', now)
+    at .. '"}', now)
 else
   cancel_run(ARGV[1], ARGV[3], now)
   event('run.cancel', 'run', ARGV[1], 'msg', 'by ' .. ARGV[3], 'at', iso(now))

@@ -41,7 +41,7 @@ from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.store.when_full import WhenFull
 from streammesh.text.printable import logger
-from streammesh.wire.durability import Durability
+from streammesh.wire.durability import PRIMARY, Durability
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
@@ -117,11 +117,13 @@ class Journal:
         self._commits: dict[str, list[Batch[Commit, list[str]]]] = {}
         self._commits_when_full: dict[tuple[str, int], Batch[Commit, list[str]]] = {}
         self._starts = [self._start_batch(shard) for shard in range(keys.shards)]
+        #: A relay that keeps its rows sends them again after a loss, so it waits for no replica.
+        self._linked_starts = [self._start_batch(shard, PRIMARY) for shard in range(keys.shards)]
 
     # -- for clients
 
-    def _start_batch(self, shard: int) -> Batch[list[Any], str]:
-        return Batch(partial(self._start, shard), limit=200)
+    def _start_batch(self, shard: int, level: Durability | None = None) -> Batch[list[Any], str]:
+        return Batch(partial(self._start, shard, durability=level), limit=200)
 
     async def _start(self, shard: int, items: list[list[Any]], durability: Durability | None = None) -> Sequence[str]:
         args: list[Any] = [len(items)]
@@ -193,7 +195,8 @@ class Journal:
             flat += (f"signal {new_id()}", "1")
         item = [id, workflow, version, body, on_conflict, len(records), *records, len(flat) // 2, *flat]
         if durability is None:
-            reply = await uploading_again(self._starts[shard].put, item)
+            batches = self._linked_starts if pairs and "link" in pairs else self._starts
+            reply = await uploading_again(batches[shard].put, item)
         else:
             (reply,) = await uploading_again(self._start, shard, [item], Durability.named(durability))
         if reply != "ok":
@@ -214,13 +217,14 @@ class Journal:
         update: str = "",
         again: bool = False,
         link: str = "",
+        written_ms: int = 0,
     ) -> str:
         """Deliver a signal or a cancellation, and return 'ok', 'duplicate' or 'closed'.
 
         ``update`` is the ID of the update that the signal carries, and ``again`` means that the caller may reuse it.
         An update returns 'missing' if Redis has no such run, because its caller reads the archive under a timeout.
         Raises RunNotFound, HistoryFull, or PayloadConflict if the ID belongs to a different update. An SQL outbox relay
-        adds its ``link``, and gets `Unlinked` if that is out of date.
+        adds its ``link``, and gets `Unlinked` if that is out of date. ``written_ms`` is the time of its row.
         """
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
         signal_id = check_id(signal_id, "signal id") if signal_id != "" else ""
@@ -230,7 +234,9 @@ class Journal:
         body = codec.encode(payload, limit=codec.MAX_BYTES if update else codec.MAX_VALUE_BYTES)
         body = await self.values.for_open_runs.stored(body, shard)
         reply: str = await uploading_again(
-            partial(self._store.run, when_full="write" if what == "cancel" else None),
+            partial(
+                self._store.run, durability=PRIMARY if link else None, when_full="write" if what == "cancel" else None
+            ),
             "run_deliver",
             [self._keys.prefix(shard)],
             [
@@ -241,7 +247,7 @@ class Journal:
                 signal_id,
                 MAX_RECORDS_FOR_SIGNALS,
                 update,
-                *([digest, link] if link else [digest] if digest else []),
+                *([digest, link, written_ms or ""] if link or written_ms else [digest] if digest else []),
             ],
         )
         if reply != "ok":

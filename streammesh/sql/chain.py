@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from streammesh.sql.messages import OutboxMessage
-from streammesh.sql.sent_statements import Sent
+from streammesh.sql.sent_statements import MeshRows, Sent
 from streammesh.wire.keys import Keys
 
 #: A run may take this much longer to reach an at-most-once step than it did before the loss.
@@ -16,10 +16,12 @@ class Chain:
     A position is the database's time in microseconds, and only increases. So no two histories of Redis share one.
     """
 
-    def __init__(self, keys: Keys, id: str, now: int) -> None:
-        self._keys, self.id, self.now = keys, id, now
+    def __init__(self, keys: Keys, id: str, now: int, newest: int, rows: MeshRows) -> None:
+        self._keys, self.id, self.now, self.rows = keys, id, now, rows
+        #: The newest position in the table, and the newest one that Redis knows to be committed there.
+        self.newest, self.recorded = newest, 0
         shards = range(keys.shards)
-        #: The values of the column ``shard``, as parameters. Meshes that share a database do not see each other's rows.
+        #: The values of the column ``shard``, as parameters. A mesh does not see the rows of another namespace.
         self.names = {f"s{shard}": f"{id} {keys.prefix(shard)}" for shard in shards}
         self.position_keys = [keys.outbox_position(id, shard) for shard in shards]
         #: By shard: the position of the newest kept row, the position in Redis, and the one after the newest link.
@@ -31,7 +33,7 @@ class Chain:
     def start_at(self, expected: list[int], found: list[int]) -> None:
         """Set the positions."""
         self.expected, self.found, self.linked = expected, found, [*found]
-        self._last = max(self.now, *expected, *found)
+        self._last = max(self.now, self.newest, *expected, *found)
 
     def link(self, shard: int) -> str:
         """Return the next link of a shard. Its position is then in ``linked``."""

@@ -29,6 +29,7 @@ class OutboxRow(NamedTuple):
 
     seq: int
     text: str
+    created_at: int = 0
 
 
 #: For each finished row, its error, or what to keep of it if it was sent. That is None without ``streammesh_sent``.
@@ -41,6 +42,8 @@ class RowBatch:
 
     messages: dict[OutboxRow, OutboxMessage]
     chain: Chain | None
+    #: The seconds by which the clock of Redis is ahead of the database's.
+    skew: float = 0.0
     #: Run ID -> the error of the signals that wait for that run.
     waits: dict[str, str] = field(default_factory=dict)
     #: The targets whose lost rows wait for an operator, and those of them whose run this batch has started anew.
@@ -90,8 +93,10 @@ async def _deliver_row(mesh: Mesh, batch: RowBatch, row: OutboxRow, message: Out
             outcomes[row] = batch.waits[message.run]
             return
     link, sent = batch.chain.link_message(message) if batch.chain else ("", None)
+    # A relay of 0.5 gives a lost row a new ``created_at``.
+    written = min(row.created_at, message.first_sent or row.created_at) + batch.skew
     try:
-        await _send(mesh, batch, message, link)
+        await _send(mesh, batch, message, link, 0 if mesh.store.movable else int(1000 * written))
     except Exception as error:
         if isinstance(error, Unlinked) or _is_outage(error):
             raise
@@ -105,7 +110,7 @@ def _is_outage(error: Exception) -> bool:
     return isinstance(error, StoreUnavailable | ConfigError) and not isinstance(error, InvalidName)
 
 
-async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str) -> None:
+async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str, written_ms: int) -> None:
     if mesh.spans is not None:
         continue_trace(message.trace)
     if message.verb == "enqueue":
@@ -115,7 +120,7 @@ async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str) 
         if await _start(mesh, message, link) and batch.lost and message.target in batch.lost:
             batch.lost.remove(message.target)
             batch.replaced.add(message.target)
-    elif reason := await _signal(mesh, message, link):
+    elif reason := await _signal(mesh, message, link, written_ms):
         batch.waits[message.run] = reason + message.run
 
 
@@ -133,11 +138,11 @@ async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
     return created
 
 
-async def _signal(mesh: Mesh, message: OutboxMessage, link: str) -> str:
+async def _signal(mesh: Mesh, message: OutboxMessage, link: str, written_ms: int) -> str:
     """Send the signal. Return '' if the run has it, or else the reason why it must wait."""
-    run = message.run
+    run, signal = message.run, (message.name, message.payload, message.id)
     try:
-        if await mesh.journal.deliver(run, "signal", message.name, message.payload, message.id, link=link) != "closed":
+        if await mesh.journal.deliver(run, "signal", *signal, link=link, written_ms=written_ms) != "closed":
             return ""
     except RunNotFound:
         if not link:

@@ -10,7 +10,7 @@ from streammesh.errors import MeshError
 from streammesh.sql.chain import Chain
 from streammesh.sql.messages import OutboxMessage
 from streammesh.sql.relay_connection import Transaction
-from streammesh.sql.sent_statements import LOST, SIGNAL_VALUES
+from streammesh.sql.sent_statements import REPLACED, SIGNAL_VALUES
 from streammesh.sql.statements import Statements
 
 
@@ -28,7 +28,7 @@ async def erase_rows(
     matches = f"(({sent.with_headers(request['headers'])}) OR {sent.with_target(request['targets'])})"
     # The run of a kept start may have expired or be lost, so the erasure does not know its ID.
     starts = f"SELECT target FROM streammesh_sent WHERE {matches} AND NOT {sent.is_signal}"
-    lost = (await tx.query(f"{starts} AND lost = '{LOST}'", **SIGNAL_VALUES)).rows
+    lost = (await tx.query(f"{starts} AND lost <> '{REPLACED}'", **SIGNAL_VALUES)).rows
     deleted = await _erase_waiting(tx, sql, request, until, [target for (target,) in lost])
     signals = f"{sent.is_signal} AND ({sent.with_target(request['runs'])} OR target IN ({starts}))"
     statement = f"DELETE FROM streammesh_sent WHERE {selected} AND ({matches} OR ({signals}))"
@@ -45,7 +45,7 @@ async def _erase_waiting(
         for seq, text, created_at in rows:
             with suppress(MeshError):
                 message = OutboxMessage.decode(text)
-                # A row that Redis has lost has returned with a new `created_at`.
+                # A relay of 0.5 gives a lost row a new `created_at`.
                 if min(created_at, message.first_sent or created_at) > until:
                     continue
                 matches = bool(headers and headers <= {*message.header_digests}) or message.target in targets

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import MeshError
+from streammesh.errors import MeshError, ServerFull
 from streammesh.inspection.outbox_reports import OutboxReport, SentTable, publish_report
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.runtime.trace_context import suppress_instrumentation
@@ -23,13 +23,16 @@ from streammesh.sql.database_errors import UnusableConnection, describe
 from streammesh.sql.dedicated_connection import Statement
 from streammesh.sql.delivery import OutboxRow, Outcomes, RowBatch, deliver, parse
 from streammesh.sql.drivers.driver import Driver
+from streammesh.sql.lost_rows import count_lost
 from streammesh.sql.other_outboxes import unread_schemas
-from streammesh.sql.relay_checks import RelayChecks
+from streammesh.sql.passing_signals import signals_to_open_runs
+from streammesh.sql.relay_checks import REDIS_S, RelayChecks
 from streammesh.sql.relay_connection import RelayConnection, Transaction
 from streammesh.sql.sent_rows import SentRows
 from streammesh.sql.sent_statements import Sent
 from streammesh.sql.statements import CLEANUP_ROWS, Statements
 from streammesh.sql.waiting_signals import HELD, MISSING, read_errors, waits_in
+from streammesh.sql.watermark import Watermark
 from streammesh.text.printable import logger
 
 _log = logger("streammesh.sql")
@@ -62,8 +65,11 @@ class OutboxRelay:
         self._sql = statements
         self._name = name
         self._retention, self._keep_sent = math.ceil(retention), math.ceil(keep_sent)
-        self._sent = SentRows(mesh, statements.sent)
+        self._sent = SentRows(mesh, statements)
         self._checks = RelayChecks(mesh, statements, self._sent, name)
+        self._watermark = Watermark(mesh, statements, name, self._checks.interval, REDIS_S)
+        #: Whether Redis has refused the oldest rows because it is full.
+        self._full = False
         #: The last batch, and its rows whose outcome is not committed yet. While Redis has them, this relay does not
         #: send them again, however long the commit takes.
         self._batch = RowBatch({}, None)
@@ -116,14 +122,7 @@ class OutboxRelay:
         while True:
             self._wake.clear()
             batch, self._next_batch = self._next_batch, asyncio.Event()
-            try:
-                busy = await self._move_batch()
-            except Exception as error:
-                busy = False
-                self._set_error(describe(error))
-                await self._checks.failed(error)
-            else:
-                self._set_error("")
+            busy = await self._poll()
             batch.set()
             if self._stopping:
                 if busy and self._outcomes:
@@ -150,7 +149,28 @@ class OutboxRelay:
 
     # -- moving rows
 
-    async def _move_batch(self) -> bool:
+    async def _poll(self) -> bool:
+        """Move one batch, and return whether there was anything to do. If Redis is full, signals go ahead."""
+        try:
+            try:
+                busy, self._full = await self._move_batch(), False
+                self._set_error("")
+            except ServerFull as refusal:
+                self._full, self._stalled = True, False
+                self._set_error(describe(refusal))
+                busy = await self._move_batch(only_signals=True)
+        except Exception as error:
+            self._set_error(describe(error))
+            await self._checks.failed(error)
+            return False
+        return busy
+
+    async def _read_rows(self, tx: Transaction, only_signals: bool) -> list[OutboxRow]:
+        if only_signals:
+            return await signals_to_open_runs(self._mesh, tx, self._sql, REDIS_S)
+        return [OutboxRow(*row) for row in (await tx.query(self._sql.read_batch)).rows]
+
+    async def _move_batch(self, *, only_signals: bool = False) -> bool:
         """Send the oldest rows and record their outcomes. Return whether there was anything to do."""
         # If the last transaction failed, its rows may still be on their way.
         await self._finish_sending()
@@ -159,13 +179,21 @@ class OutboxRelay:
                 # Another relay is working, so the outbox may have rows.
                 self._saw_rows, self._checks.complete = True, False
                 return False
-            rows = [OutboxRow(*row) for row in (await tx.query(self._sql.read_batch)).rows]
+            if due := self._checks.due or only_signals:
+                await self._watermark.measure(tx)
+            read_at, rows = time.monotonic(), await self._read_rows(tx, only_signals)
             self._outcomes = {row: self._outcomes[row] for row in rows if row in self._outcomes}
-            if not (rows or self._checks.due):
+            if not (rows or self._watermark.behind):
                 return False
-            chain, changed = await self._checks.run(tx, rows[-1].seq if rows else _END, may_advance=not self._outcomes)
+            last = rows[-1].seq if rows else _END
+            chain, changed = await self._checks.run(tx, last, due=due, may_advance=not self._outcomes)
             self._saw_rows |= bool(rows) or changed
+            # Timers need not wait for the rows that a full Redis refuses.
+            if not changed and only_signals == self._full:
+                await self._watermark.publish(chain, rows, read_at)
             finished = {} if changed or not rows else await self._send_and_record(tx, chain, rows)
+            if chain:
+                await self._checks.finish(tx, chain)
         for row, outcome in finished.items():
             del self._outcomes[row]
             if isinstance(outcome, str):
@@ -205,7 +233,7 @@ class OutboxRelay:
         self._outcomes = {}
 
     async def _start_sending(self, tx: Transaction, chain: Chain | None, rows: Sequence[OutboxRow]) -> None:
-        batch = RowBatch(parse(rows, self._outcomes), chain)
+        batch = RowBatch(parse(rows, self._outcomes), chain, self._watermark.skew)
         self._batch, messages = batch, batch.messages.values()
         if any(message.verb == "signal" for message in messages):
             batch.waits = waits_in(await read_errors(tx, self._sql, rows[-1].seq))
@@ -255,7 +283,7 @@ class OutboxRelay:
         cleanups = [("streammesh_done", self._sql.delete_old_markers, {"retention": self._retention})]
         # After a long outage, the old rows may be just those that Redis has lost.
         if self._checks.complete and self._checks.keeps:
-            cleanups.append(("streammesh_sent", self._sql.sent.delete_old, {"keep": self._keep_sent}))
+            cleanups.append(("streammesh_sent", self._sql.sent.delete_old(self._sent.rows), {"keep": self._keep_sent}))
         for table, statement, values in cleanups:
             try:
                 async with self._connection.begin() as tx:
@@ -287,7 +315,7 @@ class OutboxRelay:
         newest = (await tx.query(self._sql.last_error, held=HELD)).rows if undeliverable else []
         last_error = "row seq={}: {}".format(*newest[0]) if newest else ""
         usable = await self._sent.is_usable(tx)
-        lost = (await self._sent.count_lost(tx, await self._sent.names(tx)))[0] if usable else None
+        chain = await self._sent.names(tx) if usable else None
         sent_table: SentTable = "used" if usable else "missing" if usable is None else "forbidden"
         return OutboxReport(
             self._name,
@@ -297,7 +325,8 @@ class OutboxRelay:
             last_error,
             self._error,
             held=errors - undeliverable,
-            lost=lost,
+            lost=(await count_lost(tx, chain))[0] if chain else None,
+            shared=chain is not None and await self._sent.is_shared(tx, chain),
             sent_table=sent_table,
             schema=self._sql.schema or "",
             unread_schemas=self._unread_schemas,

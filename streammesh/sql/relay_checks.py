@@ -11,9 +11,9 @@ from typing import Any
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.inspection.outbox_reports import note_loss
+from streammesh.inspection.outbox_reports import Rewind, note_loss, note_rewind
 from streammesh.inspection.outbox_requests import RECOVER_S, Request, answer, open_requests
-from streammesh.sql import waiting_signals
+from streammesh.sql import lost_rows, waiting_signals
 from streammesh.sql.chain import Chain
 from streammesh.sql.database_errors import describe, is_disconnect
 from streammesh.sql.erased_rows import erase_rows
@@ -22,7 +22,6 @@ from streammesh.sql.sent_rows import Loss, SentRows
 from streammesh.sql.statements import Statements
 from streammesh.text.printable import logger
 from streammesh.wire.sent_rows import target_digest
-from streammesh.wire.times import duration
 
 _log = logger("streammesh.sql")
 
@@ -38,7 +37,7 @@ class RelayChecks:
 
     def __init__(self, mesh: Mesh, statements: Statements, sent: SentRows, name: str) -> None:
         self._mesh, self._sql, self._sent, self._name = mesh, statements, sent, name
-        self._interval = CHECK_S * min(5, max(1, mesh.keys.shards / SHARDS_PER_CHECK))
+        self.interval = CHECK_S * min(5, max(1, mesh.keys.shards / SHARDS_PER_CHECK))
         self._check_at = self._waits_at = 0.0
         #: Whether ``streammesh_sent`` is in use, and whether the last check has found that Redis has all its rows.
         self.keeps = self.complete = False
@@ -55,17 +54,19 @@ class RelayChecks:
         """Make all checks due."""
         self._check_at = self._waits_at = 0.0
 
-    async def run(self, tx: Transaction, last: int, *, may_advance: bool) -> tuple[Chain | None, bool]:
+    async def run(self, tx: Transaction, last: int, *, due: bool, may_advance: bool) -> tuple[Chain | None, bool]:
         """Return the chain for a batch that ends at the row ``last``, and whether the outbox has changed instead.
 
         After a change, the caller must commit before it sends anything.
         """
-        due, self.complete, self._after_commit = self.due, False, []
+        self.complete, self._after_commit = False, []
         if due:
             # Set first, so that a call of `expire` during the check causes another one.
-            self._check_at = time.monotonic() + self._interval
+            self._check_at = time.monotonic() + self.interval
             self.keeps = bool(await self._sent.is_usable(tx))
         chain = await self._sent.open_chain(tx, REDIS_S) if self.keeps else None
+        if chain and 0 < chain.newest < chain.recorded:
+            await self._report_rewind(tx, chain)
         losses = await self._sent.take_losses(tx, chain) if chain else []
         self._after_commit += [partial(self._announce, loss) for loss in losses if loss.rows]
         if losses:
@@ -81,6 +82,23 @@ class RelayChecks:
         if chain and may_advance:
             await self._sent.heartbeat(tx, chain, REDIS_S)
         return chain, time.monotonic() >= self._waits_at and await self._end_waits(tx, chain, last)
+
+    async def _report_rewind(self, tx: Transaction, chain: Chain) -> None:
+        # On SQLite, another relay may have committed since the table was read.
+        if (await self._sent.names(tx)).newest >= chain.recorded:
+            return
+        rewind = Rewind(chain.newest / 1e6, chain.recorded / 1e6)
+        _log.error("outbox=%s %s; run streammesh doctor", self._name, rewind)
+        async with asking_redis(REDIS_S):
+            await note_rewind(self._mesh, self._name, rewind)
+        await self._sent.pin(tx, chain)
+
+    async def finish(self, tx: Transaction, chain: Chain) -> None:
+        """Let Redis know the table's newest position once it is committed. A restored database then lacks it."""
+        newest = chain.newest if chain.linked == chain.found else (await self._sent.names(tx)).newest
+        if newest > chain.recorded:
+            key = self._mesh.keys.outbox_recorded(chain.id)
+            self._after_commit.append(partial(self._mesh.store.command, "SET", key, newest))
 
     async def committed(self) -> None:
         """Tell Redis and the log about what the transaction has changed."""
@@ -100,15 +118,14 @@ class RelayChecks:
 
     async def _announce(self, loss: Loss) -> None:
         where = f"Redis shard {loss.shard}" if self._mesh.keys.shards > 1 else "Redis"
-        how = "is empty" if loss.seconds is None else f"has gone back by about {duration(loss.seconds)}"
-        text = f"{where} {how}, and has lost {loss.rows} sent row{'s' * (loss.rows != 1)}"
-        if loss.heals:
+        text = f"{where} {loss.how}, and {'lacks' if loss.doubt else 'has lost'} {loss.rows} sent row"
+        text += "s" * (loss.rows != 1)
+        if not loss.doubt:
             _log.warning("outbox=%s %s; the relay sends them again", self._name, text)
         else:
-            advice = f"this may be deliberate, so decide with: streammesh outbox recover {shlex.quote(self._name)}"
-            advice += " --dry-run"
+            advice = f"{loss.doubt}, so decide with: streammesh outbox recover {shlex.quote(self._name)} --dry-run"
             _log.error("outbox=%s %s; %s", self._name, text, advice)
-        await note_loss(self._mesh, self._name, loss.rows, text, resent=loss.heals)
+        await note_loss(self._mesh, self._name, loss.rows, text, resent=not loss.doubt)
 
     async def _take_request(self, tx: Transaction, chain: Chain | None) -> bool:
         """Carry out the oldest request, and return whether there was one."""
@@ -117,6 +134,8 @@ class RelayChecks:
         if not requests:
             return False
         request = self._request = requests[0]
+        if chain:
+            await self._sent.pin(tx, chain)
         result = await self._carry_out(tx, chain, request)
         self._request = None
         self._after_commit.append(partial(answer, self._mesh.store, self._mesh.keys, request, result))
@@ -129,15 +148,15 @@ class RelayChecks:
                 await erase_rows(tx, self._sql, None, request.fields, request.age_s)
                 return {"error": "the relay's database role may not use the table streammesh_sent"}
             return {"rows": await erase_rows(tx, self._sql, chain, request.fields, request.age_s)}
-        if action not in ("count", "resend", "dismiss"):
+        if action not in lost_rows.ACTIONS:
             return {"error": "the relay does not know this request; upgrade streammesh on the agents"}
         if request.age_s > RECOVER_S:
             return {"error": "the request has expired"}
         if chain is None:
             return {"error": "the relay keeps no sent rows; streammesh doctor prints the SQL that adds their table"}
-        found = await self._sent.recover(tx, chain, action)
-        if action != "count":
-            _log.warning("outbox=%s an operator has chosen to %s %d lost rows", self._name, action, found["rows"])
+        found = await lost_rows.recover(tx, self._sql, chain, request.fields)
+        if (verb := str(action).removesuffix(" some")) in ("resend", "dismiss"):
+            _log.warning("outbox=%s an operator has chosen to %s %d lost rows", self._name, verb, found["rows"])
         return found
 
     async def _end_waits(self, tx: Transaction, chain: Chain | None, last: int) -> bool:

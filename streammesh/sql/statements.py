@@ -96,8 +96,8 @@ class Statements:
         else:
             now = "CAST((julianday('now') - 2440587.5) * 86400 AS INTEGER)"
             serial, length, unlocked = "INTEGER PRIMARY KEY AUTOINCREMENT", "length", ""
-        self._now = now
-        self.sent = SentStatements(self.postgres, now, CLEANUP_ROWS)
+        self._now, self._length = now, length
+        self.sent = SentStatements(self.postgres, CLEANUP_ROWS)
         # IF NOT EXISTS alone fails when two processes create a table concurrently.
         self._lock_schema = [f"SELECT pg_advisory_xact_lock({_LOCK_CLASS}, 0)"] if self.postgres else []
         self._required_tables = [
@@ -128,12 +128,9 @@ class Statements:
             f"AND substr(error, 1, length(:missing)) = :missing AND created_at < {now} - :wait"
         )
         self.insert_message = f"INSERT INTO streammesh_outbox (message, created_at) VALUES (:message, {now})"
-        self.read_batch = (
-            "SELECT seq, message FROM ("
-            f"SELECT seq, message, sum({length}(message)) OVER (ORDER BY seq) - {length}(message) AS earlier FROM ("
-            f"SELECT seq, message FROM streammesh_outbox WHERE error IS NULL ORDER BY seq LIMIT {BATCH_ROWS}"
-            f") AS head) AS sized WHERE earlier < {BATCH_BYTES} ORDER BY seq"
-        )
+        waiting = "seq, message, created_at", "streammesh_outbox"
+        self.read_batch = self.batch(*waiting, "error IS NULL")
+        self.read_signals = self.batch(*waiting, f"error IS NULL AND seq > :after AND {self.sent.is_signal}")
         self.count_rows = (
             f"SELECT count(*) - count(error), {now} - min(CASE WHEN error IS NULL THEN created_at END), "
             f"count(error), count(CASE WHEN {self._undeliverable} THEN 1 END) FROM streammesh_outbox"
@@ -142,6 +139,15 @@ class Statements:
         self.delete_old_markers = (
             "DELETE FROM streammesh_done WHERE id IN (SELECT id FROM streammesh_done "
             f"WHERE created_at < {now} - :retention ORDER BY created_at LIMIT {CLEANUP_ROWS}{unlocked})"
+        )
+
+    def batch(self, columns: str, table: str, where: str) -> str:
+        """Return the statement that reads one batch, in the order of the first of the ``columns``."""
+        order, size = f"ORDER BY {columns.partition(',')[0]}", f"{self._length}(message)"
+        return (
+            f"SELECT {columns} FROM (SELECT {columns}, sum({size}) OVER ({order}) - {size} AS earlier FROM ("
+            f"SELECT {columns} FROM {table} WHERE {where} {order} LIMIT {BATCH_ROWS}"
+            f") AS head) AS sized WHERE earlier < {BATCH_BYTES} {order}"
         )
 
     def create_tables(self, has_required: bool, skips_sent: bool) -> list[str]:

@@ -33,6 +33,7 @@ EVENTS = {
     "message.not_understood": "an agent received a message for which it has no handler",
     "outbox.resent": "Redis lost rows of an SQL outbox, and a relay sends them again",
     "outbox.lost": "Redis lost rows of an SQL outbox, and an operator must resend or dismiss them",
+    "outbox.stalled": "an SQL outbox has made no progress for a minute, so timers no longer wait for its signals",
     "run.succeeded": "a workflow returned",
     "run.failed": "a workflow raised an exception",
     "run.cancelled": "a run was cancelled or terminated",

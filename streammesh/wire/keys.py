@@ -61,6 +61,8 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~outboxes       HASH    the counts and errors that the relays of each SQL outbox last reported
     {mesh}:outbox:position:<id>    STRING  the last row that the relays of one SQL database have sent to this shard
+    {mesh}:outbox:recorded:<id>    STRING  the newest position that this SQL database has committed
+    {mesh}:outbox:watermarks       HASH    SQL outbox -> the time before which this shard has all its signals
     {mesh}:outbox:resent:<run>     STRING  exists while a run's at-most-once steps are in doubt after lost writes; TTL
     {mesh}:outbox:requests:<name>  HASH    what `erase` and `outbox recover` ask of the relays of an SQL outbox
     {mesh}:outbox:answer:<request> STRING  a relay's answer; TTL a minute
@@ -113,7 +115,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:flow:<flow>             LIST    the flow's trace of sent and received work, as JSON; TTL an hour
     {mesh}:refused                 HASH    flow limit -> number of rejections
     {mesh}:replies:<client>        STREAM  results pushed to a waiting client; TTL
-    {mesh}:sweep                   HASH    when this shard was last swept, and the grace period after a stall
+    {mesh}:sweep                   HASH    when this shard was last swept, its grace period after a stall, and cursors
     {mesh}:events                  STREAM  the event log, bounded
     {mesh}:agents                  ZSET    agent ID -> ms of its last heartbeat
     {mesh}:agent:<id>              HASH    an agent's card; TTL = its lease
@@ -410,6 +412,9 @@ class Keys:
 
     def outbox_position(self, id: str, shard: int) -> str:
         return f"{self.prefix(shard)}outbox:position:{id}"
+
+    def outbox_recorded(self, id: str) -> str:
+        return f"{self.prefix()}outbox:recorded:{id}"
 
     def outbox_resent(self, run: str) -> str:
         return f"{self.prefix(self.shard_of(run))}outbox:resent:{run}"

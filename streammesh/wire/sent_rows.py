@@ -20,7 +20,7 @@ class Unlinked(Exception):
 
 
 def target_digest(kind: str, id: str) -> str:
-    """Identify the ``run`` or ``task`` of a row, in a form that is safe in SQL and in an erasure's request."""
+    """Identify a row's ``run``, ``task`` or ``mesh``, in a form that is safe in SQL and in an erasure's request."""
     return _digest(f"{kind} {id}")
 
 

@@ -152,3 +152,12 @@ async def mailing(run: Run, count: int) -> None:
         await (run.step if number % 3 else run.call)(mail, run.id, number)
     with suppress(StepInDoubt):
         await run.step(mail, run.id, count, at_most_once=True)
+
+
+@agent.workflow("membership")
+async def membership(run: Run) -> None:
+    period = await run.signal("period")
+    try:
+        await run.signal("cancel", timeout=period)
+    except TimeoutError:
+        await run.child("invoice", purchase=run.id)

@@ -6,6 +6,7 @@
 
 Each committed purchase and each occurrence of a schedule must have one charge, one booking and one receipt. Nothing
 else may have any, and a subscription must book its purchases in commit order. The seed chooses purchases and faults.
+All agents are also down across a renewal, and a member who has cancelled in time must not be charged.
 
 With --durability, every fault is a failover, by default on Sentinel. The work then includes races with a timeout and
 sagas, which must each end one way. A step without a key must never run again once the next step has started.
@@ -46,6 +47,7 @@ OUTCOMES = {
     "shipment": [["paid", "shipped"], ["paid", "refunded"]],
 }
 MAILS = 12
+PERIOD_S = 8
 #: A signal cannot reach a trial that has lapsed.
 UNSENT = "streammesh_outbox WHERE error IS NULL OR message NOT LIKE '%trial-%'"
 CUSTOMERS = [f"customer{number}" for number in range(8)]
@@ -117,6 +119,30 @@ def _servers_and_faults(folder, cluster, durability):
     return LossyServer(folder), ["cut", "failover", "restore", "agent", "relay"]
 
 
+def _downtime_across_a_renewal(sql, shop, url, processes, wait_for):
+    """The agent without a relay returns first. The members who do not cancel count as purchases."""
+    members = [f"member-{number}" for number in range(10)]
+    with Mesh.connect(url) as mesh:
+        for member in members:
+            shop.send("start", "membership", id=member)
+        wait_for(lambda: len(mesh.runs("parked", workflow="membership")) == len(members))
+        # From here on, the clock runs. The signals reach parked runs, so that all periods start together.
+        for member in members:
+            mesh.run(member).signal("period", PERIOD_S)
+        wait_for(lambda: all(mesh.run(member).head().open for member in members))
+        renewal = time.monotonic() + PERIOD_S
+        for process in processes.values():
+            process.kill()
+        for member in members[::2]:
+            shop.send("signal", member, "cancel")
+        for member in members[1::2]:
+            sql.execute("INSERT INTO purchases VALUES (%s)", (member,))
+        time.sleep(max(0, renewal - time.monotonic()))
+        processes["agent"].revive()
+        # This task is due after the renewals, so the agent has seen their timers.
+        mesh.enqueue("decide", {"subject": "downtime", "outcome": "over"}, delay=0.01).result(timeout=50)
+
+
 def run(folder, *, seed, purchases, faults, cluster=False, durability="", patience=60.0):
     """Return a report whose ``violations`` should be empty. ``patience`` limits each wait without progress."""
     chance = random.Random(f"faults {seed}")
@@ -142,7 +168,7 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", patien
             return sql.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
 
         def booked():
-            return count("bookings WHERE purchase !~ '^(renewal|loop|map)'")
+            return count("bookings WHERE purchase !~ '^(renewal|loop|map|member)'")
 
         def wait_for(condition, seconds=patience, pause=0.05):
             """Give up without an error, because the books say best what is missing."""
@@ -164,6 +190,7 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", patien
         shop = Shop(sql, db, seed, ["loop", "map", "payout", *(["trial", "shipment", "mailing"] if durability else [])])
         for customer in CUSTOMERS:
             shop.send("start", "subscription", id=customer)
+        _downtime_across_a_renewal(sql, shop, redis.url, processes, wait_for)
         for number, fault in enumerate(plan):
             first, middle, last = (purchases * (2 * number + half) // (2 * faults + 1) for half in (1, 1.5, 2))
             buy_until(first)

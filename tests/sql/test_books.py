@@ -22,7 +22,7 @@ def seed(pytestconfig):
 @pytest.mark.timeout(300)
 def test_books_are_right_after_a_power_cut_a_failover_and_a_restore(tmp_path, seed):
     report = lost_writes.run(tmp_path, seed=seed, purchases=44, faults=5)
-    assert (report["purchases"], len(report["faults"]), report["violations"]) == (104, 5, [])
+    assert (report["purchases"], len(report["faults"]), report["violations"]) == (109, 5, [])
 
 
 @pytest.mark.timeout(1200)

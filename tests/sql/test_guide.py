@@ -1,8 +1,10 @@
-"""The migrations in the guides create the same tables as `create_tables`, and the Flask example works."""
+"""The migrations in the guides create the same tables as `create_tables`, and their other examples work."""
 
+import asyncio
 import runpy
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 from alembic.autogenerate import compare_metadata
@@ -10,7 +12,12 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from sqlalchemy import MetaData
 
+from streammesh import Run
+from streammesh.testing import run_until_idle
 from tests.docs.test_pages import ROOT, Page, save
+from tests.sql.relays import reaches, recover, relaying, start
+from tests.sql.time_travel import snapshot
+from tests.support.eventually import eventually
 
 SCHEMA = """
 SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default) FROM information_schema.columns
@@ -76,3 +83,31 @@ async def test_the_django_migration_creates_the_tables(sql, example):
 
     await sql.call(migrate)
     assert sql.query(SCHEMA) == expected
+
+
+async def test_the_restore_guide_runs_only_the_work_that_the_operator_keeps(sql, mesh, tmp_path, monkeypatch):
+    agent, shipped = sql.agent(), []
+
+    @agent.workflow("flow")
+    async def flow(run: Run) -> None:
+        await run.step(lambda: shipped.append(run.id))
+
+    restore = await snapshot(mesh)
+    await sql.send(*map(start, ("refunded", "cancelled", "open")))
+    async with relaying(sql.db, mesh):
+        await eventually(lambda: not sql.waiting())
+    await restore()
+    save(Page(ROOT / "docs/operations/restore.md").blocks, tmp_path)
+    monkeypatch.setitem(sys.modules, "store", SimpleNamespace(db=sql.db))
+    monkeypatch.setenv("STREAMMESH_REDIS_URL", mesh.url)
+    monkeypatch.setenv("STREAMMESH_NAMESPACE", mesh.namespace)
+    async with asyncio.TaskGroup() as group:
+        relay = group.create_task(runpy.run_path(str(tmp_path / "relay_only.py"))["main"]())
+        await reaches(mesh, "lost", 3)
+        await recover(mesh, "--dismiss", "--id", "refunded", "--yes")
+        await recover(mesh, "--resend", "--yes")
+        await eventually(lambda: not sql.waiting())
+        await mesh.run("cancelled").terminate()
+        relay.cancel()
+    await run_until_idle(mesh, agent)
+    assert shipped == ["open"]

@@ -4,22 +4,31 @@ import asyncio
 import json
 import random
 import re
-import subprocess
-import sys
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime
 
 import psycopg
 import pytest
 
 from streammesh import Mesh, Run, idempotency_key
 from streammesh.errors import StepInDoubt
-from streammesh.inspection.doctor.outbox_check import examine_outboxes
-from streammesh.inspection.metrics.prometheus_text import outbox_metrics
-from streammesh.inspection.outbox_reports import read_outboxes
-from streammesh.sql import Database, relay, relay_checks, sent_rows
+from streammesh.sql import Database, lost_rows, relay, relay_checks, sent_rows, statements
 from streammesh.testing import MeshClock, run_until_idle, working
 from tests.sql.libraries import POSTGRES, SQLITE
-from tests.sql.relays import drained, relaying, signal, signals_of, start, task, task_ids
+from tests.sql.relays import (
+    drained,
+    events,
+    findings,
+    metric,
+    reaches,
+    recover,
+    relaying,
+    signal,
+    signals_of,
+    start,
+    task,
+    task_ids,
+)
 from tests.sql.time_travel import snapshot
 from tests.support.eventually import eventually
 
@@ -29,43 +38,10 @@ def _frequent_reports(monkeypatch):
     monkeypatch.setattr(relay, "REPORT_S", 0.1)
 
 
-async def now_ms(mesh):
-    return 1000 * int((await mesh.store.command("TIME"))[0])
-
-
-async def findings(mesh):
-    return await examine_outboxes(mesh.store, mesh.keys, await now_ms(mesh))
-
-
-async def metric(mesh, name):
-    found = outbox_metrics(await read_outboxes(mesh.store, mesh.keys, await now_ms(mesh)))
-    return next((value for one in found if one.name == f"streammesh_outbox_{name}" for *_, value in one.samples), None)
-
-
-async def reaches(mesh, name, value):
-    async def check():
-        return await metric(mesh, name) == value
-
-    await eventually(check)
-
-
-async def events(mesh, kind):
-    entries = await mesh.store.command("XRANGE", mesh.keys.events(), "-", "+")
-    return [fields for _, fields in entries if kind in fields]
-
-
-async def recover(mesh, *words):
-    (outbox,) = await read_outboxes(mesh.store, mesh.keys, 0)
-    line = [sys.executable, "-m", "streammesh", "--url", mesh.url, "--namespace", mesh.namespace, "outbox", "recover"]
-    return await asyncio.to_thread(
-        subprocess.run, [*line, outbox.report.name, *words], capture_output=True, text=True, check=False
-    )
-
-
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("mesh", [3], indirect=True)
 @pytest.mark.parametrize("seed", range(2))
-async def test_each_row_arrives_once_and_in_order_however_the_shards_go_back(sql, mesh, seed):
+async def test_each_row_arrives_once_and_in_order_however_the_shards_go_back(sql, mesh, seed, caplog):
     chance, runs, tasks, snapshots = random.Random(seed), {}, [], []
 
     def new_row():
@@ -101,6 +77,7 @@ async def test_each_row_arrives_once_and_in_order_however_the_shards_go_back(sql
         await drained(mesh)
     assert sql.query("SELECT error FROM streammesh_outbox") == []
     assert await task_ids(mesh) == sorted(tasks)
+    assert "database has gone back" not in caplog.text
     assert {id: await signals_of(mesh, id) for id in runs} == runs
     assert sql.query("SELECT count(*) FROM streammesh_sent WHERE message LIKE '%first_sent%'") > [(0,)]
     assert sql.query("SELECT message FROM streammesh_sent WHERE message LIKE '%first_sent%first_sent%'") == []
@@ -183,7 +160,8 @@ async def restored(sql, mesh):
             await drained(mesh)
         (key,) = await mesh.store.command("KEYS", mesh.keys.outbox_position("*", 0))
         sql.query("UPDATE streammesh_sent SET sent_at = sent_at - 3600000000")
-        await mesh.store.command("DECRBY", key, 3600_000_000)
+        for position in (key, key.replace(":position:", ":recorded:")):
+            await mesh.store.command("DECRBY", position, 3600_000_000)
         restore = await snapshot(mesh)
         async with relaying(sql.db, mesh):
             await sql.send(task("lost"), signal("old", "small"), start("new"), signal("new", "first"))
@@ -217,6 +195,55 @@ async def test_a_long_loss_waits_for_an_operator_and_holds_back_only_later_signa
     assert await task_ids(mesh) == ["lost", "newer"]
     assert (await signals_of(mesh, "old"), await signals_of(mesh, "new")) == (["small", "big"], ["first"])
     await reaches(mesh, "lost", 0)
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy-async", "django-sqlite"])
+@pytest.mark.usefixtures("restored")
+async def test_an_operator_selects_rows_by_id_name_and_time(sql, mesh, monkeypatch):
+    async def listed(*words):
+        items = json.loads((await recover(mesh, "--dry-run", "--json", *words)).stdout)["items"]
+        return [f"{item['verb']} {item['run'] or item['id']}" for item in items]
+
+    monkeypatch.setattr(statements, "BATCH_ROWS", 3)
+    monkeypatch.setattr(lost_rows, "LISTED_ROWS", 3)
+    await asyncio.to_thread(sql.query, "UPDATE streammesh_sent SET created_at = created_at - 7200 WHERE seq = 3")
+    assert await listed("--since", "1h") == ["enqueue lost", "start new", "signal new"]
+    assert await listed("--until", "1h", "--name", "go") == ["signal old"]
+    mistyped = await recover(mesh, "--dismiss", "--yes", "--id", "lost", "--id", "nwe")
+    assert mistyped.returncode
+    assert "no lost row matches --id 'nwe'" in mistyped.stderr
+    assert (await recover(mesh, "--dismiss", "--yes", "--id", "lost")).stdout == "dismissed 1 row\n"
+    assert (await recover(mesh, "--resend", "--yes", "--name", "flow")).stdout == "the relay sends again 2 rows\n"
+    await drained(mesh)
+    await reaches(mesh, "lost", 1)
+    assert (await task_ids(mesh), await signals_of(mesh, "old"), await signals_of(mesh, "new")) == ([], [], ["first"])
+
+
+@pytest.mark.usefixtures("restored")
+async def test_a_relay_of_release_0_5_counts_rows_and_takes_no_selection(sql, mesh, monkeypatch):
+    monkeypatch.setattr(lost_rows, "ACTIONS", ("count", "resend", "dismiss"))
+    assert "upgrade streammesh" in (await recover(mesh, "--dismiss", "--yes", "--id", "lost")).stderr
+    assert json.loads((await recover(mesh, "--dry-run", "--json")).stdout)["rows"] == 4
+
+
+@pytest.mark.parametrize("kind", ["sqlalchemy-async", "django-sqlite"])
+async def test_a_lost_task_past_its_deadline_waits_for_an_operator(sql, mesh):
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+        restore = await snapshot(mesh)
+        await sql.send(
+            lambda outbox: outbox.enqueue("work", id="late", deadline=datetime(2041, 1, 1, tzinfo=UTC)),
+            lambda outbox: outbox.enqueue("work", {"deadline": "2001-01-01T00:00:00Z"}, id="timely", deadline=3600),
+        )
+        await drained(mesh)
+        await asyncio.to_thread(sql.query, "UPDATE streammesh_sent SET message = replace(message, '2041-', '2001-')")
+        await restore()
+        await drained(mesh)
+        await reaches(mesh, "lost", 1)
+        preview = await recover(mesh, "--dry-run")
+    assert await task_ids(mesh) == ["timely"]
+    assert re.search(r"enqueue +work +late +1 +expired", preview.stdout)
+    assert "may have succeeded" in preview.stderr
 
 
 @pytest.mark.usefixtures("restored")

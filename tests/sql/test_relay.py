@@ -9,6 +9,7 @@ import pytest
 
 from streammesh import Mesh, Run
 from streammesh.sql import Database, relay
+from streammesh.sql.sent_statements import MeshRows
 from streammesh.sql.statements import BATCH_ROWS, Statements
 from streammesh.testing import run_until_idle
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
@@ -223,8 +224,8 @@ async def test_a_redis_outage_does_not_lock_sqlite(sql, server, namespace, monke
     ids=["full", "forbidden"],
 )
 async def test_rows_wait_while_redis_cannot_accept_them(sql, tmp_path, monkeypatch, fault, repair):
-    attempts, deliver = [], relay.deliver
-    monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
+    attempts, describe = [], relay.describe
+    monkeypatch.setattr(relay, "describe", lambda error: attempts.append(error) or describe(error))
     server = Server("valkey", tmp_path)
     server.start()
     try:
@@ -279,19 +280,19 @@ async def test_a_batch_does_not_scan_the_backlog_or_load_many_large_rows(sql):
     with psycopg.connect(sql.url) as connection:
         connection.execute(statements.lock_postgres.replace(":timeout_ms", "'0'"))
         rows = connection.execute(statements.read_batch).fetchall()
-        connection.execute(statements.delete_messages(seq for seq, _ in rows))
+        connection.execute(statements.delete_messages(seq for seq, *_ in rows))
         scanned = (
             "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_xact_user_tables WHERE relname = 'streammesh_outbox'"
         )
         assert connection.execute(scanned).fetchone()[0] < 2.5 * BATCH_ROWS
     sql.query(f"UPDATE streammesh_outbox SET message = repeat('x', 3000000) WHERE seq - {BATCH_ROWS} IN (2, 3)")
-    assert [seq - BATCH_ROWS for seq, _ in sql.query(statements.read_batch)] == [1, 2]
+    assert [seq - BATCH_ROWS for seq, *_ in sql.query(statements.read_batch)] == [1, 2]
 
 
 async def test_a_batch_does_not_scan_the_sent_rows(sql):
     statements = Statements("postgresql")
     sql.query("INSERT INTO streammesh_sent (shard, sent_at) SELECT 'one', n FROM generate_series(1, 20000) AS n")
-    reads = statements.sent.read_newest, statements.sent.read_positions(1).replace(":s0", "'one'")
+    reads = statements.sent.read_newest, MeshRows("ab", 1).read_positions.replace(":s0", "'one'")
     with psycopg.connect(sql.url) as connection:
         connection.execute(statements.lock_postgres.replace(":timeout_ms", "'0'"))
         assert [connection.execute(read).fetchone()[-1] for read in reads] == ["one", 20000]
@@ -323,7 +324,8 @@ async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh, monkeypatch):
 
 
 @pytest.mark.parametrize("verb", ["enqueue", "start", "signal"])
-async def test_a_row_stays_while_its_write_is_unconfirmed(sql, mesh, monkeypatch, verb):
+async def test_a_row_that_is_not_kept_stays_while_its_write_is_unconfirmed(sql, mesh, monkeypatch, verb):
+    sql.query("DROP TABLE streammesh_sent")
     attempts, deliver = [], relay.deliver
     monkeypatch.setattr(relay, "deliver", lambda *args: attempts.append(args) or deliver(*args))
     monkeypatch.setattr("streammesh.store.confirmations.CONFIRM_TIMEOUT_S", 0.01)

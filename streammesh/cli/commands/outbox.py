@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -10,7 +11,9 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import confirmed
 from streammesh.cli.exit_codes import Missing, WrongState
+from streammesh.cli.list_options import since_option, start_of
 from streammesh.cli.output import Output
+from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import Noun, command
 
 if TYPE_CHECKING:
@@ -47,12 +50,18 @@ async def forget(mesh: Mesh, out: Output, name: str) -> None:
 @click.argument("name")
 @click.option("--resend", is_flag=True, help="Send the lost rows again.")
 @click.option("--dismiss", is_flag=True, help="Delete the lost rows. Their work does not happen again.")
-@click.option("--dry-run", is_flag=True, help="Describe the lost rows without changing anything.")
+@click.option("--dry-run", is_flag=True, help="List the lost rows without changing anything.")
+@click.option("--id", "ids", multiple=True, metavar="ID", help="Only the rows of this task, run or signal. Repeatable.")
+@click.option("--name", "names", multiple=True, help="Only this capability, workflow or signal name. Repeatable.")
+@since_option("Only rows written within this duration or since this time.")
+@click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only rows written longer ago, or before this time.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-async def recover(mesh: Mesh, out: Output, name: str, resend: bool, dismiss: bool, dry_run: bool, yes: bool) -> None:
-    """Send again or dismiss the rows that a restored or emptied Redis has lost.
+async def recover(
+    mesh: Mesh, out: Output, name: str, resend: bool, dismiss: bool, dry_run: bool, yes: bool, **filters: Any
+) -> None:
+    """Send again or dismiss the rows that Redis has lost, or that went to another mesh.
 
-    A relay repairs a loss of up to ten minutes by itself.
+    A relay repairs a loss of up to ten minutes by itself. Selecting a run's start also selects its signals.
     """
     from streammesh.inspection.outbox_reports import read_outboxes
 
@@ -60,26 +69,70 @@ async def recover(mesh: Mesh, out: Output, name: str, resend: bool, dismiss: boo
         raise click.UsageError("pass either --resend or --dismiss; --dry-run shows the lost rows first")
     if name not in [outbox.report.name for outbox in await read_outboxes(mesh.store, mesh.keys, 0)]:
         raise _unknown(name)
-    action, lost = "resend" if resend else "dismiss", await _ask(mesh, name, "count")
+    action, selects = "resend" if resend else "dismiss", any(value not in (None, ()) for value in filters.values())
+    lost = await _find(mesh, out, name, filters if selects else None, lists=dry_run or not yes)
     if not out.json and lost["rows"] and (dry_run or not yes):
         _describe(out, lost)
     if lost["rows"] and not dry_run:
         confirmed(action, lost["rows"], "lost rows", yes)
-        lost = await _ask(mesh, name, action)
+        positions = [item["position"] for item in lost["items"]] if selects else None
+        lost |= await _ask(mesh, name, f"{action} some" if selects else action, positions=positions)
     if out.json:
         out.object({"outbox": name, "action": None if dry_run else action, **lost})
     elif not lost["rows"]:
-        out.line(f"the outbox {name} has no lost rows")
+        out.line(f"the outbox {name} has no lost rows{' that match' * selects}")
     elif dry_run:
         out.note(f"nothing was changed; run streammesh outbox recover {shlex.quote(name)} with --resend or --dismiss")
     else:
         out.line(f"{'the relay sends again' if resend else 'dismissed'} {_rows(lost['rows'])}")
 
 
-async def _ask(mesh: Mesh, name: str, action: str) -> dict[str, Any]:
+async def _find(
+    mesh: Mesh, out: Output, name: str, filters: Mapping[str, Any] | None, *, lists: bool
+) -> dict[str, Any]:
+    """Return the counts of the selected rows. With ``filters`` or ``lists``, ``items`` describes each one."""
+    if not (filters or lists):
+        return await _ask(mesh, name, "count")
+    items: list[dict[str, Any]] = []
+    try:
+        while True:
+            page = await _ask(mesh, name, "list", after=items[-1]["position"] if items else 0)
+            items += page["items"]
+            if not page["more"]:
+                break
+            out.note(f"read {_rows(len(items))} so far")
+    except WrongState as error:
+        if filters or "upgrade streammesh" not in str(error):
+            raise
+        out.warn("a relay of release 0.5 can only count the rows; upgrade the agents to list them")
+        return await _ask(mesh, name, "count")
+    items = await _selected(mesh, items, filters) if filters else items
+    first, last = (items[at]["position"] / 1e6 if items else None for at in (0, -1))
+    kinds = dict(Counter(f"{item['verb']} {item['name']}" for item in items).most_common(20))
+    return {"rows": len(items), "first_sent": first, "last_sent": last, "kinds": kinds, "items": items}
+
+
+async def _selected(mesh: Mesh, items: list[dict[str, Any]], filters: Mapping[str, Any]) -> list[dict[str, Any]]:
+    ids, names = {*filters["ids"]}, {*filters["names"]}
+    # After a mistyped dismissal, the next command would resend that row.
+    for option, given, fields in (("--id", ids, ("id", "run")), ("--name", names, ("name",))):
+        if unknown := given - {item[field] for item in items for field in fields if item[field]}:
+            raise Missing(f"no lost row matches {option} {min(unknown)!r}, so nothing was changed; see --dry-run")
+    since, until = [await start_of(mesh, filters[bound]) for bound in ("since", "until")]
+    chosen, started = [], set[str]()
+    for item in items:
+        matches = (not ids or ids & {item["id"], item["run"]}) and (not names or item["name"] in names)
+        in_time = (not since or item["time"] >= since.timestamp()) and (not until or item["time"] < until.timestamp())
+        if (matches and in_time) or item["run"] in started:
+            chosen.append(item)
+            started |= {item["run"]} if item["verb"] == "start" else set()
+    return chosen
+
+
+async def _ask(mesh: Mesh, name: str, action: str, **fields: Any) -> dict[str, Any]:
     from streammesh.inspection.outbox_requests import RECOVER_S, ask
 
-    answer = await ask(mesh.store, mesh.keys, name, {"action": action}, RECOVER_S)
+    answer = await ask(mesh.store, mesh.keys, name, {"action": action, **fields}, RECOVER_S)
     if answer is None:
         raise WrongState(
             f"no relay of the outbox {name} has answered in {RECOVER_S:g} s; streammesh doctor shows whether one is "
@@ -91,6 +144,13 @@ async def _ask(mesh: Mesh, name: str, action: str) -> dict[str, Any]:
 
 
 def _describe(out: Output, lost: Mapping[str, Any]) -> None:
+    if items := lost.get("items", []):
+        fields = "verb", "name", "id", "run", "seq", "reason"
+        rows = [[out.moment(1000 * item["time"]), *(item[field] for field in fields)] for item in items]
+        out.table(["WRITTEN", *map(str.upper, fields)], rows)
+        out.line()
+    if any(item["reason"] == "expired" for item in items):
+        out.warn("an expired task may have succeeded; if you resend it, it expires and its on_failure task runs")
     first, last = (out.moment(1000 * lost[name]) for name in ("first_sent", "last_sent"))
     out.pairs([("lost", _rows(lost["rows"])), ("first sent", first), ("last sent", last), *lost["kinds"].items()])
     if (others := lost["rows"] - sum(lost["kinds"].values())) > 0:

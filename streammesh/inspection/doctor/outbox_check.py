@@ -16,6 +16,8 @@ from streammesh.wire.times import duration
 LATE_S = 60.0
 #: How long a loss that has healed is shown.
 RESENT_S = 86400.0
+#: How long a database that has gone back in time is shown.
+REWIND_SHOWN_S = 7 * 86400.0
 _READ_LOGS = "read the logs of the agents that run the relay"
 
 
@@ -62,8 +64,14 @@ def _problems(outbox: OutboxStatus) -> Iterator[Finding]:
 
 def _losses(outbox: OutboxStatus) -> Iterator[Finding]:
     report, name = outbox.report, outbox.report.name
+    if report.shared:
+        text = f"{name}: another live mesh also takes rows from this outbox, so each mesh gets only some of them"
+        yield Finding("outbox", "fault", text, "stop the relays of one mesh: see docs/operations/restore.md")
+    if outbox.rewind and outbox.rewind.age_s < REWIND_SHOWN_S:
+        fix = "reconcile that time by hand: see docs/operations/restore.md#restore-the-sql-database"
+        yield Finding("outbox", "fault" if outbox.rewound_s else "note", f"{name}: {outbox.rewind}", fix)
     if report.lost:
-        text = f"{name}: Redis was restored or emptied, and {report.lost} sent rows are lost until you decide"
+        text = f"{name}: {report.lost} sent rows are lost or went to another mesh, and wait until you decide"
         yield Finding("outbox", "fault", text, f"streammesh outbox recover {shlex.quote(name)} --dry-run")
     if outbox.resent_age_s is not None and outbox.resent_age_s < RESENT_S:
         text = f"{name}: Redis lost writes {duration(outbox.resent_age_s)} ago, and the relay sent its rows again"

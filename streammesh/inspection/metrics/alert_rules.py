@@ -174,6 +174,14 @@ ALERTS = (
         "send it again or dismiss it with streammesh outbox recover",
     ),
     Alert(
+        "StreammeshDatabaseWentBack",
+        "max by (mesh, database) (streammesh_outbox_rewound_seconds{}) > 0",
+        "0m",
+        "critical",
+        "The database {{ $labels.database }} has gone back in time by about {{ $value | humanizeDuration }}",
+        "streammesh doctor shows the time span; reconcile the work of that time by hand",
+    ),
+    Alert(
         "StreammeshLimitStarves",
         "max by (mesh, limit) (streammesh_limit_waiting{}) > 0\n"
         "and max by (mesh, limit) (streammesh_limit_slots_used{}) == 0\n"

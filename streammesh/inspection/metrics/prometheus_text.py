@@ -61,6 +61,7 @@ _OUTBOX = (
     ("outbox_held_signals", "Outbox signals that wait for a failed run, or behind lost rows.", "report.held"),
     ("outbox_lost", "Sent rows that Redis has lost, and that wait for an operator.", "report.lost"),
     ("outbox_resent_total", "Sent rows that Redis has lost, and that a relay sent again by itself.", "resent"),
+    ("outbox_rewound_seconds", "How far the database has gone back in time. Present for an hour.", "rewound_s"),
     ("outbox_relay_up", "1 if a relay has reported without an error in the last minute.", "working"),
     ("outbox_report_age_seconds", "Time since any relay reported.", "silent_s"),
 )

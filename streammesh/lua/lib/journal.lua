@@ -171,13 +171,14 @@ local function nudge_again(id)
 end
 
 -- Records that the timer at `path` fired. Returns the result of `tell_run`.
-local function tell_timer(id, path, now)
-  return tell_run(id, path, '{"what":"fired","of":"' .. path .. '","at":"' .. iso(now) .. '"}', now)
+local function tell_timer(id, path, now, at)
+  return tell_run(id, path, '{"what":"fired","of":"' .. path .. '","at":"' .. (at or iso(now)) .. '"}', now)
 end
 
 -- Fires a run's overdue timers, earliest first, so that they precede the next record. This is only needed if a timer is
--- over a second late, which means that no agent was running.
-local function tell_late_timers(id, now)
+-- over a second late, which means that no agent was running, or that timers wait for an outbox. For a record from an
+-- outbox, only the timers that were due by the time `written` fire, with the timestamp `stamp`.
+local function tell_late_timers(id, now, written, stamp)
   local due = TAG .. 'due'
   if #(soft('ZRANGE', due, '-inf', text(now - 1000), 'BYSCORE', 'LIMIT', 0, 1) or {}) == 0 then return end
   local late = {}
@@ -185,12 +186,12 @@ local function tell_late_timers(id, now)
     local path = string.match(name, '^open (.+)$')
     if path and string.sub(what, 1, 6) == 'timer ' then
       local at = finite(redis.call('ZSCORE', due, 'run ' .. id .. ' ' .. path))
-      if at and at <= now then late[#late + 1] = {at, path} end
+      if at and at <= (written or now) then late[#late + 1] = {at, path} end
     end
   end
   table.sort(late, function(a, b) return a[1] < b[1] end)
   for _, timer in ipairs(late) do
-    tell_timer(id, timer[2], now)
+    tell_timer(id, timer[2], now, stamp)
     redis.call('ZREM', due, 'run ' .. id .. ' ' .. timer[2])
   end
 end
