@@ -46,7 +46,9 @@ async def all_quiet(mesh, agent):
     await eventually(lambda: all(parts.runs.lanes.quiet(shard) and parts.tasks.lanes.quiet(shard) for shard in shards))
 
 
-async def test_every_kind_of_work_wakes_a_quiet_stream(mesh):
+@pytest.mark.parametrize("can_unblock", [True, False])
+async def test_every_kind_of_work_wakes_a_quiet_stream(mesh, can_unblock):
+    mesh.store.can_unblock = can_unblock
     seen = []
     agent = large(seen)
     async with working(mesh, agent):

@@ -40,8 +40,7 @@ class QuietStreams:
         """Watch until cancelled. While there is no watch, every stream is active."""
         await asyncio.sleep(FIRST_WATCH_S)
         try:
-            # Without CLIENT UNBLOCK, a stream that becomes active would wait for the group read to end.
-            while self._store.can_unblock:
+            while True:
                 try:
                     await self._watch()
                 except MeshError as error:
@@ -52,7 +51,6 @@ class QuietStreams:
         finally:
             self._activate_all()
             await self._link.close()
-        await asyncio.Event().wait()
 
     async def _watch(self) -> None:
         shard, since = self._shard, time.monotonic() - ACTIVE_FOR_S
