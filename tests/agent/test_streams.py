@@ -1,56 +1,72 @@
-"""Busy streams of one priority share an agent evenly, whatever the idle streams and the sizes of the claims."""
+"""Busy queues share an agent's slots, however long their tasks take. A lone queue gets them all."""
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
-from itertools import cycle
 
 import pytest
 
 from streammesh import Agent
-from streammesh.agent.claiming.claim_order import PRIORITY_ROTATION
+from streammesh.agent.claiming.claim_order import PRIORITY_ROTATION, WEIGHTS
 from streammesh.agent.claiming.streams import RunStreams, TaskStreams
-from streammesh.testing import run_until_idle
+from streammesh.testing import run_until_idle, working
 from streammesh.wire.keys import Keys
+from tests.support.eventually import eventually
 
 KEYS, NAMES = Keys("mesh"), [f"c{number}" for number in range(120)]
-LARGEST_CLAIM = 32
 
 
-def claim(lanes, waiting, count):
+def claim(lanes, waiting, free, held=()):
     """Take entries as `task_claim` does, and return the stream of each."""
-    taken = []
+    taken, (count, _) = [], lanes.order(0).plan(dict(Counter(held)), free, [])
     for stream in lanes.peek(0).streams:
         got = min(count - len(taken), waiting[stream])
         waiting[stream] -= got
         taken += [stream] * got
-    lanes.advance(0, taken)
+    lanes.order(0).advance(taken[-1], filled=len(taken) == count)
     return taken
 
 
+def average_slots(lanes, durations, slots, ticks=1000):
+    """Serve endless backlogs, whose tasks take ``durations`` ticks."""
+    waiting, running, used = Counter(dict.fromkeys(durations, 10**9)), [], Counter()
+    for tick in range(ticks):
+        running = [(stream, end) for stream, end in running if end > tick]
+        while len(running) < slots:
+            taken = claim(lanes, waiting, slots - len(running), [stream for stream, _ in running])
+            running += [(stream, tick + durations[stream]) for stream in taken]
+        used.update(stream for stream, _ in running)
+    return {stream: used[stream] / ticks for stream in durations}
+
+
 @pytest.mark.parametrize("kind", [TaskStreams, RunStreams])
-@pytest.mark.parametrize("case", range(10))
-def test_busy_streams_get_equal_shares_and_a_new_entry_waits_for_one_claim_of_each(kind, case):
-    lanes = kind(KEYS, "reader.1", NAMES)
-    streams = [stream for stream in lanes.peek(0).streams if stream != lanes.own(0)]
-    busy = random.sample(streams, 2 + case % 3)
-    idle = [stream for stream in streams if stream not in busy]
-    waiting, served = Counter(dict.fromkeys(busy, 10**9)), Counter()
-    sizes = cycle([LARGEST_CLAIM, 1] if case % 2 else [random.randint(1, LARGEST_CLAIM) for _ in range(97)])
-    for _ in range(20):
-        single, ahead = random.choice(idle), 0
-        waiting[single] = 1
-        lanes.set_quiet(0, frozenset(random.sample(idle, 50)) - {single})
-        while waiting[single]:
-            taken = claim(lanes, waiting, next(sizes))
-            served.update(taken)
-            ahead += len(taken)
-        assert ahead <= (len(busy) + 1) * LARGEST_CLAIM
-        for _ in range(10):
-            served.update(claim(lanes, waiting, next(sizes)))
-        shares = [served[stream] for stream in busy]
-        assert max(shares) - min(shares) <= LARGEST_CLAIM
+@pytest.mark.parametrize("case", range(12))
+def test_busy_queues_hold_similar_numbers_of_slots(kind, case):
+    lanes, chance = kind(KEYS, "reader.1", NAMES[:20]), random.Random(case)
+    busy = chance.sample([stream for stream in lanes.peek(0).streams if stream != lanes.own(0)], 1 + case % 4)
+    durations = {stream: chance.choice([1, 7, 50, 50]) for stream in busy} | {busy[0]: 1}
+    slots = chance.choice([8, 32, 100])
+    for average in average_slots(lanes, durations, slots).values():
+        assert average >= slots / len(busy) * (0.95 if len(busy) <= 2 else 0.5)
+
+
+def test_a_lone_queue_gets_all_free_slots_in_one_claim():
+    lanes, waiting = TaskStreams(KEYS, "reader.1", NAMES), Counter({KEYS.tasks(NAMES[5]): 10**9})
+    assert [len(claim(lanes, waiting, 32)) for _ in range(5)][2:] == [32] * 3
+
+
+@pytest.mark.parametrize("slow", WEIGHTS)
+def test_priorities_share_the_slots_by_weight_however_many_queues_they_have(slow):
+    lanes = TaskStreams(KEYS, "reader.1", NAMES[:30])
+    for lane in WEIGHTS:
+        lanes.add(0, lane)
+    queues = {KEYS.tasks(name, lane): lane for lane in WEIGHTS for name in NAMES[: 30 if lane == slow else 1]}
+    used = average_slots(lanes, {stream: 50 if lane == slow else 1 for stream, lane in queues.items()}, 20)
+    assert all(used.values())
+    for lane, weight in WEIGHTS.items():
+        assert sum(used[stream] for stream in queues if queues[stream] == lane) == pytest.approx(2 * weight, abs=0.5)
 
 
 def test_a_stream_earns_no_credit_while_it_is_empty():
@@ -87,3 +103,24 @@ async def test_a_backlog_does_not_hold_up_the_next_of_120_capabilities(mesh):
     await mesh.enqueue(NAMES[1])
     await run_until_idle(mesh, agent)
     assert started.index(NAMES[1]) <= 4
+
+
+@pytest.mark.leaves_work
+async def test_quick_tasks_keep_the_first_slot_that_a_slow_backlog_frees(mesh):
+    agent, exports, finish = Agent("shop", slots=4, grace=0), [], asyncio.Semaphore(0)
+
+    @agent.capability("email")
+    async def email() -> None: ...
+
+    @agent.capability("export")
+    async def export() -> None:
+        exports.append(None)
+        await finish.acquire()
+
+    await mesh.enqueue_many("export", [{}] * 50)
+    async with working(mesh, agent):
+        await eventually(lambda: len(exports) == 4)
+        emails = await mesh.enqueue_many("email", [{}] * 50)
+        finish.release()
+        await mesh.results(emails, timeout=30)
+        await eventually(lambda: len(exports) == 5)

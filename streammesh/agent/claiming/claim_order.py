@@ -1,19 +1,23 @@
 """The order in which one shard's streams are claimed.
 
-The priority that comes first rotates by weight, so that none starves. Within a priority, the stream that has had the
-fewest claimed entries comes first. A stream earns no credit while it is empty.
+A free slot goes to the priority that holds the fewest slots for its weight, and there to the queue that holds the
+fewest. Ties rotate, so that nothing starves even with one slot. A claim takes what it can from each stream in turn, so
+it is kept small enough to leave the next busy queue its share.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from streammesh.wire.keys import LANES
 
-#: The priority that comes first in successive claims: six high, three normal and one low in ten.
+#: The priority that comes first in a tie: six high, three normal and one low in ten.
 PRIORITY_ROTATION = ("high", "high", "normal", "high", "high", "normal", "high", "high", "normal", "low")
+WEIGHTS = {lane: PRIORITY_ROTATION.count(lane) for lane in LANES}
+_TURNS = [(first, *(lane for lane in LANES if lane != first)) for first in PRIORITY_ROTATION]
 
 
 class Source(NamedTuple):
@@ -57,56 +61,73 @@ class ClaimOrder:
         self._sources: dict[str, Source] = {}
         #: The streams of each lane, in order.
         self._lanes: dict[str, list[str]] = {}
-        #: The lanes with several streams, and the entries that each stream is charged with.
-        self._shared: list[list[str]] = []
-        self._claimed: dict[str, int] = {}
-        self._turn = 0
-        #: By the lane that comes first.
-        self._orders: dict[str, ReadOrder] = {}
+        #: The streams that no claim has found empty since their last entry.
+        self._busy: set[str] = set()
+        self._turn, self._lane_order = 0, _TURNS[0]
+        self._orders: dict[tuple[str, ...], ReadOrder] = {}
 
     def use(self, sources: Iterable[Source]) -> None:
         """Replace the streams. A new one is served next."""
-        least = {lane: self._claimed[own[0]] for lane, own in self._lanes.items()}
+        places = {stream: at for own in self._lanes.values() for at, stream in enumerate(own)}
         self._sources = {source.stream: source for source in sources}
-        self._lanes, claimed = {}, {}
-        for stream, source in self._sources.items():
-            self._lanes.setdefault(source.lane, []).append(stream)
-            claimed[stream] = self._claimed.get(stream, least.get(source.lane, 0) - 1)
-        for own in self._lanes.values():
-            own.sort(key=claimed.__getitem__)
-        self._shared = [own for own in self._lanes.values() if len(own) > 1]
-        self._claimed, self._orders = claimed, {}
+        self._lanes, self._orders = {}, {}
+        for stream in sorted(self._sources, key=lambda stream: places.get(stream, -1)):
+            self._lanes.setdefault(self._sources[stream].lane, []).append(stream)
+        self._busy = {stream for stream in self._sources if stream in self._busy or stream not in places}
 
     def peek(self) -> ReadOrder:
         """Return the order for the next claim or read."""
-        first = PRIORITY_ROTATION[self._turn] if len(self._lanes) > 1 else "normal"
-        order = self._orders.get(first)
+        order = self._orders.get(self._lane_order)
         if order is None:
-            lanes = (self._lanes.get(lane, ()) for lane in (first, *(other for other in LANES if other != first)))
-            sources = (self._sources[stream] for own in lanes for stream in own)
-            order = self._orders[first] = ReadOrder.of([*self._first, *sources])
+            sources = (self._sources[stream] for lane in self._lane_order for stream in self._lanes.get(lane, ()))
+            order = self._orders[self._lane_order] = ReadOrder.of([*self._first, *sources])
         return order
 
-    def advance(self, streams: Iterable[str]) -> None:
-        """Record a claim. ``streams`` has the stream of each entry that it got."""
-        self._turn = (self._turn + 1) % len(PRIORITY_ROTATION)
-        if not self._shared:
-            return
-        # For a small claim, creating a Counter would cost more than the rest of this method.
-        counts: dict[str, int] = {}
-        for stream in streams:
-            counts[stream] = counts.get(stream, 0) + 1
-        claimed = self._claimed
-        for own in self._shared:
-            if counts.keys().isdisjoint(own):
-                continue
-            reached = own.copy()
-            while reached[-1] not in counts:
-                reached.pop()
-            # The claim went past the earlier streams, so they are empty now.
-            level = claimed[reached[-1]]
-            for stream in reached:
-                claimed[stream] = max(level, claimed[stream] + counts[stream]) if stream in counts else level
-            ordered = sorted(own, key=claimed.__getitem__)
-            if ordered != own:
-                own[:], self._orders = ordered, {}
+    def plan(self, held: Mapping[str, int], free: int, read: Sequence[tuple[str, str]]) -> tuple[int, str]:
+        """Sort the streams by the slots ``held``. ``read`` are the (stream, entry) pairs that wait for a claim.
+
+        Returns how many of the ``free`` slots to claim, and the stream that will get them if several are busy.
+        """
+        for stream, _ in read:
+            self._busy.add(stream)
+        by_lane = {}
+        for lane, own in self._lanes.items() if held else ():
+            if len(held) == 1 and own[-1] in held:
+                by_lane[lane] = held[own[-1]]
+            elif holders := sorted(filter(held.__contains__, own), key=held.__getitem__):
+                by_lane[lane] = sum(map(held.__getitem__, holders))
+                if own[-len(holders) :] != holders:
+                    own[:], self._orders = [stream for stream in own if stream not in held] + holders, {}
+        if len(self._lanes) > 1:
+            self._lane_order = tuple(sorted(_TURNS[self._turn], key=lambda lane: by_lane.get(lane, 0) / WEIGHTS[lane]))
+        return self._share(held, by_lane, free) if len(self._busy) > 1 else (free, "")
+
+    def _share(self, held: Mapping[str, int], by_lane: Mapping[str, int], free: int) -> tuple[int, str]:
+        busy = {lane: [*filter(self._busy.__contains__, self._lanes.get(lane, ()))] for lane in self._lane_order}
+        lanes = [lane for lane in busy if busy[lane]]
+        if not lanes:
+            return free, ""
+        slots = free + sum(by_lane.get(lane, 0) for lane in lanes)
+        due = math.ceil(slots * WEIGHTS[lanes[0]] / sum(map(WEIGHTS.__getitem__, lanes)))
+        count, (first, *others) = min(free, due - by_lane.get(lanes[0], 0)), busy[lanes[0]]
+        if others:
+            # An exact share among many quick queues would cost a round trip for each task.
+            count = min(count, math.ceil((count + held.get(others[0], 0) - held.get(first, 0)) / 2))
+        return max(1, count), first
+
+    def advance(self, last: str, *, filled: bool) -> None:
+        """Record a claim whose last entry came from the stream ``last``. It is ``filled`` if it got all it asked."""
+        self._turn = (self._turn + 1) % len(_TURNS)
+        source = self._sources.get(last)
+        if not filled:
+            self._busy.clear()
+        elif source:
+            self._busy.add(last)
+            if len(self._busy) > 1:
+                # The claim went past the earlier streams, so they are empty now.
+                streams = self.peek().streams
+                self._busy.difference_update(streams[: streams.index(last)])
+        if source and (own := self._lanes[source.lane])[-1] != last:
+            own.remove(last)
+            own.append(last)
+            self._orders = {}

@@ -23,6 +23,8 @@ class Slots:
         self.free = count
         #: Slots set aside for claims in flight.
         self.reserved = 0
+        #: The slots in use, by stream.
+        self.held: dict[str, int] = {}
         #: Attempts that have ended but whose code still runs and occupies a slot.
         self.behind: set[Claim] = set()
         self._last_abandoned_at = 0.0
@@ -101,6 +103,7 @@ class Slots:
         claim.on_give_up = on_give_up
         claim.on_stop = on_stop or claim.on_stop
         claim.work = unlisted(work)
+        self.held[claim.stream] = self.held.get(claim.stream, 0) + 1
 
     def stop(self, claim: Claim, reason: StopReason) -> None:
         """Cancel the code of ``claim``, with ``reason`` as the message. The attempt ends soon, even if it continues."""
@@ -129,6 +132,8 @@ class Slots:
     def ended(self, claim: Claim) -> bool:
         """Free the slot of a claim whose code has exited. Return whether the attempt was already given up."""
         self.release()
+        if count := self.held.pop(claim.stream) - 1:
+            self.held[claim.stream] = count
         self.behind.discard(claim)
         claim.drop_callbacks()
         if self.on_ended is not None:

@@ -79,9 +79,9 @@ class Streams(ABC):
         """Return the order for the next claim or read."""
         return self._shards[shard].order.peek()
 
-    def advance(self, shard: int, streams: Iterable[str] = ()) -> None:
-        """Record a claim. ``streams`` has the stream of each entry that it got."""
-        self._shards[shard].order.advance(streams)
+    def order(self, shard: int) -> ClaimOrder:
+        """Return what decides that order."""
+        return self._shards[shard].order
 
     # -- names
 
