@@ -66,6 +66,10 @@ class SharedLooks:
         started = time.monotonic()
         try:
             return await read()
+        except Exception:
+            # A call that has waited for Redis was not expensive, and its error must not outlast the outage.
+            started = time.monotonic()
+            raise
         finally:
             now = time.monotonic()
             entry = self._entries.get(key)

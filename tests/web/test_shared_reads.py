@@ -75,6 +75,22 @@ async def test_cache_is_bounded_and_entries_expire(monkeypatch: pytest.MonkeyPat
     assert len(looks._entries) == MAX_ENTRIES
 
 
+async def test_an_error_after_a_long_wait_is_not_kept_for_longer_than_a_result(monkeypatch):
+    looks, now, passed = SharedLooks(), time.monotonic, []
+    monkeypatch.setattr("time.monotonic", lambda: now() + sum(passed))
+
+    async def read():
+        if not passed:
+            passed.append(10)
+            raise TimeoutError
+        return "ok"
+
+    with pytest.raises(TimeoutError):
+        await looks.get("health", read)
+    passed.append(2)
+    assert await looks.get("health", read) == "ok"
+
+
 def test_fields_with_names_like_password_or_api_key_are_redacted() -> None:
     secret = ("password", "dbPassword", "api_key", "apiKey", "API-KEY", "x-api-key", "Authorization", "access_token")
     plain = ("max_tokens", "tokens", "key", "author", "secretary", "monkey")
