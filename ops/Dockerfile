@@ -16,6 +16,7 @@ COPY streammesh streammesh
 RUN /venv/bin/pip install --no-deps --force-reinstall .
 
 FROM python:3.14-slim
+RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 # The base image has no bytecode for the standard library, so every process would compile it again.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"
 WORKDIR /app
@@ -24,4 +25,6 @@ COPY workers workers
 RUN /venv/bin/python -m compileall -q workers && install -d -o 10001 -g 10001 /index
 ENV PATH=/venv/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 USER 10001:10001
+# An init process forwards signals and reaps the orphaned child processes of handlers.
+ENTRYPOINT ["tini", "-s", "--"]
 CMD ["streammesh", "--help"]

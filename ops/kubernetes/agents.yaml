@@ -22,7 +22,8 @@ spec:
       containers:
         - name: agent
           image: streammesh:local
-          command: [streammesh, agent, --app, "workers.summarizer:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
+          # `command` would replace the image's init process
+          args: [streammesh, agent, --app, "workers.summarizer:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
           env:
             - { name: STREAMMESH_REDIS_URL_FILE, value: /run/streammesh/url }
             - { name: STREAMMESH_NAMESPACE, value: mesh }

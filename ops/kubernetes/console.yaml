@@ -20,7 +20,7 @@ spec:
       containers:
         - name: console
           image: streammesh:local
-          command:
+          args:
             - streammesh
             - web
             - --host

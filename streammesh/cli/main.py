@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import signal
 import sys
 import threading
 from collections.abc import Sequence
@@ -160,6 +161,9 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 def main() -> NoReturn:
     """Run the command line in `sys.argv` and exit the process."""
+    if os.getpid() == 1:
+        # The kernel discards a signal that a container's first process does not handle.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         # A daemon may be started with closed standard streams.
         if getattr(sys, name) is None:

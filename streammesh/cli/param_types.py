@@ -150,3 +150,11 @@ def header_pairs(pairs: Sequence[str]) -> dict[str, str] | None:
             raise click.UsageError(f"the header {name!r} is given twice; give each header once")
         headers[name] = value
     return headers or None
+
+
+class PortOption(click.Option):
+    """Ignores the variable that Kubernetes sets for a Service, such as ``STREAMMESH_WEB_PORT=tcp://10.0.0.7:80``."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        value = super().resolve_envvar_value(ctx)
+        return None if value and value.startswith("tcp://") else value

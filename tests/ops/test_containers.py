@@ -120,6 +120,10 @@ def test_a_process_in_the_image_compiles_no_module(image: str) -> None:
     assert [line for line in loaded if ".pyc" not in line] == []
 
 
+def test_the_first_process_of_the_image_is_an_init(image: str) -> None:
+    assert docker("run", "--rm", "--network", "none", image, "cat", "/proc/1/comm") == "tini"
+
+
 def test_example_workflow_survives_a_killed_container_and_compose_down_drains_the_agents(project: Project) -> None:
     project("up", "-d", "--wait", "--wait-timeout", "300", "--scale", "summarizer=5")
     agents = project.streammesh("agents", "ls", "--json").splitlines()

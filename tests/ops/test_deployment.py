@@ -53,12 +53,14 @@ def test_stop_timeouts_exceed_the_agent_grace_period() -> None:
     pod = deployment["spec"]["template"]["spec"]
     (container,) = pod["containers"]
     assert deployment["spec"]["selector"]["matchLabels"] == deployment["spec"]["template"]["metadata"]["labels"]
-    assert known(container["command"][1:]) == ""
-    assert pod["terminationGracePeriodSeconds"] > seconds("--grace", container["command"])
+    assert known(container["args"][1:]) == ""
+    assert pod["terminationGracePeriodSeconds"] > seconds("--grace", container["args"])
     probe = container["readinessProbe"]["exec"]["command"]
-    assert probe[-1] == container["command"][-1]
+    assert probe[-1] == container["args"][-1]
     assert probe[:-1] == ["python", "-m", "streammesh.health"]
 
+    assert "command" not in container
+    assert 'ENTRYPOINT ["tini"' in FILES["Dockerfile"]
     (command,) = re.findall(r"CMD (\[.+\])", FILES["Dockerfile"])
     assert known(yaml.safe_load(command)[1:]) == ""
 

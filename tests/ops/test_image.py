@@ -36,7 +36,9 @@ def shipped_commands() -> list[list[str]]:
     for path in (ROOT / "ops" / "kubernetes").glob("*.yaml"):
         for one in yaml.safe_load_all(path.read_text()):
             if one["kind"] == "Deployment":
-                containers += one["spec"]["template"]["spec"]["containers"]
+                (container,) = one["spec"]["template"]["spec"]["containers"]
+                assert "command" not in container, "it would replace the image's init process"
+                containers.append({"command": container["args"]})
     return [one["command"] for one in containers if one["command"][0] == "streammesh"]
 
 

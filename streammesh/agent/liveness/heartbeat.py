@@ -23,6 +23,7 @@ from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.runs.local_steps import blocking_step
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
+from streammesh.health import MAX_AGE
 from streammesh.registry.registry import Beat, Card
 from streammesh.runs.engine.cpython.watchdog import Watchdog
 from streammesh.store.thread_link import ThreadLink
@@ -135,7 +136,9 @@ class Heartbeat(threading.Thread):
                     self._write_ready("")
             except Exception:
                 _log.exception("agent=%s unexpected error in the heartbeat thread", self._id)
-            self._wait(self._test_interval or (min(1.0, card.lease / 8) if failing else card.lease / 4))
+            # The ready file must stay fresh, however long the lease is.
+            interval = min(card.lease / 4, MAX_AGE / 3 if self._ready_file else card.lease)
+            self._wait(self._test_interval or (min(1.0, card.lease / 8) if failing else interval))
         if self._link:
             if not failing:
                 self._report_remaining(self._link)

@@ -18,6 +18,7 @@ import click
 
 from streammesh.cli.commands.agent import agent_options, load_agent
 from streammesh.cli.output import Output
+from streammesh.cli.param_types import PortOption
 from streammesh.cli.session import Session, command
 from streammesh.errors import ConfigError
 from streammesh.text.printable import LINE
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 @click.option("--ephemeral", is_flag=True, help="Use a temporary data directory and delete it on exit.")
 @click.option(
     "--port",
+    cls=PortOption,
     type=click.IntRange(0, 65535),
     default=0,
     show_default=True,

@@ -15,7 +15,7 @@ import click
 
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.input_files import read_text
-from streammesh.cli.param_types import BODY_SIZE, DURATION
+from streammesh.cli.param_types import BODY_SIZE, DURATION, PortOption
 from streammesh.cli.session import Session, command
 from streammesh.text.printable import LINE
 
@@ -49,7 +49,12 @@ KEEP_ALIVE_S = 75
 @click.option("--protocols", metavar="LIST", help="Any of http,mcp,a2a. The default is all that are installed.")
 @click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Address to listen on.")
 @click.option(
-    "--port", type=click.IntRange(0, 65535), default=8000, show_default=True, help="Port. 0 picks a free one."
+    "--port",
+    cls=PortOption,
+    type=click.IntRange(0, 65535),
+    default=8000,
+    show_default=True,
+    help="Port. 0 picks a free one.",
 )
 @click.option("--public-url", default="", metavar="URL", help="The URL at which callers reach the gateway.")
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="Accept this Host or Origin. Repeatable.")
@@ -111,7 +116,12 @@ KEEP_ALIVE_S = 75
     metavar="DURATION",
     help=f"Close idle connections after this time (default: {KEEP_ALIVE_S}s).",
 )
-@click.option("--metrics-port", type=click.IntRange(0, 65535), help="Serve /metrics on this port, without a token.")
+@click.option(
+    "--metrics-port",
+    cls=PortOption,
+    type=click.IntRange(0, 65535),
+    help="Serve /metrics on this port, without a token.",
+)
 @click.option("--access-log/--no-access-log", default=True, help="Log each request (default: on).")
 def serve(session: Session, host: str, port: int, metrics_port: int | None, access_log: bool, **flags: Any) -> int:
     """Serve capabilities and workflows over HTTP, MCP and A2A."""

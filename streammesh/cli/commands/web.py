@@ -14,6 +14,7 @@ import click
 
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.input_files import read_text
+from streammesh.cli.param_types import PortOption
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
@@ -29,7 +30,12 @@ if TYPE_CHECKING:
 )
 @click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Address to listen on.")
 @click.option(
-    "--port", type=click.IntRange(0, 65535), default=8080, show_default=True, help="Port. 0 picks a free one."
+    "--port",
+    cls=PortOption,
+    type=click.IntRange(0, 65535),
+    default=8080,
+    show_default=True,
+    help="Port. 0 picks a free one.",
 )
 @click.option(
     "--token-file",
