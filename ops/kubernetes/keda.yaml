@@ -1,9 +1,7 @@
-# Scales the agents by the amount of runnable work, down to zero. `streammesh caps ls --keda` prints the triggers for
-# your mesh's capabilities and workflows. Give each Deployment the triggers of its agents. Give one Deployment the last
-# trigger too, which starts an agent if none is alive to fire timers and schedules.
+# Scales one worker pool by its runnable work, down to zero. `streammesh caps ls --keda` prints the trigger, and takes the
+# pool's --only and --except. The target is the number of slots of one pod.
 #
-# Tasks that are paused or wait for a limit are not counted: more agents would not help them.
-# Running tasks are counted, so that no busy agent is removed. The target is the number of slots of one agent.
+# Kubernetes may remove a busy pod. Only --grace and terminationGracePeriodSeconds let a long task finish.
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
 metadata:
@@ -18,24 +16,16 @@ metadata:
   name: streammesh-agents
 spec:
   scaleTargetRef: { name: streammesh-agents }
-  minReplicaCount: 0
+  minReplicaCount: 0 # use 1 if this pool runs the relay of an SQL outbox
   maxReplicaCount: 20
   pollingInterval: 5
-  cooldownPeriod: 300 # longer than the longest task
+  cooldownPeriod: 300 # delays only the step to zero
   triggers:
     - type: metrics-api
       metadata:
-        url: http://streammesh-console.default:8080/metrics
+        url: http://streammesh-console.default:8080/metrics/pool
         format: prometheus
-        valueLocation: 'streammesh_tasks_runnable{capability="summarize"}'
+        valueLocation: streammesh_pool_runnable
         targetValue: "8"
-        authMode: bearer
-      authenticationRef: { name: streammesh }
-    - type: metrics-api
-      metadata:
-        url: http://streammesh-console.default:8080/metrics
-        format: prometheus
-        valueLocation: 'streammesh_wakeup_needed'
-        targetValue: "1"
         authMode: bearer
       authenticationRef: { name: streammesh }

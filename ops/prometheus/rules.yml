@@ -5,6 +5,7 @@ groups:
         expr: |
           max by (mesh, capability) (streammesh_tasks_waiting{mesh="mesh"}) > 0
           and max by (mesh, capability) (streammesh_capability_agents{mesh="mesh"}) == 0
+          or max by (mesh, capability) (streammesh_tasks_orphaned{mesh="mesh"}) > 0
         for: 2m
         labels: { severity: "critical" }
         annotations:
@@ -30,7 +31,7 @@ groups:
         labels: { severity: "warning" }
         annotations:
           summary: "More than 5% of {{ $labels.capability }} tasks are failing"
-          cure: "streammesh dead ls -c {{ $labels.capability }}"
+          cure: "streammesh task ls -c {{ $labels.capability }} -s failed -s expired -s dead"
       - alert: StreammeshDeadLetters
         expr: |
           max by (mesh, capability) (increase(streammesh_tasks_finished_total{mesh="mesh",outcome="dead"}[10m])) > 0
@@ -47,14 +48,54 @@ groups:
         annotations:
           summary: "Agents are crashing while running {{ $labels.capability }} tasks"
           cure: "streammesh agents members; check for out-of-memory kills"
-      - alert: StreammeshHeartbeatsLate
+      - alert: StreammeshNothingRuns
         expr: |
-          max by (mesh) (streammesh_agent_heartbeat_age_seconds{mesh="mesh"}) > 60
+          max by (mesh) (streammesh_wakeup_needed{mesh="mesh"}) > 0
+        for: 5m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Work is due, but no agent is alive"
+          cure: "start an agent; see streammesh doctor"
+      - alert: StreammeshNoWorkflowAgent
+        expr: |
+          max by (mesh, workflow) (streammesh_runs_unserved{mesh="mesh"}) > 0
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Runs of {{ $labels.workflow }} are waiting, but no live agent has their version"
+          cure: "start an agent that has that version; see streammesh doctor"
+      - alert: StreammeshRunsLate
+        expr: |
+          max by (mesh, workflow) (streammesh_run_oldest_age_seconds{mesh="mesh"}) > 300
         for: 2m
         labels: { severity: "warning" }
         annotations:
-          summary: "An agent has sent no heartbeat for more than a minute"
-          cure: "streammesh agents ls; streammesh doctor"
+          summary: "A run of {{ $labels.workflow }} has been queued for more than 5 minutes"
+          cure: "streammesh run ls -w {{ $labels.workflow }} --state queued, then streammesh run explain ID"
+      - alert: StreammeshTimersLate
+        expr: |
+          max by (mesh) (streammesh_timer_overdue_seconds{mesh="mesh"}) > 120
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "A timer, delayed task or schedule is more than 2 minutes overdue"
+          cure: "streammesh doctor; timers need a live agent, and wait for the backlog of an SQL outbox"
+      - alert: StreammeshTopicLate
+        expr: |
+          max by (mesh, topic, subscription) (streammesh_topic_oldest_age_seconds{mesh="mesh"}) > 300
+        for: 2m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "{{ $labels.subscription }} has left a message on {{ $labels.topic }} unread for more than 5 minutes"
+          cure: "start its agent; streammesh doctor shows how to delete a subscription that you have removed"
+      - alert: StreammeshMetricsIncomplete
+        expr: |
+          max by (mesh) (streammesh_metrics_incomplete{mesh="mesh"}) > 0
+        for: 5m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "The mesh has too many capabilities or workflows, so some have no metrics or alerts"
+          cure: "do not generate names of capabilities, workflows or agents; split the mesh by namespace"
       - alert: StreammeshPausedForLong
         expr: |
           max by (mesh, capability) (streammesh_capability_paused{mesh="mesh"}) == 1

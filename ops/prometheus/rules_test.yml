@@ -12,7 +12,12 @@ tests:
       - { series: 'streammesh_tasks_finished_total{mesh="mesh",outcome="failed",capability="read"}', values: '0+1x80' }
       - { series: 'streammesh_tasks_finished_total{mesh="mesh",outcome="dead",capability="read"}', values: '5x80' }
       - { series: 'streammesh_tasks_reclaimed_total{mesh="mesh",capability="read"}', values: '3x80' }
-      - { series: 'streammesh_agent_heartbeat_age_seconds{mesh="mesh"}', values: '2x80' }
+      - { series: 'streammesh_wakeup_needed{mesh="mesh"}', values: '0x80' }
+      - { series: 'streammesh_runs_unserved{mesh="mesh",workflow="order"}', values: '0x80' }
+      - { series: 'streammesh_run_oldest_age_seconds{mesh="mesh",workflow="order"}', values: '150x80' }
+      - { series: 'streammesh_timer_overdue_seconds{mesh="mesh"}', values: '60x80' }
+      - { series: 'streammesh_topic_oldest_age_seconds{mesh="mesh",topic="files",subscription="index"}', values: '150x80' }
+      - { series: 'streammesh_metrics_incomplete{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_capability_paused{mesh="mesh",capability="read"}', values: '0x80' }
       - { series: 'streammesh_runs{mesh="mesh",state="stuck"}', values: '0x80' }
       - { series: 'streammesh_runs_finished_total{mesh="mesh",workflow="order",outcome="succeeded"}', values: '0+9x80' }
@@ -49,7 +54,12 @@ tests:
       - { eval_time: 70m, alertname: StreammeshTasksFail, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshDeadLetters, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshAgentsDie, exp_alerts: [] }
-      - { eval_time: 70m, alertname: StreammeshHeartbeatsLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshNothingRuns, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshNoWorkflowAgent, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshRunsLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshTimersLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshTopicLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshMetricsIncomplete, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshPausedForLong, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsStuck, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshArchiveLate, exp_alerts: [] }
@@ -105,7 +115,7 @@ tests:
           - exp_labels: { severity: warning, mesh: mesh, capability: read }
             exp_annotations:
               summary: "More than 5% of read tasks are failing"
-              cure: "streammesh dead ls -c read"
+              cure: "streammesh task ls -c read -s failed -s expired -s dead"
   - name: StreammeshDeadLetters fires
     interval: 1m
     input_series:
@@ -130,18 +140,78 @@ tests:
             exp_annotations:
               summary: "Agents are crashing while running read tasks"
               cure: "streammesh agents members; check for out-of-memory kills"
-  - name: StreammeshHeartbeatsLate fires
+  - name: StreammeshNothingRuns fires
     interval: 1m
     input_series:
-      - { series: 'streammesh_agent_heartbeat_age_seconds{mesh="mesh"}', values: '90x10' }
+      - { series: 'streammesh_wakeup_needed{mesh="mesh"}', values: '1x10' }
     alert_rule_test:
-      - eval_time: 3m
-        alertname: StreammeshHeartbeatsLate
+      - eval_time: 6m
+        alertname: StreammeshNothingRuns
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh }
+            exp_annotations:
+              summary: "Work is due, but no agent is alive"
+              cure: "start an agent; see streammesh doctor"
+  - name: StreammeshNoWorkflowAgent fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_runs_unserved{mesh="mesh",workflow="order"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshNoWorkflowAgent
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh, workflow: order }
+            exp_annotations:
+              summary: "Runs of order are waiting, but no live agent has their version"
+              cure: "start an agent that has that version; see streammesh doctor"
+  - name: StreammeshRunsLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_run_oldest_age_seconds{mesh="mesh",workflow="order"}', values: '301x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshRunsLate
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh, workflow: order }
+            exp_annotations:
+              summary: "A run of order has been queued for more than 5 minutes"
+              cure: "streammesh run ls -w order --state queued, then streammesh run explain ID"
+  - name: StreammeshTimersLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_timer_overdue_seconds{mesh="mesh"}', values: '121x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshTimersLate
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh }
+            exp_annotations:
+              summary: "A timer, delayed task or schedule is more than 2 minutes overdue"
+              cure: "streammesh doctor; timers need a live agent, and wait for the backlog of an SQL outbox"
+  - name: StreammeshTopicLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_topic_oldest_age_seconds{mesh="mesh",topic="files",subscription="index"}', values: '301x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshTopicLate
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh, topic: files, subscription: index }
+            exp_annotations:
+              summary: "index has left a message on files unread for more than 5 minutes"
+              cure: "start its agent; streammesh doctor shows how to delete a subscription that you have removed"
+  - name: StreammeshMetricsIncomplete fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_metrics_incomplete{mesh="mesh"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshMetricsIncomplete
         exp_alerts:
           - exp_labels: { severity: warning, mesh: mesh }
             exp_annotations:
-              summary: "An agent has sent no heartbeat for more than a minute"
-              cure: "streammesh agents ls; streammesh doctor"
+              summary: "The mesh has too many capabilities or workflows, so some have no metrics or alerts"
+              cure: "do not generate names of capabilities, workflows or agents; split the mesh by namespace"
   - name: StreammeshPausedForLong fires
     interval: 1m
     input_series:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
-from fnmatch import fnmatchcase
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from streammesh.cli.exit_codes import Ended
+from streammesh.wire.name_patterns import NamePatterns, matching
 
 if TYPE_CHECKING:
     from streammesh.agent.agent import Agent
@@ -19,39 +18,17 @@ def names_of(agent: Agent) -> set[str]:
     return {*agent.handlers, *agent._role_handlers(), *(workflow.name for workflow in agent.workflows.values())}
 
 
-def _matching(names: Collection[str], *patterns: str) -> set[str]:
-    return {name for name in names for pattern in patterns if fnmatchcase(name, pattern)}
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerPool:
-    """The shell patterns of `--only` and `--except`. It is false if there are none."""
-
-    only: tuple[str, ...] = ()
-    excepted: tuple[str, ...] = ()
-
-    @staticmethod
-    def parse(only: Iterable[str], excepted: Iterable[str]) -> WorkerPool:
-        """Read the values of the two options. Each value may list several patterns, separated by commas."""
-        return WorkerPool(
-            *(tuple(part.strip() for value in values for part in value.split(",")) for values in (only, excepted))
-        )
-
-    def __bool__(self) -> bool:
-        return bool(self.only or self.excepted)
+class WorkerPool(NamePatterns):
+    """The patterns as the options `--only` and `--except`."""
 
     def _options(self) -> list[tuple[str, str]]:
         return [*(("--only", pattern) for pattern in self.only), *(("--except", pattern) for pattern in self.excepted)]
 
-    def select(self, names: Collection[str]) -> set[str]:
-        """Return those of ``names`` that the pool serves."""
-        return _matching(names, *self.only or "*") - _matching(names, *self.excepted)
-
     def check(self, names: Collection[str]) -> None:
         """Raise Ended if a pattern matches none of ``names``, or if the pool would serve none of them."""
         for option, pattern in self._options():
-            if not _matching(names, pattern):
-                below = [f"{pattern}.*"] if _matching(names, f"{pattern}.*") else []
+            if not matching(names, pattern):
+                below = [f"{pattern}.*"] if matching(names, f"{pattern}.*") else []
                 close = below or difflib.get_close_matches(pattern, names, n=1)
                 listed = ", ".join(sorted(names)[:10]) + (f" and {len(names) - 10} more" if len(names) > 10 else "")
                 hint = f"did you mean {close[0]!r}?" if close else f"the app has {listed or 'none'}"
@@ -61,4 +38,4 @@ class WorkerPool:
 
     def arguments(self, names: Collection[str]) -> list[str]:
         """Return the options for a process whose app has ``names``. The other patterns are for other apps."""
-        return [f"{option}={pattern}" for option, pattern in self._options() if _matching(names, pattern)]
+        return [f"{option}={pattern}" for option, pattern in self._options() if matching(names, pattern)]

@@ -210,7 +210,7 @@ class MeshOverview:
             sum(reply[5] for reply in replies),
             dict(refused),
             tuple(dict.fromkeys(key for reply in replies for key in reply[7])),
-            known or max(len(capabilities), replies[0][1] if len(capabilities) >= limit else 0),
+            known or max(len(capabilities), replies[0][1] if replies[0][1] > limit else 0),
         )
 
 

@@ -51,6 +51,7 @@ from streammesh.web.pages import (
     inbox,
     limits,
     mesh_map,
+    metrics,
     overview,
     runs,
     schedules,
@@ -64,7 +65,8 @@ Page = Callable[[Console, Request], Awaitable[Response]]
 PAGES: tuple[tuple[str, Page, Page | None], ...] = (
     ("/", overview.overview, None),
     ("/checks", overview.doctor, None),
-    ("/metrics", overview.metrics, None),
+    ("/metrics", metrics.scrape, None),
+    ("/metrics/pool", metrics.pool, None),
     ("/healthz", overview.healthy, None),
     ("/inbox", inbox.listing, None),
     ("/inbox/{id:path}", inbox.show, inbox.answer),

@@ -141,8 +141,8 @@ async def test_statistics_add_at_most_1500_bytes_to_a_heartbeat(mesh: Mesh) -> N
     assert {one["succeeded"] for one in totals.values()} == {1}
 
 
-async def test_capabilities_beyond_the_label_limit_are_aggregated_under_the_label_other(mesh: Mesh) -> None:
-    """A number for each would be more than Prometheus should keep."""
+async def test_only_the_histograms_beyond_the_label_limit_are_aggregated_under_the_label_other(mesh: Mesh) -> None:
+    """A histogram for each would be more than Prometheus should keep."""
     await mesh.enqueue("busy")
     await mesh.enqueue("busy")
     seen = await mesh.status.overview()
@@ -153,11 +153,11 @@ async def test_capabilities_beyond_the_label_limit_are_aggregated_under_the_labe
     totals = {name: {"succeeded": 1, "run_to_0.1": 1} for name in names}
     found = parsed(prometheus_text(metrics_of(replace(seen, capabilities=(one, *others)), numbers, totals, []), "m"))
     assert found["streammesh_tasks_waiting", "busy"] == 2
-    assert found["streammesh_tasks_waiting", "other"] == found["streammesh_metrics_folded",] == 10
-    assert found["streammesh_tasks_finished_total", "other", "succeeded"] == 10
+    assert found["streammesh_metrics_folded",] == 10
+    assert all(found["streammesh_tasks_finished_total", name, "succeeded"] == 1 for name in names)
     assert found["streammesh_task_duration_seconds_bucket", "other", "0.05"] == 0
     assert found["streammesh_task_duration_seconds_bucket", "other", "0.1"] == 10
-    assert found["streammesh_task_oldest_age_seconds", "other"] < 1
+    assert all(found["streammesh_tasks_waiting", name] for name in names)
 
 
 async def test_tasks_blocked_by_a_limit_do_not_count_as_runnable(mesh: Mesh) -> None:

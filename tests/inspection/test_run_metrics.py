@@ -108,8 +108,8 @@ async def test_durations_are_exact_across_months_and_leap_days(mesh: Mesh) -> No
         assert (await scraped(mesh))["streammesh_run_duration_seconds_sum", f"order-{day}"] == duration
 
 
-def test_workflows_beyond_the_label_limit_are_aggregated_under_the_label_other() -> None:
-    totals = {f"w{number:04}": {"failed": 1} for number in range(LISTED + 3)}
+def test_only_the_histograms_beyond_the_label_limit_are_aggregated_under_the_label_other() -> None:
+    totals = {f"w{number:04}": {"failed": 1, "duration_to_1": 1} for number in range(LISTED + 3)}
     found = parsed(prometheus_text(run_metrics(totals), "m"))
     failed = {key[1]: value for key, value in found.items() if key[-1] == "failed"}
-    assert (len(failed), failed["other"]) == (LISTED + 1, 3)
+    assert (len(failed), found["streammesh_run_duration_seconds_count", "other"]) == (LISTED + 3, 3)

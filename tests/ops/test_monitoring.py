@@ -10,7 +10,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from streammesh.inspection.doctor.storage_check import StorageHealth
 from streammesh.inspection.metrics.alert_rules import ALERTS, alert_rules, rules_text
@@ -94,18 +93,10 @@ def test_kubernetes_manifests_pass_schema_validation() -> None:
     assert (done.returncode, (done.stdout + done.stderr).count(" passed for ")) == (0, 5), done
 
 
-def test_keda_trigger_selects_exactly_one_metric_sample(cli: Cli) -> None:
-    """The trigger of ops/kubernetes/keda.yaml is the one that the command prints, and chooses one sample."""
+def test_the_manifest_has_the_keda_trigger_that_the_command_prints(cli: Cli) -> None:
     cli.ok("enqueue", "summarize", "text=Hello")
-    trigger = cli.ok("caps", "ls", "--keda").out
     manifest = (OPS / "kubernetes" / "keda.yaml").read_text(encoding="utf-8")
-    assert " ".join(trigger.split()) in " ".join(manifest.split())
-    chosen = re.search(r"valueLocation: '(\w+)\{capability=\"(\w+)\"\}'", trigger)
-    assert chosen
-    values = [
-        sample.value
-        for family in text_string_to_metric_families(cli.ok("metrics", "--once").out)
-        for sample in family.samples
-        if (sample.name, sample.labels.get("capability")) == chosen.groups()
-    ]
-    assert values == [1]
+    assert " ".join(manifest.split()).endswith("triggers: " + " ".join(cli.ok("caps", "ls", "--keda").out.split()))
+    pool = cli.ok("caps", "ls", "--keda", "--only", "sum*,a&b", "--except", "summarize")
+    assert "/metrics/pool?only=sum*&only=a%26b&except=summarize\n" in pool.out
+    assert re.findall(r"'(.+)' matches no", pool.err) == ["a&b"]

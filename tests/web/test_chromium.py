@@ -20,7 +20,7 @@ from tests.web.test_step_pages import MARKUP, chatting
 pytestmark = needs_chromium
 
 #: Pages for programs.
-TEXTS = ("/metrics", "/healthz")
+TEXTS = ("/metrics", "/metrics/pool", "/healthz")
 
 
 @pytest.fixture

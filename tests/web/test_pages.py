@@ -440,7 +440,7 @@ async def test_every_page_shows_working_cli_and_redis_cli_commands(mesh: Mesh, s
     await mesh.votes.open(Motion.make("Which?", ["a", "b"], deadline=60), {agent: 1}, id="v-1")
     await parked(mesh, "r-1", "ask.0")
     there = ("/tasks/t-1", "/runs/r-1", "/inbox/r-1/ask.0", "/capabilities/charge", f"/agents/{agent}", "/votes/v-1")
-    texts = ("/metrics", "/healthz")
+    texts = ("/metrics", "/metrics/pool", "/healthz")
     lists = [path for path, _, _ in PAGES if "{" not in path and path not in texts]
     for path in [*lists, *there, "/schedules/morning", "/flows/t-1"]:
         page = await browser.get(path)

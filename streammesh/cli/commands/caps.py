@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 from typing import TYPE_CHECKING
+from urllib.parse import urlencode
 
 import click
 
@@ -14,6 +15,7 @@ from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
 from streammesh.registry import interfaces
 from streammesh.registry.agent_info import queues_of
+from streammesh.wire.name_patterns import NamePatterns, matching
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -23,15 +25,13 @@ if TYPE_CHECKING:
 TRIGGER = """\
 - type: metrics-api
   metadata:
-    url: http://streammesh-console.default:8080/metrics
+    url: http://streammesh-console.default:8080/metrics/pool{query}
     format: prometheus
-    valueLocation: '{metric}'
+    valueLocation: streammesh_pool_runnable
     targetValue: "{target}"
     authMode: bearer
   authenticationRef: {{ name: streammesh }}
 """
-#: Queued and running runs for which KEDA starts one agent.
-RUNS_PER_AGENT = 100
 
 
 @click.group("caps", cls=Noun)
@@ -41,20 +41,18 @@ def caps_command() -> None:
 
 @command(caps_command, looks=True)
 @limit_option(PAGE, 1_000_000, "Maximum number to list. Capabilities of live agents come first.")
-@click.option("--keda", is_flag=True, help="Print KEDA triggers for all capabilities and workflows, and for timers.")
-async def ls(mesh: Mesh, out: Output, limit: int, keda: bool) -> None:
+@click.option("--keda", is_flag=True, help="Print the KEDA trigger for a worker pool.")
+@click.option("--only", multiple=True, metavar="PATTERN", help="With --keda: the pool's --only. Repeatable.")
+@click.option("--except", "excepted", multiple=True, metavar="PATTERN", help="With --keda: its --except. Repeatable.")
+async def ls(mesh: Mesh, out: Output, limit: int, keda: bool, only: tuple[str, ...], excepted: tuple[str, ...]) -> None:
     """List all known capabilities with their agent counts and parameters."""
-    seen = await mesh.status.overview(limit)
+    pool = NamePatterns.parse(only, excepted)
     if keda:
-        for status in seen.capabilities:
-            slots = max((agent.slots for agent in seen.agents if status.capability in queues_of(agent)), default=8)
-            out.part(
-                TRIGGER.format(metric=f'streammesh_tasks_runnable{{capability="{status.capability}"}}', target=slots)
-            )
-        for name in sorted({name.partition("@")[0] for name in await mesh.runlist.workflows(seen.agents)}):
-            out.part(TRIGGER.format(metric=f'streammesh_runs_runnable{{workflow="{name}"}}', target=RUNS_PER_AGENT))
-        out.part(TRIGGER.format(metric="streammesh_wakeup_needed", target=1))
+        await _print_trigger(mesh, out, pool)
         return
+    if pool:
+        raise click.UsageError("--only and --except choose the pool of a trigger; add --keda")
+    seen = await mesh.status.overview(limit)
     numbers = {status.capability: status for status in seen.capabilities}
     cards = await mesh.registry.capabilities(numbers)
     if out.json:
@@ -76,6 +74,18 @@ async def ls(mesh: Mesh, out: Output, limit: int, keda: bool) -> None:
         out.note("no capabilities yet; start an agent: streammesh agent --app MODULE:AGENT")
     if seen.known > len(cards):
         out.note(f"showing {len(cards)} of about {seen.known}; use --limit for more")
+
+
+async def _print_trigger(mesh: Mesh, out: Output, pool: NamePatterns) -> None:
+    agents = (await mesh.status.overview(1)).agents
+    names = {*await mesh.status.names(), *(name.partition("@")[0] for name in await mesh.runlist.workflows(agents))}
+    for pattern in (*pool.only, *pool.excepted):
+        if not matching(names, pattern):
+            out.warn(f"{pattern!r} matches no capability or workflow that this mesh has seen; check its spelling")
+    if not (slots := [agent.slots for agent in agents if pool.select(queues_of(agent))]):
+        out.note("no live agent has this pool's capabilities; set targetValue to the slots of one pod")
+    query = urlencode({"only": pool.only, "except": pool.excepted}, doseq=True, safe="*")
+    out.part(TRIGGER.format(query=query and f"?{query}", target=max(slots, default=8)))
 
 
 async def _require_known(mesh: Mesh, names: tuple[str, ...]) -> None:

@@ -22,8 +22,9 @@ if TYPE_CHECKING:
 async def metrics(mesh: Mesh, out: Output, once: bool) -> None:
     """Print the mesh's metrics in the Prometheus text format."""
     from streammesh.inspection.metrics.prometheus_text import prometheus_text, read_metrics
+    from streammesh.inspection.metrics.runnable_work import read_counts
 
-    found = await read_metrics(mesh.store, mesh.keys, await mesh.status.overview(), await mesh.runlist.numbers())
+    found = await read_metrics(mesh.store, mesh.keys, *await read_counts(mesh.store, mesh.keys))
     if out.json:
         samples = (
             (metric.name + suffix, labels, value) for metric in found for suffix, labels, value in metric.samples

@@ -9,7 +9,7 @@ from itertools import accumulate
 from operator import attrgetter
 
 from streammesh.inspection.doctor.storage_check import StorageHealth, read_storage_health
-from streammesh.inspection.metrics.runnable_work import RunnableWork, read_runnable_work
+from streammesh.inspection.metrics.runnable_work import RunnableWork, is_complete, read_runnable_work
 from streammesh.inspection.outbox_reports import OutboxStatus, read_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.runs.run_listing import RunNumbers
@@ -17,6 +17,7 @@ from streammesh.inspection.runs.run_statistics import RUN_BOUNDS, RUN_ENDS, run_
 from streammesh.inspection.server_memory import ServerMemory, read_server_memory
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
+from streammesh.registry.agent_info import queues_of
 from streammesh.runs.archive.queue import ArchiveQueue, Backlog
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
@@ -25,7 +26,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.task_statistics import BOUNDS, ENDS
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-#: How many capabilities, and how many workflows, get their own series. The rest are folded into `other`.
+#: How many capabilities, and how many workflows, get their own histograms. The rest are folded into `other`.
 LISTED = 200
 
 #: Per-capability metrics: name, type, help text and the `CapabilityStatus` attribute.
@@ -74,12 +75,6 @@ _TIMES = (
     ("task_wait_seconds", "Time from queueing a task to the start of an attempt.", "wait"),
     ("task_duration_seconds", "Duration of an attempt.", "run"),
 )
-#: These metrics are folded by taking the maximum. All others are summed.
-_HIGHEST = frozenset(("task_oldest_age_seconds", "capability_paused"))
-#: KEDA treats a missing sample as an error.
-_NEVER_FOLDED = frozenset(("tasks_runnable", "limit_capability"))
-
-Sample = tuple[Mapping[str, str], float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,14 +143,9 @@ def storage_metrics(health: StorageHealth) -> list[Metric]:
 
 def run_metrics(totals: Mapping[str, Mapping[str, int]]) -> list[Metric]:
     """Build the metrics of finished runs from each workflow's lifetime counters."""
-    folded = _beyond(sorted(totals))
-    kept: dict[str, Counter[str]] = {}
-    for name in sorted(totals):
-        kept.setdefault("other" if name in folded else name, Counter()).update(totals[name])
+    kept = {name: Counter(totals[name]) for name in sorted(totals)}
     ends = (("", {"workflow": name, "outcome": end}, kept[name][end]) for name in kept for end in RUN_ENDS)
-    durations = (
-        sample for name in kept for sample in histogram_samples({"workflow": name}, kept[name], "duration", RUN_BOUNDS)
-    )
+    durations = _histograms("workflow", totals, "duration", RUN_BOUNDS)
     return [
         _metric("runs_finished_total", "counter", "Runs that have ended. A retried run counts at each end.", ends),
         _metric("run_duration_seconds", "histogram", "Time from the start of a run to its end.", durations),
@@ -196,43 +186,30 @@ def metrics_of(
     work: RunnableWork | None = None,
 ) -> list[Metric]:
     """Build the metrics from data that was already read. `totals` holds each capability's lifetime counters."""
-    ranked = sorted(
-        overview.capabilities, key=lambda status: (-status.waiting - status.running - status.agents, status.capability)
-    )
     names = sorted(status.capability for status in overview.capabilities)
-    # Gauges fold the idlest capabilities. Counters fold by name: `other` would decrease whenever a capability left it.
-    folded = {"gauge": _beyond([status.capability for status in ranked]), "counter": _beyond(names)}
-    if overview.known > len(names):
-        # Not all capabilities were read, and the next read may get different ones.
-        names = names[:LISTED]
     found: list[Metric] = []
 
     def add(name: str, kind: str, help_text: str, samples: Iterable[tuple[Mapping[str, str], float | None]]) -> None:
-        values = [(labels, float(value or 0)) for labels, value in samples]
-        if name not in _NEVER_FOLDED:
-            values = list(_fold(values, folded[kind], max if name in _HIGHEST else sum))
-        found.append(_metric(name, kind, help_text, [("", *sample) for sample in values]))
+        found.append(_metric(name, kind, help_text, [("", labels, float(value or 0)) for labels, value in samples]))
 
-    counted = set(names)
+    statuses, offered = overview.capabilities, {name for agent in overview.agents for name in queues_of(agent)}
     for name, kind, help_text, attribute in _CAPABILITY:
-        statuses = (status for status in overview.capabilities if kind == "gauge" or status.capability in counted)
         add(name, kind, help_text, (({"capability": s.capability}, getattr(s, attribute)) for s in statuses))
+    orphaned = (({"capability": s.capability}, 0 if s.capability in offered else s.running) for s in statuses)
+    add("tasks_orphaned", "gauge", "Claimed tasks of a capability that no live agent offers.", orphaned)
     _add_work(add, work or RunnableWork())
     for name, help_text, count in _COUNTED:
         add(name, "counter", help_text, (({"capability": c}, totals[c].get(count)) for c in names))
     ends = (({"capability": c, "outcome": end}, totals[c].get(end)) for c in names for end in ENDS)
     add("tasks_finished_total", "counter", "Tasks that have ended.", ends)
     for name, help_text, what in _TIMES:
-        found.append(_histogram(name, help_text, what, totals, names, folded["counter"]))
+        found.append(_metric(name, "histogram", help_text, _histograms("capability", totals, what, BOUNDS)))
     _add_limits(add, limits)
     _add_mesh(add, overview, runs)
-    add("metrics_folded", "gauge", "Capabilities folded into `other`.", [({}, len(ranked[LISTED:]))])
+    add("metrics_folded", "gauge", "Capabilities whose histograms are in `other`.", [({}, len(names[LISTED:]))])
+    incomplete = not is_complete(overview, runs)
+    add("metrics_incomplete", "gauge", "1 if some capabilities or workflows are missing.", [({}, incomplete)])
     return found
-
-
-def _beyond(names: Sequence[str]) -> set[str]:
-    """Choose the capabilities to fold. A real capability named `other` is included to avoid a duplicate series."""
-    return {*names[LISTED:], "other"} if names[LISTED:] else set()
 
 
 def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
@@ -240,8 +217,15 @@ def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
     add("tasks_runnable", "gauge", "Tasks that are running or could start now. Use it for autoscaling.", tasks)
     runs = (({"workflow": name}, count) for name, count in sorted(work.runs.items()))
     add("runs_runnable", "gauge", "Runs that are executing or could continue now. Use it for autoscaling.", runs)
-    help_text = "1 if no agent is alive while a timer is overdue, a run is queued or an inbox has entries."
+    help_text = "1 if no agent is alive while a timer is overdue, a run is queued, or an inbox or topic waits."
     add("wakeup_needed", "gauge", help_text, [({}, work.wakeup)])
+    add("timer_overdue_seconds", "gauge", "How late the earliest timer or schedule is, or 0.", [({}, work.timer_age)])
+    ages = (({"workflow": name}, age) for name, age in sorted(work.run_ages.items()))
+    add("run_oldest_age_seconds", "gauge", "How long the oldest queued run has waited, or 0.", ages)
+    unserved = (({"workflow": name}, count) for name, count in sorted(work.unserved_runs.items()))
+    add("runs_unserved", "gauge", "Queued or claimed runs whose version no live agent has.", unserved)
+    unread = (({"topic": topic, "subscription": name}, age) for (topic, name), age in sorted(work.topic_ages.items()))
+    add("topic_oldest_age_seconds", "gauge", "Age of a subscription's oldest unread message, or 0.", unread)
 
 
 def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:
@@ -275,33 +259,15 @@ def _metric(name: str, kind: str, help_text: str, samples: Iterable[tuple[str, M
     return Metric(f"streammesh_{name}", kind, help_text, tuple(samples))
 
 
-def _fold(samples: Sequence[Sample], folded: set[str], together: Callable[[list[float]], float]) -> Iterator[Sample]:
-    """Yield the samples, combining the capabilities in `folded` into the capability `other`."""
-    others: dict[tuple[tuple[str, str], ...], list[float]] = {}
-    for labels, value in samples:
-        if labels.get("capability") in folded:
-            others.setdefault(tuple({**labels, "capability": "other"}.items()), []).append(value)
-        else:
-            yield labels, value
-    for pairs, values in others.items():
-        yield dict(pairs), together(values)
-
-
-def _histogram(
-    name: str,
-    help_text: str,
-    what: str,
-    totals: Mapping[str, Mapping[str, int]],
-    names: Iterable[str],
-    folded: set[str],
-) -> Metric:
-    """Build a histogram of task times."""
-    parts: dict[str, list[Sample]] = {}
-    for capability in names:
-        for suffix, labels, value in histogram_samples({"capability": capability}, totals[capability], what, BOUNDS):
-            parts.setdefault(suffix, []).append((labels, value))
-    samples = [(suffix, *sample) for suffix, series in parts.items() for sample in _fold(series, folded, sum)]
-    return _metric(name, "histogram", help_text, samples)
+def _histograms(
+    label: str, totals: Mapping[str, Mapping[str, int]], what: str, bounds: Sequence[float]
+) -> Iterator[tuple[str, Mapping[str, str], float]]:
+    """Yield a histogram for each name. They fold by name, because `other` would decrease whenever a busy name left."""
+    kept: dict[str, Counter[str]] = {}
+    for at, name in enumerate(sorted(totals)):
+        kept.setdefault(name if at < LISTED else "other", Counter()).update(totals[name])
+    for name, counts in kept.items():
+        yield from histogram_samples({label: name}, counts, what, bounds)
 
 
 def histogram_samples(

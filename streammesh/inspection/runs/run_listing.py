@@ -236,10 +236,10 @@ class RunListing:
                 heads[index] = RunRecord(heads[index].id, {**heads[index].fields, **more})
         return heads
 
-    async def numbers(self) -> RunNumbers:
-        """Count the runs in each state exactly."""
+    async def numbers(self, limit: int = MAX_WORKFLOWS) -> RunNumbers:
+        """Count the runs in each state exactly, for up to ``limit`` workflow versions."""
         shards = [self._keys.prefix(shard) for shard in range(self._keys.shards)]
-        replies = await asyncio.gather(*(self._store.view("runs", shard, MAX_WORKFLOWS) for shard in shards))
+        replies = await asyncio.gather(*(self._store.view("runs", shard, limit) for shard in shards))
         offered = {name for _, names, _ in replies for name in names}
         states, unserved, active = Counter[str](), Counter[str](), Counter[str]()
         failed, unserved_parked, unindexed = Counter[str](), Counter[str](), False

@@ -1,5 +1,5 @@
 -- Work that an agent could start now and that the queue lengths do not show. Autoscalers read it.
--- Uses newest_entries
+-- Uses newest_entries, overview_counts, topic_retention
 
 -- How many tasks of `key` may start under the per-key `limits` (their names and hashes), at most `waiting`.
 -- `firsts` are the IDs at the head of the key's queues.
@@ -62,8 +62,38 @@ local function work_of(member)
   end
 end
 
--- Returns the number of overdue timers; the kind and name of the work of the first `most`; and `room_by_key` for each
--- of the capabilities `names`.
+-- Returns the name, the queued and running runs, and the age in ms of the oldest queued run, for each workflow version
+-- that has such runs.
+local function active_runs(now)
+  local rows = {}
+  for _, name in ipairs(see('SMEMBERS', TAG .. 'workflows') or {}) do
+    if (see('XLEN', TAG .. 'runs:' .. name) or 0) > 0 then
+      local waiting, held, _, since = count_stream(TAG .. 'runs:' .. name)
+      rows[#rows + 1] = {name, waiting + held, math.max(0, now - (since or now))}
+    end
+  end
+  return rows
+end
+
+-- Returns the topic, the group and the age in ms of its oldest unread message, or 0, for each declared subscription.
+local function subscription_lags(now)
+  local rows = {}
+  for _, topic in ipairs(see('HKEYS', TAG .. 'topic:~declared') or {}) do
+    local stream = TAG .. 'topic:' .. topic
+    for _, flat in ipairs(see('EXISTS', stream) == 1 and see('XINFO', 'GROUPS', stream) or {}) do
+      local group = fields(flat)
+      if is_declared(topic, group.name) then
+        local entry = first_unread(stream, group)
+        rows[#rows + 1] = {topic, group.name, entry and math.max(1, now - string.match(entry[1], '^%d+')) or 0}
+      end
+    end
+  end
+  return rows
+end
+
+-- Returns the number of overdue timers; the kind and name of the work of the first `most`; `room_by_key` for each of
+-- the capabilities `names`; the ms by which the first timer is overdue; the number of inbox entries, including those
+-- that were claimed; `active_runs`; and `subscription_lags`.
 local function count_runnable(most, names)
   local now, due, rooms = clock(), {}, {}
   for _, member in ipairs(see('ZRANGE', TAG .. 'due', '-inf', text(now), 'BYSCORE', 'LIMIT', 0, most) or {}) do
@@ -71,5 +101,12 @@ local function count_runnable(most, names)
     if name then due[#due + 1] = {kind, name} end
   end
   for i, name in ipairs(names) do rooms[i] = room_by_key(name, math.max(20, math.floor(most / #names)), now) end
-  return {see('ZCOUNT', TAG .. 'due', '-inf', text(now)) or 0, due, rooms}
+  -- The score 0 means "now".
+  local first = see('ZRANGE', TAG .. 'due', '(0', text(now), 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES') or {}
+  local routed = 0
+  for _, agent in ipairs(see('ZRANGE', TAG .. 'inboxes', 0, most - 1) or {}) do
+    routed = routed + (see('XLEN', TAG .. 'inbox:' .. agent) or 0)
+  end
+  return {see('ZCOUNT', TAG .. 'due', '-inf', text(now)) or 0, due, rooms, now - (tonumber(first[2]) or now), routed,
+    active_runs(now), subscription_lags(now)}
 end

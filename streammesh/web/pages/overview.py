@@ -1,4 +1,4 @@
-"""The overview page, the health checks page, and the `/metrics` and `/healthz` endpoints."""
+"""The overview page, the health checks page, and the `/healthz` endpoint."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from streammesh.errors import MeshError
 from streammesh.inspection.doctor.memory_check import examine_memory
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.doctor.server_checks import Finding, examine_server
-from streammesh.inspection.metrics.prometheus_text import CONTENT_TYPE, prometheus_text, read_metrics
 from streammesh.inspection.overview import Overview, Rates
 from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by
 from streammesh.inspection.server_memory import fullest, memory_text, read_server_memory
@@ -123,13 +122,6 @@ async def doctor(console: Console, request: Request) -> Response:
     return await console.page(
         request, "doctor.html", title="Checks", findings=found, command=["doctor"], redis=["INFO"]
     )
-
-
-async def metrics(console: Console, request: Request) -> Response:
-    runs = await console.read("run numbers", console.mesh.runlist.numbers, 2.0)
-    current, mesh = await console.overview(), console.mesh
-    found = await console.read("metrics", lambda: read_metrics(mesh.store, mesh.keys, current, runs))
-    return PlainTextResponse(prometheus_text(found, mesh.namespace), headers={"content-type": CONTENT_TYPE})
 
 
 async def healthy(console: Console, request: Request) -> Response:
