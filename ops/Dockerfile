@@ -6,7 +6,7 @@ WORKDIR /build
 RUN python -m venv /venv
 COPY pyproject.toml README.md LICENSE ./
 # Install the dependencies with a stub of the package, so that a code change does not invalidate this layer.
-RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a]'
+RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a]' dumb-init
 # The profile `ask` sets this. Its agents have no route to the outside, so the image holds their model.
 ARG WITH_MODEL=""
 COPY workers/ask/encoder.py ./
@@ -16,7 +16,6 @@ COPY streammesh streammesh
 RUN /venv/bin/pip install --no-deps --force-reinstall .
 
 FROM python:3.14-slim
-RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 # The base image has no bytecode for the standard library, so every process would compile it again.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"
 WORKDIR /app
@@ -26,5 +25,5 @@ RUN /venv/bin/python -m compileall -q workers && install -d -o 10001 -g 10001 /i
 ENV PATH=/venv/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 USER 10001:10001
 # An init process forwards signals and reaps the orphaned child processes of handlers.
-ENTRYPOINT ["tini", "-s", "--"]
+ENTRYPOINT ["dumb-init", "--single-child", "--"]
 CMD ["streammesh", "--help"]

@@ -121,7 +121,7 @@ def test_a_process_in_the_image_compiles_no_module(image: str) -> None:
 
 
 def test_the_first_process_of_the_image_is_an_init(image: str) -> None:
-    assert docker("run", "--rm", "--network", "none", image, "cat", "/proc/1/comm") == "tini"
+    assert docker("run", "--rm", "--network", "none", image, "cat", "/proc/1/comm") == "dumb-init"
 
 
 def test_example_workflow_survives_a_killed_container_and_compose_down_drains_the_agents(project: Project) -> None:

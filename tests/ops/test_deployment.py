@@ -60,7 +60,7 @@ def test_stop_timeouts_exceed_the_agent_grace_period() -> None:
     assert probe[:-1] == ["python", "-m", "streammesh.health"]
 
     assert "command" not in container
-    assert 'ENTRYPOINT ["tini"' in FILES["Dockerfile"]
+    assert 'ENTRYPOINT ["dumb-init", "--single-child"' in FILES["Dockerfile"]
     (command,) = re.findall(r"CMD (\[.+\])", FILES["Dockerfile"])
     assert known(yaml.safe_load(command)[1:]) == ""
 
