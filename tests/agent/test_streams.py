@@ -57,16 +57,31 @@ def test_a_lone_queue_gets_all_free_slots_in_one_claim():
     assert [len(claim(lanes, waiting, 32)) for _ in range(5)][2:] == [32] * 3
 
 
-@pytest.mark.parametrize("slow", WEIGHTS)
-def test_priorities_share_the_slots_by_weight_however_many_queues_they_have(slow):
+@pytest.mark.parametrize(("slow", "count"), [("high", 1), ("high", 3), ("normal", 1), ("normal", 3), ("low", 30)])
+def test_priorities_share_the_slots_by_weight(slow, count):
     lanes = TaskStreams(KEYS, "reader.1", NAMES[:30])
     for lane in WEIGHTS:
         lanes.add(0, lane)
-    queues = {KEYS.tasks(name, lane): lane for lane in WEIGHTS for name in NAMES[: 30 if lane == slow else 1]}
+    queues = {KEYS.tasks(name, lane): lane for lane in WEIGHTS for name in NAMES[: count if lane == slow else 1]}
     used = average_slots(lanes, {stream: 50 if lane == slow else 1 for stream, lane in queues.items()}, 20)
     assert all(used.values())
+    # A queue without a slot can exceed its priority's share, at the cost of lower priorities.
+    tolerance = {"abs": 0.5} if count == 1 or slow == "low" else {"rel": 0.5}
     for lane, weight in WEIGHTS.items():
-        assert sum(used[stream] for stream in queues if queues[stream] == lane) == pytest.approx(2 * weight, abs=0.5)
+        share = sum(used[stream] for stream in queues if queues[stream] == lane)
+        assert share == pytest.approx(2 * weight, **tolerance)
+
+
+@pytest.mark.parametrize(("lane", "lower"), [("high", "normal"), ("high", "low"), ("normal", "low")])
+@pytest.mark.parametrize("long_tasks", [1, 6, 24])
+def test_a_queue_without_a_slot_does_not_wait_for_the_backlog_of_a_lower_priority(lane, lower, long_tasks):
+    lanes, email = TaskStreams(KEYS, "reader.1", ["export", "email", "backfill"]), KEYS.tasks("email", lane)
+    for each in WEIGHTS:
+        lanes.add(0, each)
+    waiting, held = Counter({KEYS.tasks("backfill", lower): 10**9}), [KEYS.tasks("export", lane)] * long_tasks
+    for _ in PRIORITY_ROTATION:
+        waiting[email] = 1
+        assert email in [claim(lanes, waiting, 1, held)[0] for _ in range(3)][:2]
 
 
 def test_a_stream_earns_no_credit_while_it_is_empty():

@@ -3,12 +3,14 @@
 A free slot goes to the priority that holds the fewest slots for its weight, and there to the queue that holds the
 fewest. Ties rotate, so that nothing starves even with one slot. A claim takes what it can from each stream in turn, so
 it is kept small enough to leave the next busy queue its share.
+
+Long tasks can use up a priority's share. Its queues without a slot then keep their turn ahead of lower priorities.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -18,6 +20,8 @@ from streammesh.wire.keys import LANES
 PRIORITY_ROTATION = ("high", "high", "normal", "high", "high", "normal", "high", "high", "normal", "low")
 WEIGHTS = {lane: PRIORITY_ROTATION.count(lane) for lane in LANES}
 _TURNS = [(first, *(lane for lane in LANES if lane != first)) for first in PRIORITY_ROTATION]
+#: A lane, and the start and end of a range of its streams.
+_Range = tuple[str, int, int | None]
 
 
 class Source(NamedTuple):
@@ -64,7 +68,8 @@ class ClaimOrder:
         #: The streams that no claim has found empty since their last entry.
         self._busy: set[str] = set()
         self._turn, self._lane_order = 0, _TURNS[0]
-        self._orders: dict[tuple[str, ...], ReadOrder] = {}
+        self._ranges: tuple[_Range, ...] = tuple((lane, 0, None) for lane in self._lane_order)
+        self._orders: dict[tuple[_Range, ...], ReadOrder] = {}
 
     def use(self, sources: Iterable[Source]) -> None:
         """Replace the streams. A new one is served next."""
@@ -77,10 +82,10 @@ class ClaimOrder:
 
     def peek(self) -> ReadOrder:
         """Return the order for the next claim or read."""
-        order = self._orders.get(self._lane_order)
+        order = self._orders.get(self._ranges)
         if order is None:
-            sources = (self._sources[stream] for lane in self._lane_order for stream in self._lanes.get(lane, ()))
-            order = self._orders[self._lane_order] = ReadOrder.of([*self._first, *sources])
+            streams = (stream for lane, start, end in self._ranges for stream in self._lanes.get(lane, ())[start:end])
+            order = self._orders[self._ranges] = ReadOrder.of([*self._first, *map(self._sources.__getitem__, streams)])
         return order
 
     def plan(self, held: Mapping[str, int], free: int, read: Sequence[tuple[str, str]]) -> tuple[int, str]:
@@ -90,17 +95,27 @@ class ClaimOrder:
         """
         for stream, _ in read:
             self._busy.add(stream)
-        by_lane = {}
+        by_lane, without_slot = {}, {}
         for lane, own in self._lanes.items() if held else ():
             if len(held) == 1 and own[-1] in held:
-                by_lane[lane] = held[own[-1]]
+                by_lane[lane], without_slot[lane] = held[own[-1]], len(own) - 1
             elif holders := sorted(filter(held.__contains__, own), key=held.__getitem__):
-                by_lane[lane] = sum(map(held.__getitem__, holders))
+                by_lane[lane], without_slot[lane] = sum(map(held.__getitem__, holders)), len(own) - len(holders)
                 if own[-len(holders) :] != holders:
                     own[:], self._orders = [stream for stream in own if stream not in held] + holders, {}
         if len(self._lanes) > 1:
             self._lane_order = tuple(sorted(_TURNS[self._turn], key=lambda lane: by_lane.get(lane, 0) / WEIGHTS[lane]))
+            self._ranges = tuple(self._split_lanes(without_slot))
         return self._share(held, by_lane, free) if len(self._busy) > 1 else (free, "")
+
+    def _split_lanes(self, without_slot: Mapping[str, int]) -> Iterator[_Range]:
+        turn, starts = _TURNS[self._turn], dict[str, int]()
+        for lane in self._lane_order:
+            for other in turn[: turn.index(lane)]:
+                if other not in starts and WEIGHTS[other] > WEIGHTS[lane]:
+                    starts[other] = without_slot[other]
+                    yield other, 0, starts[other]
+            yield lane, starts.setdefault(lane, 0), None
 
     def _share(self, held: Mapping[str, int], by_lane: Mapping[str, int], free: int) -> tuple[int, str]:
         busy = {lane: [*filter(self._busy.__contains__, self._lanes.get(lane, ()))] for lane in self._lane_order}
