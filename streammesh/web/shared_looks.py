@@ -25,6 +25,8 @@ class _CacheEntry:
     reading: asyncio.Task[Any]
     before: asyncio.Task[Any] | None = None
     until: float = float("inf")
+    #: The seconds that the last finished read took.
+    took: float = 0.0
 
 
 class SharedLooks:
@@ -57,7 +59,8 @@ class SharedLooks:
         if entry is None or entry.until <= time.monotonic():
             last = entry.reading if entry and not entry.reading.cancelled() and not entry.reading.exception() else None
             self._evict()
-            entry = self._entries[key] = _CacheEntry(asyncio.create_task(self._timed(key, read, seconds)), last)
+            reading = asyncio.create_task(self._timed(key, read, seconds))
+            entry = self._entries[key] = _CacheEntry(reading, last, took=entry.took if entry else 0.0)
             # Retrieve the exception, in case no request is waiting for the result anymore.
             entry.reading.add_done_callback(lambda done: done.cancelled() or done.exception())
         return entry
@@ -74,7 +77,9 @@ class SharedLooks:
             now = time.monotonic()
             entry = self._entries.get(key)
             if entry is not None and entry.reading is asyncio.current_task():
-                entry.until = now + max(seconds, (now - started) / MAX_DUTY_CYCLE)
+                # One slow read may have met a stalled server. An expensive read is slow each time.
+                entry.until = now + max(seconds, min(entry.took, now - started) / MAX_DUTY_CYCLE)
+                entry.took = now - started
 
     def forget(self) -> None:
         """Invalidate all cached results."""

@@ -91,6 +91,20 @@ async def test_an_error_after_a_long_wait_is_not_kept_for_longer_than_a_result(m
     assert await looks.get("health", read) == "ok"
 
 
+async def test_only_a_read_that_is_slow_twice_is_refreshed_less_often(monkeypatch):
+    looks, now, passed, reads = SharedLooks(), time.monotonic, [], []
+    monkeypatch.setattr("time.monotonic", lambda: now() + sum(passed))
+
+    async def read():
+        passed.append(5)
+        reads.append(None)
+
+    for _ in range(4):
+        await looks.get("work", read)
+        passed.append(2)
+    assert len(reads) == 2
+
+
 def test_fields_with_names_like_password_or_api_key_are_redacted() -> None:
     secret = ("password", "dbPassword", "api_key", "apiKey", "API-KEY", "x-api-key", "Authorization", "access_token")
     plain = ("max_tokens", "tokens", "key", "author", "secretary", "monkey")
