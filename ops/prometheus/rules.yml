@@ -88,6 +88,14 @@ groups:
         annotations:
           summary: "{{ $labels.subscription }} has left a message on {{ $labels.topic }} unread for more than 5 minutes"
           cure: "start its agent; streammesh doctor shows how to delete a subscription that you have removed"
+      - alert: StreammeshRoutedTasksLate
+        expr: |
+          max by (mesh) (streammesh_routed_task_oldest_age_seconds{mesh="mesh"}) > 300
+        for: 2m
+        labels: { severity: "warning" }
+        annotations:
+          summary: "A task has waited in an agent's inbox for more than 5 minutes"
+          cure: "streammesh task ls --state queued, then streammesh task explain ID"
       - alert: StreammeshMetricsIncomplete
         expr: |
           max by (mesh) (streammesh_metrics_incomplete{mesh="mesh"}) > 0

@@ -59,6 +59,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshRunsLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshTimersLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshTopicLate, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshRoutedTasksLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshMetricsIncomplete, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshPausedForLong, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsStuck, exp_alerts: [] }
@@ -200,6 +201,18 @@ tests:
             exp_annotations:
               summary: "index has left a message on files unread for more than 5 minutes"
               cure: "start its agent; streammesh doctor shows how to delete a subscription that you have removed"
+  - name: StreammeshRoutedTasksLate fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_routed_task_oldest_age_seconds{mesh="mesh"}', values: '301x10' }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: StreammeshRoutedTasksLate
+        exp_alerts:
+          - exp_labels: { severity: warning, mesh: mesh }
+            exp_annotations:
+              summary: "A task has waited in an agent's inbox for more than 5 minutes"
+              cure: "streammesh task ls --state queued, then streammesh task explain ID"
   - name: StreammeshMetricsIncomplete fires
     interval: 1m
     input_series:

@@ -190,14 +190,44 @@ async def test_due_work_that_no_pool_can_start_wakes_any_pool(mesh, get):
     assert await slots(get, "only=shop.*") == 1
 
 
-async def test_a_routed_task_keeps_its_pool_awake(mesh, get):
-    agent = Agent("video", grace=0)
+async def hang() -> None:
+    await asyncio.Event().wait()
 
-    @agent.capability("video.encode")
-    async def encode() -> None:
-        await asyncio.Event().wait()
+
+async def test_a_routed_backlog_scales_its_pool_and_has_an_age(mesh, get):
+    agent = Agent("video", slots=2, grace=0)
+    agent.capability("video.encode")(hang)
+
+    async def has_an_age():
+        return float(re.search(r"routed_task_oldest_age_seconds\{.*\} (.+)", (await get("/metrics")).text)[1])
 
     async with working(mesh, agent):
-        await mesh.enqueue("video.encode", to="video")
-        await eventually(lambda: slots(get, "only=video.*"))
-        assert await slots(get, "except=video.*") == 0
+        assert not await has_an_age()
+        for number in range(20):
+            await mesh.enqueue("video.encode", affinity=f"film-{number}")
+        assert [await slots(get, f"{side}=video.*") for side in ("only", "except")] == [20, 0]
+        await eventually(has_an_age)
+
+
+async def test_a_limit_that_many_types_share_counts_once_for_each_pool(mesh, get):
+    agent = Agent("shop")
+    agent.limit("api", concurrency=4)
+    for number in range(5):
+        agent.capability(f"call-{number}", limits=["api"])(lambda: None)
+    await run_until_idle(mesh, agent)
+    for number in range(5):
+        await mesh.enqueue_many(f"call-{number}", [{}] * 3)
+    assert [await slots(get, query) for query in ("", "only=call-4", "except=call-4")] == [4, 3, 4]
+
+
+async def test_a_pool_that_does_not_keep_up_with_its_rate_limit_asks_for_twice_the_slots(mesh, get):
+    agent = Agent("video", slots=8, grace=0)
+    agent.limit("api", rate=(50, 1))
+    agent.capability("video.encode", limits=["api"])(hang)
+
+    async def asks_for_twice():
+        return await slots(get, "") == 16
+
+    async with working(mesh, agent):
+        await mesh.enqueue_many("video.encode", [{}] * 100)
+        await eventually(asks_for_twice)

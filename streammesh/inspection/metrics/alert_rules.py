@@ -132,6 +132,14 @@ ALERTS = (
         "start its agent; streammesh doctor shows how to delete a subscription that you have removed",
     ),
     Alert(
+        "StreammeshRoutedTasksLate",
+        "max by (mesh) (streammesh_routed_task_oldest_age_seconds{}) > 300",
+        "2m",
+        "warning",
+        "A task has waited in an agent's inbox for more than 5 minutes",
+        "streammesh task ls --state queued, then streammesh task explain ID",
+    ),
+    Alert(
         "StreammeshMetricsIncomplete",
         "max by (mesh) (streammesh_metrics_incomplete{}) > 0",
         "5m",

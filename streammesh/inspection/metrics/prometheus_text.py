@@ -226,6 +226,8 @@ def _add_work(add: Callable[..., None], work: RunnableWork) -> None:
     add("runs_unserved", "gauge", "Queued or claimed runs whose version no live agent has.", unserved)
     unread = (({"topic": topic, "subscription": name}, age) for (topic, name), age in sorted(work.topic_ages.items()))
     add("topic_oldest_age_seconds", "gauge", "Age of a subscription's oldest unread message, or 0.", unread)
+    routed = max((ms / 1000 for _, _, ms in work.inboxes), default=0.0)
+    add("routed_task_oldest_age_seconds", "gauge", "Longest wait of a task in an agent's inbox, or 0.", [({}, routed)])
 
 
 def _add_limits(add: Callable[..., None], limits: Iterable[LimitState]) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
-from streammesh.inspection.overview import CapabilityStatus, MeshOverview, Overview
+from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.runs.run_listing import RunListing, RunNumbers
 from streammesh.limits.limit_store import LimitState
 from streammesh.registry.agent_info import queues_of
@@ -44,14 +44,26 @@ class RunnableWork:
     unserved_runs: Mapping[str, int] = field(default_factory=dict)
     #: By topic and subscription: the age of the oldest unread message, or 0.
     topic_ages: Mapping[tuple[str, str], float] = field(default_factory=dict)
+    #: The agent, the queued and claimed tasks, and the age in ms of the oldest queued task, for each inbox in use.
+    inboxes: Sequence[tuple[str, int, int]] = ()
+    #: The capabilities of each limit, and how many more of their tasks it allows in all.
+    headroom: Sequence[tuple[Sequence[str], int]] = ()
 
     def of_pool(self, pool: NamePatterns, overview: Overview) -> int:
         """Return how many slots a worker pool could use now."""
         names = pool.select({*self.tasks, *self.runs})
-        tasks, runs = (sum(counts.get(name, 0) for name in names) for counts in (self.tasks, self.runs))
+        running = Counter({each.capability: each.running for each in overview.capabilities if each.capability in names})
+        ready = Counter({name: self.tasks.get(name, 0) - running[name] for name in names})
+        for capabilities, allowed in self.headroom:
+            used = 0
+            for name in capabilities:
+                ready[name] = min(ready[name], allowed - used)
+                used += ready[name]
+        busy = {agent.id: agent.busy for agent in overview.agents if names.issuperset(queues_of(agent))}
         # A routed task is in no capability's queue.
-        busy = sum(agent.busy for agent in overview.agents if names.issuperset(queues_of(agent)))
-        return max(tasks + math.ceil(runs / RUNS_PER_SLOT), busy, int(self.any_pool))
+        routed = sum(count for agent, count, _ in self.inboxes if agent in busy)
+        runs = math.ceil(sum(self.runs.get(name, 0) for name in names) / RUNS_PER_SLOT)
+        return max(running.total() + ready.total() + routed + runs, sum(busy.values()), int(self.any_pool))
 
 
 async def read_counts(store: Store, keys: Keys) -> tuple[Overview, RunNumbers]:
@@ -84,17 +96,22 @@ async def read_runnable_work(
         name = versioned.partition("@")[0]
         run_ages[name] = max(run_ages.get(name, 0.0), ms / 1000)
         unserved[name] = unserved.get(name, 0) + (0 if versioned in runs.offered else count)
-    limits = await _with_pauses(store, keys, limits)
+    headroom = list(_headroom(await _with_pauses(store, keys, limits), overview))
     # A schedule may name a capability that has never had a task.
     tasks = dict(due["task"])
     for status in overview.capabilities:
         ready = min(status.waiting, capacity.get(status.capability, status.waiting)) + due["task"][status.capability]
-        tasks[status.capability] = status.running + _allowed(status, ready, limits)
+        # More agents do not help if a pause or a limit blocks the tasks.
+        bounds = [0] if status.paused else [count for names, count in headroom if status.capability in names]
+        tasks[status.capability] = status.running + min([ready, *bounds])
     due["workflow"].update(runs.active)
     unnamed = sum(overdue) > sum(map(len, named)) or overview.inboxes > 0 or any(routed)
     wakeup = not overview.agents and any((unnamed, *overdue, *runs.active.values(), *topic_ages.values()))
     any_pool = wakeup and (unnamed or not any((*tasks.values(), *due["workflow"].values())))
-    return RunnableWork(tasks, due["workflow"], wakeup, any_pool, max(late_ms) / 1000, run_ages, unserved, topic_ages)
+    late, inboxes = max(late_ms) / 1000, list(chain(*routed))
+    return RunnableWork(
+        tasks, due["workflow"], wakeup, any_pool, late, run_ages, unserved, topic_ages, inboxes, headroom
+    )
 
 
 async def _with_pauses(store: Store, keys: Keys, limits: Sequence[LimitState]) -> list[LimitState]:
@@ -106,17 +123,12 @@ async def _with_pauses(store: Store, keys: Keys, limits: Sequence[LimitState]) -
     return [replace(limit, tokens=0) if limit.name in paused else limit for limit in limits]
 
 
-def _allowed(capability: CapabilityStatus, ready: int, limits: Sequence[LimitState]) -> int:
-    """Return how many of the `ready` tasks may start. More agents do not help if a pause or a limit blocks them."""
-    if capability.paused:
-        return 0
+def _headroom(limits: Sequence[LimitState], overview: Overview) -> Iterator[tuple[Sequence[str], int]]:
+    running = Counter({status.capability: status.running for status in overview.capabilities})
     for limit in limits:
-        if capability.capability not in limit.capabilities:
-            continue
-        if limit.concurrency == 0:
-            return 0
-        if limit.concurrency is not None and not limit.each:
-            ready = min(ready, limit.concurrency - len(limit.holders))
+        if limit.concurrency is not None and (limit.concurrency == 0 or not limit.each):
+            yield limit.capabilities, max(0, limit.concurrency - len(limit.holders))
         if limit.tokens is not None:
-            ready = min(ready, limit.tokens)
-    return max(0, ready)
+            # A full bucket means that the agents do not keep up with the rate, so ask for twice the slots.
+            is_full = limit.tokens >= max(1, limit.burst)
+            yield limit.capabilities, max(limit.tokens, sum(running[name] for name in limit.capabilities if is_full))

@@ -62,13 +62,13 @@ local function work_of(member)
   end
 end
 
--- Returns the name, the queued and running runs, and the age in ms of the oldest queued run, for each workflow version
--- that has such runs.
-local function active_runs(now)
+-- Returns the name, the queued and claimed entries, and the age in ms of the oldest queued one, for each of the streams
+-- `prefix .. name` that has entries.
+local function backlogs(prefix, names, now)
   local rows = {}
-  for _, name in ipairs(see('SMEMBERS', TAG .. 'workflows') or {}) do
-    if (see('XLEN', TAG .. 'runs:' .. name) or 0) > 0 then
-      local waiting, held, _, since = count_stream(TAG .. 'runs:' .. name)
+  for _, name in ipairs(names or {}) do
+    if (see('XLEN', TAG .. prefix .. name) or 0) > 0 then
+      local waiting, held, _, since = count_stream(TAG .. prefix .. name)
       rows[#rows + 1] = {name, waiting + held, math.max(0, now - (since or now))}
     end
   end
@@ -92,8 +92,8 @@ local function subscription_lags(now)
 end
 
 -- Returns the number of overdue timers; the kind and name of the work of the first `most`; `room_by_key` for each of
--- the capabilities `names`; the ms by which the first timer is overdue; the number of inbox entries, including those
--- that were claimed; `active_runs`; and `subscription_lags`.
+-- the capabilities `names`; the ms by which the first timer is overdue; the `backlogs` of inboxes and of workflow
+-- versions; and `subscription_lags`.
 local function count_runnable(most, names)
   local now, due, rooms = clock(), {}, {}
   for _, member in ipairs(see('ZRANGE', TAG .. 'due', '-inf', text(now), 'BYSCORE', 'LIMIT', 0, most) or {}) do
@@ -103,10 +103,7 @@ local function count_runnable(most, names)
   for i, name in ipairs(names) do rooms[i] = room_by_key(name, math.max(20, math.floor(most / #names)), now) end
   -- The score 0 means "now".
   local first = see('ZRANGE', TAG .. 'due', '(0', text(now), 'BYSCORE', 'LIMIT', 0, 1, 'WITHSCORES') or {}
-  local routed = 0
-  for _, agent in ipairs(see('ZRANGE', TAG .. 'inboxes', 0, most - 1) or {}) do
-    routed = routed + (see('XLEN', TAG .. 'inbox:' .. agent) or 0)
-  end
+  local routed = backlogs('inbox:', see('ZRANGE', TAG .. 'inboxes', 0, most - 1), now)
   return {see('ZCOUNT', TAG .. 'due', '-inf', text(now)) or 0, due, rooms, now - (tonumber(first[2]) or now), routed,
-    active_runs(now), subscription_lags(now)}
+    backlogs('runs:', see('SMEMBERS', TAG .. 'workflows'), now), subscription_lags(now)}
 end
