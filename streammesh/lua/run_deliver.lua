@@ -58,18 +58,18 @@ if update then
   redis.call('HSET', key, 'update ' .. ARGV[7], '1')
 end
 if ARGV[2] == 'signal' then
-  local written, at = math.min(now, tonumber(ARGV[10]) or now), iso(now)
+  local written, at, sent = math.min(now, tonumber(ARGV[10]) or now), iso(now), ''
   if written < now - 1000 then
     -- A history should not show the signal before the records that precede it. The run's clock ignores an earlier time.
-    at = iso(written + 1000)
+    at, sent = iso(written + 1000), ',"sent":' .. text(written)
     for _, record in ipairs(redis.call('LRANGE', TAG .. 'journal:' .. ARGV[1], -8, -1)) do
       local earlier = string.match(record, ',"at":"([^"]+)"}$', -40)
       if earlier and earlier > at then at = earlier end
     end
   end
   tell_late_timers(ARGV[1], now, written, at)
-  tell_run(ARGV[1], '', '{"what":"signal","name":' .. cjson.encode(ARGV[3]) .. ',"payload":' .. ARGV[4] .. ',"at":"' ..
-    at .. '"}', now)
+  tell_run(ARGV[1], '', '{"what":"signal","name":' .. cjson.encode(ARGV[3]) .. ',"payload":' .. ARGV[4] .. sent ..
+    ',"at":"' .. at .. '"}', now)
 else
   cancel_run(ARGV[1], ARGV[3], now)
   event('run.cancel', 'run', ARGV[1], 'msg', 'by ' .. ARGV[3], 'at', iso(now))

@@ -535,7 +535,8 @@ class Run:
     async def sleep(self, seconds: float | timedelta) -> None:
         """Sleep durably for a number of seconds or a timedelta. A sleeping run is parked, and uses no slot."""
         self._commands.check_inside()
-        await asyncio.sleep(option_checks.seconds_left(seconds, "seconds", error=InvalidPayload))
+        left = option_checks.seconds_left(seconds, "seconds", least=-math.inf, error=InvalidPayload)
+        await asyncio.sleep(self._commands.wait_length(left))
 
     async def sleep_until(self, when: datetime) -> None:
         """Sleep durably until a timezone-aware datetime. Raises InvalidPayload for a naive datetime."""
@@ -551,7 +552,8 @@ class Run:
             )
         loop = self._commands.loop
         left = option_checks.seconds(max(0.0, when.timestamp() - loop.now), "seconds", error=InvalidPayload)
-        await (loop.sleep_until(when.timestamp()) if left else asyncio.sleep(0))
+        wait_length = self._commands.wait_length
+        await (loop.sleep_until(when.timestamp()) if left else asyncio.sleep(wait_length(when.timestamp() - loop.now)))
 
     @property
     def scheduled_at(self) -> datetime | None:
@@ -593,9 +595,9 @@ class Run:
         commands = self._commands
         name = check_text(name, "the name of a signal")
         if timeout is not None:
-            timeout = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload)
+            timeout = option_checks.seconds_left(timeout, "timeout", least=-math.inf, error=InvalidPayload)
         shape = asked_shape(as_type, f"the payload of signal {name!r}") if as_type is not None else None
-        async with asyncio.timeout(timeout) if timeout is not None else nullcontext():
+        async with asyncio.timeout(commands.wait_length(timeout)) if timeout is not None else nullcontext():
             while True:
                 commands.check_inside()
                 try:

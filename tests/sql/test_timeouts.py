@@ -2,13 +2,14 @@
 
 import json
 import random
+from contextlib import suppress
 
 import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.sql import relay, statements, watermark
 from streammesh.sql.database import Database
-from streammesh.testing import run_until_idle
+from streammesh.testing import run_until_idle, working
 from tests.sql.relays import drained, events, now_ms, relaying, signal, signals_of, start, task, task_ids
 from tests.sql.time_travel import snapshot
 from tests.support.eventually import eventually
@@ -91,6 +92,34 @@ async def test_signals_and_timeouts_keep_the_order_of_their_times(sql, mesh, age
     for id in ids:
         records = map(json.loads, await mesh.store.command("LRANGE", mesh.keys.journal(id), 0, -1))
         assert (stamps := [record["at"] for record in records if "at" in record]) == sorted(stamps)
+
+
+@BOTH
+async def test_a_run_that_reaches_its_wait_after_the_date_gets_the_signals_that_are_still_in_the_outbox(sql, mesh):
+    agent, renewal = Agent("billing"), await now_ms(mesh) / 1000 - 300
+
+    @agent.workflow("flow")
+    async def flow(run: Run) -> list[int]:
+        await run.step(lambda: "reminded")
+        received = []
+        with suppress(TimeoutError):
+            while True:
+                received.append(await run.signal("go", timeout=renewal - run.now().timestamp()))
+        return received
+
+    async def is_idle():
+        return (await run.head()).state not in ("queued", "running")
+
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+    await outage(mesh, {})
+    await sql.send(*(signal("member", number) for number in range(3)))
+    sql.query("UPDATE streammesh_outbox SET created_at = created_at - 600")
+    run = await mesh.start("flow", id="member")
+    async with working(mesh, agent):
+        await eventually(is_idle)
+        async with relaying(sql.db, mesh):
+            assert await run.result(timeout=30) == [0, 1, 2]
 
 
 async def test_timers_fire_when_the_relay_has_caught_up_and_delay_no_task_until_then(sql, mesh, agent):

@@ -86,6 +86,9 @@ class Commands:
         #: For the release check: receives the place, the deserializer and the JSON of each typed value.
         self.on_read: Callable[[str, Callable[[Any], Any], Any], None] | None = None
         self._timer_paths: dict[int, str] = {}
+        #: The timers of waits that began after their dates, with those dates, and the date for the next timer.
+        self.overdue: dict[str, float] = {}
+        self._next_overdue = 0.0
         #: The path of the timer that fired last, and the number of that notification.
         self.fired = "", -1
         self.handlers = ErrorHandlers()
@@ -501,8 +504,29 @@ class Commands:
         self.effect("stop", path, task)
         return True
 
+    def wait_length(self, left: float) -> float:
+        """Return the seconds for the timer that the caller sets next, for a wait with ``left`` seconds remaining.
+
+        An overdue wait gets a short timer, because timers wait for the signals that are still in an SQL outbox.
+        """
+        date = self.loop.now + left
+        if left < 0 and self.signals.last_sent < date and self.mark("overdue waits", passed=self.cursor.passed):
+            self._next_overdue = date
+            return 1e-4
+        return max(0.0, left)
+
+    def end_overdue_waits(self) -> None:
+        """End the overdue waits whose dates the last signal has missed."""
+        for path in [path for path, date in self.overdue.items() if date <= self.signals.last_sent]:
+            del self.overdue[path]
+            if (handle := self.timers.get(path)) is not None:
+                self._cancel_timer(handle)
+                self.loop.fire(handle)
+
     def _set_timer(self, handle: asyncio.TimerHandle, kind: str) -> None:
         path = self.path("timer")
+        if self._next_overdue:
+            self.overdue[path], self._next_overdue = self._next_overdue, 0.0
         self.timers[path] = handle
         self._timer_paths[id(handle)] = path
         due = int(handle.when() * 1000) + 1

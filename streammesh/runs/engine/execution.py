@@ -219,11 +219,16 @@ class Execution:
         if cursor.fork and "of" in record:
             cursor.fork.closed(record["of"])
         done = self.lifecycle.done
-        if record["what"] == "signal" and not done and not self.signals.awaited(record["name"]):
-            # The signal is only buffered, so there is no need to enter the loop.
-            self.signals.deliver(record["name"], record["payload"])
-            self.commands.check_progress()
-            return ()
+        if record["what"] == "signal":
+            self.signals.last_sent = record["sent"] / 1000 if "sent" in record else self.loop.now
+            if not done and self.commands.overdue:
+                self.loop.replays = cursor.consumed <= cursor.delivered_before
+                self.loop.drive(self.commands.end_overdue_waits)
+            elif not done and not self.signals.awaited(record["name"]):
+                # The signal is only buffered, so there is no need to enter the loop.
+                self.signals.deliver(record["name"], record["payload"])
+                self.commands.check_progress()
+                return ()
         return self._settling(partial(self._deliver, record, done))
 
     def _deliver(self, record: Record, done: bool) -> None:

@@ -218,6 +218,8 @@ class OutcomeRecord(Header, FailureDetails, total=False):
 class SignalRecord(Header, total=False):
     name: str
     payload: Any
+    #: For a signal that has waited in an SQL outbox: when its row was written, in epoch ms.
+    sent: int
 
 
 class CancelRecord(Header, total=False):

@@ -35,6 +35,8 @@ class Signals:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        #: The Unix time at which the last signal that has arrived was sent.
+        self.last_sent = 0.0
         self._unread: dict[str, deque[Any]] = {}
         self._readers: list[_SignalWaiter] = []
         #: Whether the counts of unread signals have changed since the last commit.
