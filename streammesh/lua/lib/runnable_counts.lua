@@ -1,5 +1,5 @@
 -- Work that an agent could start now and that the queue lengths do not show. Autoscalers read it.
--- Uses newest_entries, overview_counts, topic_retention
+-- Uses newest_entries, overview_counts, first_unread
 
 -- How many tasks of `key` may start under the per-key `limits` (their names and hashes), at most `waiting`.
 -- `firsts` are the IDs at the head of the key's queues.
@@ -78,11 +78,11 @@ end
 -- Returns the topic, the group and the age in ms of its oldest unread message, or 0, for each declared subscription.
 local function subscription_lags(now)
   local rows = {}
-  for _, topic in ipairs(see('HKEYS', TAG .. 'topic:~declared') or {}) do
+  for topic, declared in pairs(fields(see('HGETALL', TAG .. 'topic:~declared') or {})) do
     local stream = TAG .. 'topic:' .. topic
     for _, flat in ipairs(see('EXISTS', stream) == 1 and see('XINFO', 'GROUPS', stream) or {}) do
       local group = fields(flat)
-      if is_declared(topic, group.name) then
+      if string.find(' ' .. declared .. ' ', ' ' .. group.name .. ' ', 1, true) then
         local entry = first_unread(stream, group)
         rows[#rows + 1] = {topic, group.name, entry and math.max(1, now - string.match(entry[1], '^%d+')) or 0}
       end

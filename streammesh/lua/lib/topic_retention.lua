@@ -1,4 +1,5 @@
 -- Trims the topics that have declared subscriptions. The hash `topic:~declared` lists their groups by topic.
+-- Uses first_unread
 
 local TOPIC_RETENTION_MS = 604800000
 
@@ -6,12 +7,6 @@ local function declared_groups(topic) return soft('HGET', TAG .. 'topic:~declare
 
 local function is_declared(topic, group)
   return string.find(' ' .. (declared_groups(topic) or '') .. ' ', ' ' .. group .. ' ', 1, true) ~= nil
-end
-
--- Returns the oldest entry that a group, described by XINFO GROUPS, has not acknowledged.
-local function first_unread(stream, group)
-  local pending = redis.call('XPENDING', stream, group.name, '-', '+', 1)[1]
-  return redis.call('XRANGE', stream, pending and pending[1] or '(' .. group['last-delivered-id'], '+', 'COUNT', 1)[1]
 end
 
 -- Keeps about `kept` messages, and all that a declared group has not read, for a week. A group that leaves a message
