@@ -45,7 +45,9 @@ class Worker:
             return []
         claimed = shard.claim(self.id, free, streams=streams, given=given)
         if claimed:
-            self.lanes.advance(0, [shard.key(task.stream) for task in claimed])
+            order = self.lanes.order(0)
+            order.advance(shard.key(claimed[-1].stream), filled=len(claimed) + shard.skipped >= free)
+            order.plan(Counter(shard.key(task.stream) for task in (*self.held, *claimed)), 1, [])
         self.awake = len(claimed) + shard.skipped >= free
         self.held += claimed
         return claimed

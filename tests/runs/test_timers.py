@@ -57,7 +57,7 @@ def test_delay_before_the_journal_write_does_not_shorten_a_timer() -> None:
 
 def test_sleep_until_creates_a_timer_with_an_absolute_due_time() -> None:
     async def until(run: Run) -> None:
-        await run.sleep_until(datetime.fromtimestamp(BEGAN - 1, UTC))
+        await run.sleep_until(datetime.fromtimestamp(BEGAN, UTC))
         await run.sleep_until(datetime.fromtimestamp(BEGAN + 90, UTC))
 
     world = World(Shape("until", until))
