@@ -145,6 +145,9 @@ async def test_a_busy_agent_leaves_its_backlog_to_a_replica_and_runs_other_tasks
             holding = asyncio.create_task(use(mesh, holder, "hold"))
             await eventually(lambda: model.inside)
             assert await mesh.call("other") == busy.serving.id
+            # A shard's first claim has to connect, and would take tasks that arrive in the meantime.
+            loops = [loop for claimer in busy.serving.parts.dedicated for loop in claimer.shards]
+            await eventually(lambda: not any(loop.asked for loop in loops))
             tasks = [await mesh.enqueue(kind, text=kind) for kind in TASKS * 3]
             async with working(mesh, idle):
                 assert [await task.result(30) for task in tasks] == TASKS * 3
