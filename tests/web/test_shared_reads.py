@@ -28,7 +28,7 @@ class Source:
 
 async def test_concurrent_viewers_share_one_read() -> None:
     source, looks = Source(), SharedLooks()
-    viewers = [asyncio.create_task(looks.get("a", source.read)) for _ in range(10)]
+    viewers = [asyncio.create_task(looks.get("a", source.read, 3600)) for _ in range(10)]
     await asyncio.sleep(0)
     # One closes its tab: the others still get their page.
     viewers[0].cancel()
