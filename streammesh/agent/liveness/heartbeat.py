@@ -109,13 +109,16 @@ class Heartbeat(threading.Thread):
 
     def run(self) -> None:
         failing = stalled = False
+        # The loops start after this thread, and the agent's start may have waited long for Redis.
+        started = time.monotonic()
         # A closed loop can no longer call `stop`.
         while not self._ended and not self._loop.is_closed():
             asked_at, card = time.monotonic(), self._card()
             # Stop a runaway workflow before this agent is declared dead, so that it does not block another agent next.
             self._watchdog.end = min(MAX_WORKFLOW_BLOCK_S, card.lease * MAX_STALLED_LEASES / 2)
             try:
-                before, stalled = stalled, time.monotonic() - self._tick() > MAX_STALLED_LEASES * card.lease
+                blocked_for = time.monotonic() - max(started, self._tick())
+                before, stalled = stalled, blocked_for > MAX_STALLED_LEASES * card.lease
                 if stalled:
                     if not before:
                         _log.critical(

@@ -194,7 +194,8 @@ class Maintenance:
         served = list(dict.fromkeys([random.choice(opened), *served]))
         missing = [stream for claimer in self._claimers for stream in claimer.missing(shard)]
         report = await self._sweeper.shard(shard, served, missing)
-        if report.orphans:
+        # An agent from the last report may have returned, and must keep its new work.
+        if report.orphans or any(claimer.shards[shard].orphans for claimer in self._claimers):
             for claimer in self._claimers:
                 own = set(claimer.lanes.streams(shard)[0])
                 claimer.take_over(shard, [orphan for orphan in report.orphans if orphan[0] in own], vanished)
