@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-#: The values of the column ``lost``. An operator must decide, because Redis has lost the row, because its run was also
-#: started anew, or because it went to another mesh. That mesh itself ignores the last value.
+#: The values of the column ``lost``, which say why a row waits for an operator. LOST: Redis has lost it. REPLACED: a
+#: new run has also taken its ID. FOREIGN: it went to another mesh, which still treats it as an ordinary kept row.
 LOST, REPLACED, FOREIGN = "lost", "replaced", "foreign"
 _PRIVILEGES = ("select", "insert", "update", "delete")
 
