@@ -23,6 +23,7 @@ from redis.asyncio import Redis, RedisCluster
 
 from streammesh import Agent, Mesh
 from streammesh.client import services
+from streammesh.store.outages import known_outages
 from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from tests.support import programs, seeds, selection, skips, stall
@@ -147,6 +148,12 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(f"{seeds.SEED} {item.nodeid}")
+
+
+@pytest.fixture(autouse=True)
+def _forget_outages() -> None:
+    """Another test's server may have had the same port."""
+    known_outages.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -24,6 +24,7 @@ from streammesh.store.credentials import CredentialProvider, with_provider
 from streammesh.store.embedded import Embedded
 from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
+from streammesh.store.patience import DEFAULT_PATIENCE, DefaultPatience
 from streammesh.store.reply_listener import Replies
 from streammesh.store.storage.url import open_storage
 from streammesh.store.store import Store
@@ -148,7 +149,7 @@ class Services:
         *,
         namespace: str | None = None,
         shards: int | None = None,
-        patience: float | None = 10.0,
+        patience: float | None = DEFAULT_PATIENCE,
         name: str = "streammesh",
         unsafe: bool = False,
         durability: str | None = None,
@@ -165,6 +166,7 @@ class Services:
         - ``shards``: The number of shards, which is fixed when the mesh is created. The default is 1, or at least two
           per primary on a cluster.
         - ``patience``: How many seconds to retry a call while Redis is unavailable. None retries indefinitely.
+          If you omit it, the 10 seconds apply to the whole outage, and later calls fail quickly until Redis answers.
         - ``name``: The client name that Redis shows for the connections.
         - ``unsafe``: Accept a server that may evict keys, which can lose work.
         - ``tracing``: Create OpenTelemetry spans, including for agents that run on this client. Requires the ``otel``
@@ -193,7 +195,7 @@ class Services:
             with_provider(settings.server(url), credential_provider),
             namespace or settings.namespace,
             shards=shards,
-            patience=patience and seconds(patience, "patience"),
+            patience=patience if isinstance(patience, DefaultPatience) else patience and seconds(patience, "patience"),
             name=name,
             unsafe=switch(unsafe, "unsafe") or settings.unsafe,
             durability=durability,

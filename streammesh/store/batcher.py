@@ -14,6 +14,7 @@ from typing import Generic, TypeVar
 from streammesh.errors import ConfigError, ServerFull, StoreUnavailable
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.store.fork_and_loop_guard import ProcessGuard
+from streammesh.store.patience import KnownOutage, in_agent
 from streammesh.wire.work_key import in_handler
 
 Item = TypeVar("Item")
@@ -80,7 +81,10 @@ class Batch(Generic[Item, Result]):
         except ServerFull:
             if not in_handler():
                 raise
-        # A full server takes the items of handlers, but not those of the clients that shared the batch.
+        except StoreUnavailable as error:
+            if not (isinstance(error.__cause__, KnownOutage) and in_agent()):
+                raise
+        # Unlike the clients that shared the batch, a handler may write to a full server, and waits during an outage.
         token = sent_alone.set(True)
         try:
             return (await self._send([item]))[0]

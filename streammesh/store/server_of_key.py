@@ -29,6 +29,8 @@ class Servers:
         #: None for a single server.
         self.primaries: Primaries | None = None
         self.connections: Connections
+        #: With `primaries`, connects to the servers that report them.
+        self.discovery: Connections
         self.use(url)
 
     def use(self, url: str) -> None:
@@ -36,7 +38,7 @@ class Servers:
         self.connections = connections_for(url)
         topology = self.connections.topology
         if topology is not None:
-            discovery = connections_for(url, asking=True)
+            discovery = self.discovery = connections_for(url, asking=True)
             self.primaries = Primaries(
                 topology, lambda to: discovery.asynchronous("topology", to), self.connections.where, self.on_switch
             )

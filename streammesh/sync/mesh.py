@@ -19,6 +19,7 @@ from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.membership_events import Membership
 from streammesh.runs.record import RunRecord
 from streammesh.store.credentials import CredentialProvider
+from streammesh.store.patience import DEFAULT_PATIENCE
 from streammesh.sync.direct_enqueue import enqueue_from_thread
 from streammesh.sync.handles import Auction, DeadLetters, Inbox, RunHandle, Schedule, Subscription, Task
 from streammesh.sync.portal import Portal
@@ -62,7 +63,7 @@ class Mesh:
         *,
         namespace: str | None = None,
         shards: int | None = None,
-        patience: float | None = 10.0,
+        patience: float | None = DEFAULT_PATIENCE,
         name: str = "streammesh",
         unsafe: bool = False,
         durability: str | None = None,

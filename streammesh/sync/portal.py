@@ -23,6 +23,8 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
 from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
+from streammesh.store.outages import known_outages
+from streammesh.store.patience import KnownOutage, for_agent, in_agent
 from streammesh.store.thread_link import ThreadLink
 from streammesh.sync.log_relay import relay_log
 from streammesh.wire.rewording import error_message
@@ -227,8 +229,11 @@ class Portal:
                 loop.open = True
         except CancelledError:
             raise MeshError(_CLOSED) from None
-        except BaseException:
+        except BaseException as error:
             self._end(loop)
+            if isinstance(error.__cause__, KnownOutage) and in_agent():
+                # This handler joined the attempt of a caller that does not wait.
+                return self.opened()
             raise
         return loop
 
@@ -248,10 +253,11 @@ class Portal:
         if _thread.get_ident is not _GET_IDENT:
             raise ConfigError(_PATCHED)
         started: Future[_Loop] = Future()
-        _thread.start_new_thread(self._start_in_thread, (started,))
+        _thread.start_new_thread(self._start_in_thread, (started, in_agent()))
         return started.result()
 
-    def _start_in_thread(self, started: Future[_Loop]) -> None:
+    def _start_in_thread(self, started: Future[_Loop], patient: bool) -> None:
+        for_agent.set(patient)
         # Garbage collection can run a `__del__` here that uses the mesh. It must fail instead of deadlocking.
         _thread_state.portal = id(self)
         try:
@@ -290,6 +296,8 @@ class Portal:
         if socket.socket.__module__ != "socket":
             # A socket of gevent or eventlet works only in the thread that created it.
             return False
+        if known_outages and (self._mesh.store.where, None) in known_outages:
+            return False
         loop = self._current_loop()
         return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
 
@@ -324,10 +332,12 @@ class Portal:
             self._finalizer.detach()
         if loop.process == os.getpid() and not _is_stopped(loop):
             # The parent's loop, or one that is frozen by interpreter shutdown, would never answer.
-            loop.opening.cancel()
+            failed = not loop.opening.cancel() and loop.opening.exception() is not None
             loop.close_link()
             try:
-                asyncio.run_coroutine_threadsafe(self._mesh.close(), loop.loop).result()
+                # A failed attempt has closed the client, and another thread may already be opening it again.
+                if not failed:
+                    asyncio.run_coroutine_threadsafe(self._mesh.close(), loop.loop).result()
             finally:
                 loop.stop()
 

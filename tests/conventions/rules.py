@@ -52,7 +52,7 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
     name: frozenset(modules.split())
     for name, modules in {
         "redis": "store.sync_redis_client store.confirmations store.connections store.link store.server_errors "
-        "store.pending_write "
+        "store.pending_write store.outages "
         "store.direct_socket store.store store.thread_link store.redis_py_versions store.tls_contexts",
         "hiredis": "store.direct_socket store.link",
         "obstore": "store.storage.s3",
@@ -247,6 +247,8 @@ def adapters_use_only_public_names(root: Path) -> list[str]:
         for line, target in imports(tree):
             ours = target.partition(".")[0] == "streammesh"
             in_public_module = target.rpartition(".")[0] in ("streammesh.errors", "streammesh.sql", "streammesh.sync")
+            if path.stem == "on_commit" and target.endswith((".serialization.codec", ".names.new_id")):
+                continue  # No public function checks a task and chooses its ID without sending it.
             if ours and not (target in public or in_public_module or target.startswith("streammesh.integrations.")):
                 violations.append(f"{name}:{line}: {target} is not public")
         violations += [
