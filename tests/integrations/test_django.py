@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import random
 import signal
 import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -19,9 +20,10 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import PayloadError, TaskDead
+from streammesh.errors import PayloadError, StoreUnavailable, TaskDead
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually, eventually_sync
+from tests.support.servers import free_port
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.full
@@ -349,3 +351,91 @@ async def test_database_settings_choose_the_slots_and_the_warnings(
     assert shop.adapter.create_agent().slots == slots
     await serve(shop.adapter.create_agent(slots=12))
     assert [warning in line for line in caplog.messages if "DATABASES" in line] == [True] * bool(warning)
+
+
+@pytest.fixture
+def atomic(shop, tmp_path, monkeypatch):
+    """Django's ``atomic``, with the additional databases "one" and "two"."""
+    from django.db import connections, transaction
+
+    for alias in ("one", "two"):
+        database = {**connections.settings["default"], "NAME": str(tmp_path / alias)}
+        monkeypatch.setitem(connections.settings, alias, database)
+    yield transaction.atomic
+    for alias in ("one", "two"):
+        connections[alias].close()
+        del connections[alias]
+
+
+def backend_with(shop, **options):
+    return shop.adapter.Backend("default", {"OPTIONS": options})
+
+
+def test_task_is_sent_exactly_if_all_blocks_around_it_have_committed(shop, atomic):
+    backend, chance, enqueued = backend_with(shop, ENQUEUE_ON_COMMIT=True), random.Random(1), []
+
+    def block(depth):
+        """Return the IDs of the tasks that no rollback has hit."""
+        kept = []
+        with suppress(LookupError), atomic(chance.choice(["one", "two"])):
+            for _ in range(2):
+                if depth and chance.random() < 0.6:
+                    kept += block(depth - 1)
+                    continue
+                enqueued.append(id := backend.enqueue(shop.tasks.add, (1, 2), {}).id)
+                assert (backend.get_result(id).status, backend.get_result(id).args) == ("READY", [1, 2])
+                kept.append(id)
+            assert not {record.id for record in backend._mesh.tasks()} & {*kept}
+            if chance.random() < 0.3:
+                kept = []
+                raise LookupError
+        return kept
+
+    committed = [id for _ in range(12) for id in block(2)]
+    assert 5 < len(committed) < len(enqueued) - 5
+    assert {record.id for record in backend._mesh.tasks()} == {*committed}
+    assert [id for _, id, _ in shop.signals] == committed
+    for id in {*enqueued} - {*committed}:
+        with pytest.raises(shop.adapter.TaskResultDoesNotExist):
+            backend.get_result(id)
+
+
+def test_transaction_of_a_test_case_holds_no_task(shop, atomic):
+    from django.test import TestCase
+
+    backend = backend_with(shop, ENQUEUE_ON_COMMIT=True)
+    case = type("Case", (TestCase,), {"databases": {"one"}})
+    blocks = case._enter_atomics()
+    try:
+        with atomic("one"):
+            id = backend.enqueue(shop.tasks.add, (1, 2), {}).id
+        assert backend._mesh.task(id).record().state == "queued"
+    finally:
+        case._rollback_atomics(blocks)
+
+
+def test_invalid_argument_fails_before_the_commit_and_an_outage_after_it(shop, atomic):
+    backend = backend_with(shop, ENQUEUE_ON_COMMIT=True, PATIENCE=0, URL=f"redis://127.0.0.1:{free_port()}")
+    assert backend._mesh._mesh.store.patience == 0
+    with atomic("one"), pytest.raises(PayloadError):
+        backend.enqueue(shop.tasks.add, (2**100, 2), {})
+    with pytest.raises(StoreUnavailable, match=r"has committed, but .*tasks\.add"), atomic("one"):
+        backend.enqueue(shop.tasks.add, (1, 2), {})
+    assert shop.signals == []
+
+
+@pytest.mark.parametrize(("options", "warnings"), [({}, 2), ({"ENQUEUE_ON_COMMIT": False}, 0)])
+def test_by_default_a_task_is_sent_before_the_commit_with_one_warning(shop, atomic, caplog, options, warnings):
+    backend = backend_with(shop, **options)
+    shop.adapter._warn_about_transaction.cache_clear()
+    backend.enqueue(shop.tasks.describe, (), {})
+    with atomic("one"):
+        for task in (shop.tasks.add, shop.tasks.add, shop.tasks.add_async):
+            assert backend._mesh.task(backend.enqueue(task, (1, 2), {}).id).record().state == "queued"
+    assert caplog.text.count("was enqueued inside a transaction") == warnings
+
+
+@pytest.mark.parametrize("option", ["ENQUEUE_ON_COMMIT", "PATIENCE"])
+def test_string_from_the_environment_is_rejected_as_an_option(shop, option):
+    with pytest.raises(shop.adapter.ImproperlyConfigured, match=f"invalid {option} '0'"):
+        backend_with(shop, **{option: "0"})

@@ -16,9 +16,10 @@ import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
 from urllib.parse import parse_qs
@@ -33,6 +34,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
 from streammesh.errors import BoundaryError, ConfigError, InvalidName, MeshError, PayloadError, TaskNotFound
+from streammesh.integrations.django.on_commit import HeldTask, held_tasks, open_transactions
 from streammesh.sql import Database, PendingMessage
 from streammesh.sync import Mesh as SyncMesh
 
@@ -59,6 +61,8 @@ _OPTIONS = (
     "RETENTION",
     "IMPORTS",
     "UNKNOWN_TASK_TIMEOUT",
+    "ENQUEUE_ON_COMMIT",
+    "PATIENCE",
     "DATABASE",
     *_DATABASE_OPTIONS,
 )
@@ -93,8 +97,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
     """Stores Django tasks in a mesh. Each queue is a capability.
 
     ``OPTIONS`` accepts ``URL``, ``NAMESPACE``, ``RETRIES``, ``RETENTION``, ``IMPORTS``, ``UNKNOWN_TASK_TIMEOUT``,
-    ``DATABASE``, ``MARKER_RETENTION``, ``KEEP_SENT`` and ``SCHEMA``. Raises ``ImproperlyConfigured`` for any other
-    option, and if ``QUEUES`` is empty.
+    ``ENQUEUE_ON_COMMIT``, ``PATIENCE``, ``DATABASE``, ``MARKER_RETENTION``, ``KEEP_SENT`` and ``SCHEMA``. Raises
+    ``ImproperlyConfigured`` for any other option, and if ``QUEUES`` is empty.
     """
 
     supports_defer = True
@@ -115,10 +119,17 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         #: Queue name -> capability name.
         self.capabilities = {queue: f"{prefix}.{queue}" for queue in sorted(self.queues)}
         self._database = _database_of(self)
+        self._on_commit = self.options.get("ENQUEUE_ON_COMMIT")
+        if self._on_commit not in (None, True, False):
+            raise ImproperlyConfigured(
+                f"TASKS[{alias!r}]['OPTIONS']: invalid ENQUEUE_ON_COMMIT {self._on_commit!r}; expected True or False"
+            )
+        explicit = self.options.get("PATIENCE") is not None
+        self._client_options = {"patience": _seconds(self, "PATIENCE")} if explicit else {}
 
     @property
     def _mesh(self) -> SyncMesh:
-        return _client(self.options.get("URL"), self.options.get("NAMESPACE"))
+        return _client(self.options.get("URL"), self.options.get("NAMESPACE"), **self._client_options)
 
     def validate_task(self, task: Any) -> None:
         """Validate the task as Django does, and remember it so that an agent can find it by its path."""
@@ -142,16 +153,27 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             "at": run_after,
             "priority": "high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
         }
+
+        def announce(id: str) -> Any:
+            result = _task_result(task, id, payload)
+            signals.task_enqueued.send(type(self), task_result=result)
+            return result
+
         if self._database:
-            id = self._database.outbox().enqueue(capability, payload, **options)
-        else:
-            id = self._mesh.enqueue(capability, payload, **options).id
-        result = _task_result(task, id, payload)
-        signals.task_enqueued.send(type(self), task_result=result)
-        return result
+            return announce(self._database.outbox().enqueue(capability, payload, **options))
+        if self._on_commit and (transactions := open_transactions()):
+            # The commit may come after the caller has left `new_flow()` or a span.
+            send = partial(copy_context().run, partial(self._mesh.enqueue, capability, payload, **options))
+            held = HeldTask(capability, payload, transactions, lambda id: announce(send(id=id).id))
+            return _task_result(task, held.id, payload)
+        if self._on_commit is None and open_transactions():
+            _warn_about_transaction(self.alias, task.module_path)
+        return announce(self._mesh.enqueue(capability, payload, **options).id)
 
     def get_result(self, result_id: str) -> Any:
         """Return the current ``TaskResult``. Raises ``TaskResultDoesNotExist``."""
+        if held := held_tasks.get(result_id):
+            return _task_result(self._task_of(result_id, held.capability, held.payload), result_id, held.payload)
         try:
             # A task moves from the outbox to Redis, so a search in this order cannot miss it.
             if self._database and (message := self._database.outbox().pending(result_id)):
@@ -224,6 +246,16 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
     for backend in _relaying_backends(backends, served):
         agent.lifespan(_relay_of(backend))
     return agent
+
+
+@cache
+def _warn_about_transaction(alias: str, path: str) -> None:
+    logging.getLogger("streammesh.mesh").warning(
+        "%s was enqueued inside a transaction, so it may run before the commit or after a rollback; set "
+        "ENQUEUE_ON_COMMIT or DATABASE in TASKS[%r]['OPTIONS']. ENQUEUE_ON_COMMIT=False turns this warning off",
+        path,
+        alias,
+    )
 
 
 def _warn_about_settings(mesh: Mesh, served: Sequence[Backend], slots: int) -> None:
@@ -351,7 +383,7 @@ def _database_problems(database: Mapping[str, Any], slots: int) -> Iterator[str]
 
 
 def _handler(backend: Backend, queue: str, retries: int) -> Callable[..., Any]:
-    sender, timeout = type(backend), _unknown_task_timeout(backend)
+    sender, timeout = type(backend), _seconds(backend, "UNKNOWN_TASK_TIMEOUT", 3600)
 
     def send_finished(ctx: TaskContext, result: Any, value: Any = None, error_class: str = "") -> None:
         """Send ``task_finished`` with the outcome that the mesh will store. Report a failure in its except block."""
@@ -438,21 +470,21 @@ def _own_record(ctx: TaskContext) -> TaskRecord | None:
         return None
 
 
-def _unknown_task_timeout(backend: Backend) -> float:
-    given = backend.options.get("UNKNOWN_TASK_TIMEOUT", 3600)
+def _seconds(backend: Backend, option: str, default: float | None = None) -> float:
+    given = backend.options.get(option, default)
     seconds = given.total_seconds() if isinstance(given, timedelta) else given
     if type(seconds) not in (int, float) or not seconds >= 0:
         raise ImproperlyConfigured(
-            f"TASKS[{backend.alias!r}]['OPTIONS']: invalid UNKNOWN_TASK_TIMEOUT {given!r}; expected 0 or more seconds, "
+            f"TASKS[{backend.alias!r}]['OPTIONS']: invalid {option} {given!r}; expected 0 or more seconds, "
             "or a timedelta"
         )
     return float(seconds)
 
 
 @cache
-def _client(url: str | None, namespace: str | None) -> SyncMesh:
+def _client(url: str | None, namespace: str | None, **options: Any) -> SyncMesh:
     """Return the process's client. Django creates a backend for each thread, and they share it."""
-    return SyncMesh.connect(url, namespace=namespace)
+    return SyncMesh.connect(url, namespace=namespace, **options)
 
 
 def _import_tasks(backend: Backend) -> None:
