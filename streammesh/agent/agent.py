@@ -380,10 +380,10 @@ class Agent:
         limits: Iterable[str] = (),
         fair: bool = False,
     ) -> None:
-        """Offer a function that existing RQ workers run, as in ``agent.rq("reports.build", queue="high")``.
+        """Offer a function that RQ workers run, as in ``agent.rq("reports.build", queue="mesh")``.
 
         Each attempt becomes one RQ job and takes that job's outcome. Cancelling the task cancels or stops the job. Jobs
-        use the JSON serializer, so start the workers with ``rq worker -S json high``.
+        use the JSON serializer, so they need their own queue and their own worker: ``rq worker -S json mesh``.
 
         - ``function``: the import path of the function.
         - ``queue``: the name of the RQ queue.

@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from streammesh.declarations.declaration_checks import signature_of
 from streammesh.errors import ConfigError, InvalidName, PayloadConflict, PayloadError
-from streammesh.serialization import codec
+from streammesh.rq.job_conversion import Unconvertible, capability_options, check_features, find_function, payload_of
 from streammesh.wire.names import check_id
 
 #: The key prefix for jobs that are being moved. `take` resumes from this list after a crash.
 LEAVING = "rq:streammesh:leaving:"
+_CLAIM = "return redis.call('LREM', KEYS[1], 1, ARGV[1]) > 0 and redis.call('LPUSH', KEYS[2], ARGV[1])"
+#: Returns a job to its place, which is behind the last job that stayed.
+_PUT_BACK = """
+if redis.call('LREM', KEYS[2], 1, ARGV[1]) > 0 and redis.call('LINSERT', KEYS[1], 'AFTER', ARGV[2], ARGV[1]) <= 0 then
+  redis.call('LPUSH', KEYS[1], ARGV[1])
+end
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +46,8 @@ class WaitingJob:
     function: str
     payload: Mapping[str, Any]
     problem: str = ""
+    #: The arguments of ``agent.capability`` that keep the job's behavior.
+    options: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +61,8 @@ class Cron:
     every: int | None
     payload: Mapping[str, Any]
     problem: str = ""
+    #: The arguments of ``agent.capability`` that keep the job's behavior.
+    options: str = ""
 
 
 def numbers(client: Any) -> list[QueueCounts]:
@@ -83,93 +91,88 @@ def waiting(client: Any, queue: str, *, trust_pickle: bool = False) -> list[Wait
     return [_read_job(client, id.decode(), trust_pickle=trust_pickle) for id in ids]
 
 
+def not_yet_queued(client: Any, queue: str) -> dict[str, list[str]]:
+    """Return the IDs of the jobs that RQ will add to the queue later, by registry."""
+    return {
+        registry: [id.decode() for id in client.zrange(f"rq:{registry}:{queue}", 0, -1)]
+        for registry in ("scheduled", "deferred", "ready")
+    }
+
+
 def take(
-    client: Any, queue: str, enqueue: Callable[[WaitingJob], None], *, trust_pickle: bool = False
+    client: Any,
+    queue: str,
+    enqueue: Callable[[WaitingJob], None],
+    *,
+    trust_pickle: bool = False,
+    has_task: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[tuple[WaitingJob, bool]]:
     """Move every waiting job into the mesh, and yield (job, whether it was moved).
 
-    Each job is atomically removed from its queue, so that no RQ worker can start it. It is then passed to ``enqueue``
-    and deleted. After a crash, the next call resumes the move, and the job's ID prevents a duplicate task. Jobs that
-    cannot be moved stay in the queue.
+    Each job is checked in its queue, and then atomically removed, so that no RQ worker can start it. It is passed to
+    ``enqueue`` and deleted. After a crash, the next call resumes the move, and the job's ID prevents a duplicate task.
     """
     source, leaving = f"rq:queue:{queue}", LEAVING + queue
-    for _ in range(client.llen(leaving) + client.llen(source)):
-        # Finish interrupted moves first. They are at the right end of `leaving`, and RQ's next job is at the left.
-        id = client.lindex(leaving, -1) or client.lmove(source, leaving, "LEFT", "LEFT")
-        if id is None:
-            return
+    interrupted, stayed = client.lrange(leaving, 0, -1)[::-1], b""
+    for id in [*interrupted, *client.lrange(source, 0, -1)]:
         found = _read_job(client, id.decode(), trust_pickle=trust_pickle)
+        if id not in interrupted:
+            if found.problem:
+                stayed = id
+                yield found, False
+                continue
+            if not client.eval(_CLAIM, 2, source, leaving, id):
+                # An RQ worker has taken it.
+                continue
+        if not found.problem:
+            try:
+                enqueue(found)
+            except (ConfigError, PayloadError, PayloadConflict) as error:
+                found = replace(found, problem=str(error))
+        elif has_task(found.id):
+            # The interrupted call had other options. Back in RQ, the job would run twice.
+            found = replace(found, problem="")
         if found.problem:
-            # Return it to the back of the queue, so that each job is checked once.
-            client.lmove(leaving, source, "RIGHT", "RIGHT")
-            yield found, False
-            continue
-        try:
-            enqueue(found)
-        except (ConfigError, PayloadError, PayloadConflict) as error:
-            # No task was created, so the job can safely return to RQ.
-            client.lmove(leaving, source, "RIGHT", "RIGHT")
-            yield replace(found, problem=str(error)), False
-            continue
-        client.delete(f"rq:job:{found.id}")
-        client.lrem(leaving, 1, id)
-        yield found, True
+            client.eval(_PUT_BACK, 2, source, leaving, id, stayed)
+            stayed = id
+        else:
+            client.pipeline().delete(f"rq:job:{found.id}").lrem(leaving, 1, id).execute()
+        yield found, not found.problem
 
 
 def _read_job(client: Any, id: str, *, trust_pickle: bool) -> WaitingJob:
+    function = ""
+    try:
+        job, function = _load(client, id, trust_pickle)
+        if job.instance is not None:
+            raise Unconvertible("is a method of an object, which tasks do not support; use `rq worker`")
+        if job.dependent_ids:
+            raise Unconvertible("other RQ jobs depend on it; run it with `rq worker`, then drain again")
+        check_features(job.to_dict(include_meta=False) | {"meta": job.meta})
+        check_id(id, "its id")
+        payload = payload_of(find_function(function), job.args, job.kwargs)
+    except (Unconvertible, InvalidName) as error:
+        return WaitingJob(id, function, {}, str(error))
+    options = capability_options(job.timeout, job.retries_left, job.retry_intervals or ())
+    return WaitingJob(id, function, payload, options=options)
+
+
+def _load(client: Any, id: str, trust_pickle: bool) -> tuple[Any, str]:
+    """Return a job and the name of its function. Raises `Unconvertible`."""
     from rq.exceptions import DeserializationError, NoSuchJobError
     from rq.job import Job
 
-    try:
-        # Fetching a pickled job does not unpickle it, as long as only its ID and status are read.
-        job = Job.fetch(id, connection=client, serializer="json")
-    except NoSuchJobError:
-        return WaitingJob(id, "", {}, "its record is gone")
-    try:
-        function, args, kwargs = str(job.func_name), job.args, job.kwargs
-    except (DeserializationError, UnicodeDecodeError, ValueError):
-        if not trust_pickle:
-            return WaitingJob(
-                id, "", {}, "pickled: loading it could run arbitrary code; pass --trust-pickle if you trust its source"
-            )
-        job = Job.fetch(id, connection=client, serializer="pickle")
+    for serializer in ("json", "pickle") if trust_pickle else ("json",):
         try:
-            function, args, kwargs = str(job.func_name), job.args, job.kwargs
-        except Exception as error:
-            return WaitingJob(id, "", {}, f"cannot be read: {error}")
-    if job.instance is not None:
-        return WaitingJob(id, function, {}, "is a method of an object, which tasks do not support; use `rq worker`")
-    if job.dependent_ids:
-        return WaitingJob(id, function, {}, "other RQ jobs depend on it; run it with `rq worker`, then drain again")
-    if args:
-        named = _import_and_bind(function, list(args), kwargs)
-        if named is None:
-            return WaitingJob(
-                id, function, kwargs, "has positional arguments, and its function cannot be imported to name them"
-            )
-        kwargs = named
-    problem = _validation_error(kwargs, id)
-    return WaitingJob(id, function, {} if problem else kwargs, problem)
-
-
-def _validation_error(payload: Mapping[str, Any], id: str | None = None) -> str:
-    """Return the error that enqueueing this payload and ID would raise, or '' if they are valid."""
-    try:
-        codec.encode(codec.fields_of(payload))
-        if id is not None:
-            check_id(id, "its id")
-    except (InvalidName, PayloadError) as error:
-        return str(error)
-    return ""
-
-
-def _import_and_bind(function: str, args: list[Any], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Import a function by its dotted name and return its arguments as keywords, or None if that fails."""
-    module, _, name = function.rpartition(".")
-    try:
-        return _bind_by_name(getattr(import_module(module), name), args, kwargs)
-    except (ImportError, AttributeError, ValueError):
-        return None
+            job = Job.fetch(id, connection=client, serializer=serializer)
+            return job, str(job.func_name)
+        except NoSuchJobError:
+            raise Unconvertible("its record is gone") from None
+        except (DeserializationError, ValueError) as error:
+            if serializer == "pickle":
+                cause = error.__cause__ or error
+                raise Unconvertible(f"cannot be read: {type(cause).__name__}: {cause}") from None
+    raise Unconvertible("pickled: loading it could run arbitrary code; pass --trust-pickle if you trust its source")
 
 
 def capability_of(function: str) -> str:
@@ -180,6 +183,7 @@ def capability_of(function: str) -> str:
 def crons(file: Path) -> list[Cron]:
     """Execute an RQ cron file and return the jobs that it registers with ``rq.cron.register``. Raises `ConfigError`."""
     from rq.cron import CronScheduler
+    from rq.utils import parse_timeout
 
     if not file.is_file():
         raise ConfigError(f"there is no file {file}; pass the path of an RQ cron file")
@@ -196,28 +200,14 @@ def crons(file: Path) -> list[Cron]:
         while name in {cron.name for cron in found}:
             number += 1
             name = f"{base}-{number}"
-        payload: Mapping[str, Any] | None = job.kwargs
-        if job.args:
-            function = job.func
-            payload = _bind_by_name(function, job.args, job.kwargs) if function else None
-        problem = _validation_error(payload) if payload is not None else "has positional arguments that cannot be named"
-        kept = {} if problem else payload or {}
-        found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, kept, problem))
+        try:
+            check_features(job.job_options)
+            payload, problem = payload_of(job.func, job.args, job.kwargs), ""
+        except Unconvertible as error:
+            payload, problem = {}, str(error)
+        options = "" if problem else capability_options(parse_timeout(job.job_options.get("job_timeout")))
+        found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, payload, problem, options))
     return found
-
-
-def _bind_by_name(
-    function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> dict[str, Any] | None:
-    """Return all arguments as keywords, or None if they do not bind or the function has unnamed parameters."""
-    unnamed_kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.VAR_KEYWORD)
-    try:
-        bound = signature_of(function).bind(*args, **kwargs)
-    except (TypeError, ValueError):
-        return None
-    if any(parameter.kind in unnamed_kinds for parameter in bound.signature.parameters.values()):
-        return None
-    return dict(bound.arguments)
 
 
 class _NullConnection:

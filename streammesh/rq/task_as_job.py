@@ -346,7 +346,7 @@ class Bridge:
                 case "finished":
                     outcomes[job.id] = self._result(known, label)
                 case "failed":
-                    outcomes[job.id] = _raised(known) or RqJobFailed(f"{label} failed: {_last_line(known)}")
+                    outcomes[job.id] = _failure(known, label)
                 case "stopped" | "canceled" as state:
                     outcomes[job.id] = RqJobFailed(f"{label} was {state}")
         return outcomes
@@ -439,6 +439,16 @@ def bridged(bridge: Bridge, function: str, queue: str, timeout: float, *, callba
 
     run.__doc__ = f"Runs {function} in RQ's queue {queue}."
     return run
+
+
+def _failure(known: Any, label: str) -> BaseException:
+    """Return the error of a failed job."""
+    if (line := _last_line(known)).startswith("rq.exceptions.DeserializationError"):
+        return RqJobFailed(
+            f"{label} failed with DeserializationError, because its worker uses pickle. Give the bridge its own queue "
+            "with queue=NAME, and its own worker: rq worker -S json NAME"
+        )
+    return _raised(known) or RqJobFailed(f"{label} failed: {line}")
 
 
 def _raised(known: Any) -> BaseException | None:

@@ -7,6 +7,7 @@ import signal
 import sys
 import time
 from datetime import date
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,14 @@ from streammesh import Agent, Reject, Retry
 
 def build(title: str, pages: int = 1) -> dict[str, Any]:
     return {"title": title, "pages": pages, "pid": os.getpid()}
+
+
+def untyped(value, **more):
+    return value
+
+
+def typed(price: Decimal, sizes: dict[int, tuple[int, int]]) -> None:
+    pass
 
 
 def note(path: str, word: str) -> str:

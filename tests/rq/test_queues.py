@@ -8,12 +8,17 @@ import subprocess
 import sys
 import zlib
 from collections.abc import Iterator
+from datetime import timedelta
+from decimal import Decimal
+from http import HTTPStatus
 from pathlib import Path
 
 import pytest
+import tenacity
 from redis import Redis
-from rq import Queue
+from rq import Callback, Queue, Repeat, Retry
 
+from streammesh import Agent
 from streammesh.rq.queues import LEAVING, WaitingJob, take
 from tests.cli.conftest import ROOT, Cli
 from tests.rq import reports
@@ -61,7 +66,7 @@ def test_job_that_the_mesh_rejects_stays_in_its_rq_queue(cli: Cli, queue: Queue,
     done = cli("rq", "drain", queue.name, "--json")
     assert (done.code, [one["job"] for one in done.objects if one["moved"]]) == (1, [good.id])
     assert queue.job_ids == [parent.id, known.id, bad.id, method.id]
-    assert "is a method of an object" in done.objects[-1]["problem"]
+    assert "is a method of an object" in {one["job"]: one["problem"] for one in done.objects}[method.id]
     assert not client.exists(LEAVING + queue.name)
 
 
@@ -169,3 +174,79 @@ def test_invalid_function_name_exits_with_a_hint(cli: Cli) -> None:
     said = cli("rq", "bridge", "build")
     assert said.code != 0
     assert "dotted name such as reports.build" in said.err
+
+
+def test_job_that_would_change_stays_in_its_place_with_the_reason(cli, queue, client):
+    queue, callback = Queue(queue.name, connection=client), Callback("builtins.print")
+    features = dict.fromkeys(("on_success", "on_failure", "on_stopped"), callback)
+    features |= {"repeat": Repeat(times=2), "meta": {"tenant": 7}, "ttl": 600}
+    reasons = {queue.enqueue(reports.untyped, 1, **{name: value}).id: name for name, value in features.items()}
+    plain = queue.enqueue(reports.untyped, {"b": [1.0, None], "a": True}, extra=1)
+    for value in (Decimal(2), {1: "a"}, [(1, 2)], {"status": HTTPStatus.OK}):
+        reasons[queue.enqueue(reports.untyped, value=value).id] = "'value'"
+    reasons[queue.enqueue(reports.typed, "1.5", {}).id] = "'price' (str) would change"
+    typed = queue.enqueue(reports.typed, Decimal("1.5"), {1: (2, 3)})
+
+    done = cli("rq", "drain", queue.name, "--trust-pickle", "--json")
+    assert (done.code, [one["job"] for one in done.objects if one["moved"]]) == (1, [plain.id, typed.id])
+    assert queue.job_ids == [*reasons]
+    assert [one for one in done.objects if not one["moved"] and reasons[one["job"]] not in one["problem"]] == []
+
+
+def test_drain_prints_options_that_a_capability_accepts(cli, queue):
+    queue.enqueue(reports.build, "a", job_timeout="1m", retry=Retry(3))
+    queue.enqueue(reports.build, "b", job_timeout=-1, retry=Retry(2, [10, 30]))
+    listed = cli.ok("rq", "drain", queue.name, "--dry-run", "--json").objects
+    first, second = (eval(f"dict({one['options']})", dict(vars(tenacity))) for one in listed)  # noqa: S307
+    assert first == {"timeout": 60, "isolation": "process", "retries": 3}
+    assert ([*second], second["retry"].stop.max_attempt_number) == (["retry"], 3)
+    Agent("office").capability("build", **second)(lambda: None)
+    assert "declare tests.rq.reports.build with timeout=60" in cli.ok("rq", "drain", queue.name).err
+
+
+def test_drain_counts_scheduled_and_deferred_jobs(cli, queue):
+    later = queue.enqueue_in(timedelta(days=3), reports.build, "a")
+    child = queue.enqueue(reports.build, "b", depends_on=later)
+    done = cli("rq", "drain", queue.name)
+    assert done.code == 1
+    assert all(text in done.err for text in ("1 scheduled job", "1 deferred job", "0 moved, 2 stayed"))
+    assert [one["job"] for one in cli("rq", "drain", queue.name, "--json").objects] == [later.id, child.id]
+
+
+@pytest.mark.parametrize("has_task", [True, False])
+def test_interrupted_move_that_cannot_be_repeated_ends_in_exactly_one_system(cli, queue, client, has_task):
+    job = Queue(queue.name, connection=client).enqueue(reports.build, "pickled")
+    client.lmove(queue.key, LEAVING + queue.name)
+    if has_task:
+        cli.ok("enqueue", "build", "--id", job.id)
+    assert cli("rq", "drain", queue.name, "--json").objects[0]["moved"] is has_task
+    assert (queue.job_ids, client.llen(LEAVING + queue.name)) == ([] if has_task else [job.id], 0)
+
+
+def test_job_that_a_worker_takes_during_the_drain_is_not_moved(queue, client):
+    first, _ = (queue.enqueue(reports.build, title).id for title in "ab")
+    assert [job.id for job, _ in take(client, queue.name, lambda _: client.lpop(queue.key))] == [first]
+
+
+@pytest.mark.full
+def test_django_project_is_set_up_and_a_failed_import_leaves_the_job(url, namespace, queue, tmp_path):
+    modules = {
+        "settings": "INSTALLED_APPS = ['django.contrib.contenttypes', 'django.contrib.auth']",
+        "jobs": "from django.contrib.auth.models import User\ndef welcome(user): pass",
+        "beat": "import jobs, rq.cron\nrq.cron.register(jobs.welcome, 'default', args=(1,), interval=60)",
+        "broken": "raise KeyError('API_URL')",
+        "killed": "import os\nos.kill(os.getpid(), 9)",
+    }
+    for name, text in modules.items():
+        (tmp_path / f"{name}.py").write_text(text)
+
+    def rq(*args):
+        command = [sys.executable, "-u", "-m", "streammesh", "-u", url, "-N", namespace, "rq", *args]
+        env = {**os.environ, "DJANGO_SETTINGS_MODULE": "settings"}
+        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=60)
+
+    broken, _, killed = (queue.enqueue(f"{name}.welcome", 1).id for name in ("broken", "jobs", "killed"))
+    done = rq("drain", queue.name)
+    assert (done.returncode, queue.job_ids) == (-9, [broken, killed])
+    assert "cannot be imported: KeyError: 'API_URL'" in done.stdout
+    assert json.loads(rq("import-cron", "beat.py", "--write", "--json").stdout)["written"]

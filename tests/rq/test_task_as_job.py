@@ -370,3 +370,11 @@ async def test_task_waits_while_the_rq_server_is_unavailable(
             assert (await task.result(timeout=30))["title"] == "meanwhile"
     finally:
         server.kill()
+
+
+@pytest.mark.parametrize("callbacks", [True, False])
+async def test_error_from_a_pickle_worker_asks_for_a_separate_queue(mesh, namespace, workers, callbacks):
+    workers(namespace, "-S", "pickle")
+    async with serving_agent(mesh, bridge(namespace, "build", callbacks=callbacks)):
+        with pytest.raises(TaskDead, match=r"uses pickle. Give the bridge its own queue"):
+            await mesh.call("build", {"title": "Q3"}, timeout=30)

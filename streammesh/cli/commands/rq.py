@@ -5,6 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
+from collections import Counter
+from collections.abc import Iterable
+from contextlib import suppress
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,8 +37,8 @@ def _rq_url(function: Any) -> Any:
 
 @command(
     rq_command,
-    epilog="The RQ workers must use the JSON serializer (rq worker -S json high). Example: streammesh rq bridge "
-    "reports.build@high mails.send=send-mail",
+    epilog="The bridge needs its own queue and its own worker, which uses JSON (rq worker -S json mesh). Example: "
+    "streammesh rq bridge reports.build@mesh mails.send@mesh=send-mail",
 )
 @click.argument("functions", metavar="FUNCTION[@QUEUE][=CAPABILITY]...", nargs=-1, required=True)
 @click.option("--name", default="rq-bridge", show_default=True, metavar="NAME", help="Name of the agent.")
@@ -77,10 +81,26 @@ def bridge(
     return agent.run(url, namespace=namespace, burst=burst)
 
 
-def _add_cwd_to_path() -> None:
-    """Make modules in the current directory importable, as --app does."""
+def _prepare_imports() -> None:
+    """Make modules in the current directory importable, as --app does, including those that use Django's models."""
+    from streammesh.errors import ConfigError
+
     if (here := os.getcwd()) not in sys.path:
         sys.path.insert(0, here)
+    if (settings := os.environ.get("DJANGO_SETTINGS_MODULE")) and find_spec("django"):
+        try:
+            import_module("django").setup()
+        except Exception as error:
+            raise ConfigError(
+                f"cannot set up Django with DJANGO_SETTINGS_MODULE={settings}: {type(error).__name__}: {error}; run "
+                "this command in the folder of manage.py"
+            ) from error
+
+
+def _note_options(out: Output, needs: Iterable[tuple[str, str]]) -> None:
+    for (capability, options), jobs in Counter(needs).items():
+        if options:
+            out.note(f"declare {capability} with {options} to run {jobs} job{'s' if jobs != 1 else ''} as RQ does")
 
 
 def _client(mesh: Mesh, rq_url: str | None) -> Any:
@@ -154,7 +174,12 @@ async def info(mesh: Mesh, out: Output, rq_url: str | None) -> None:
         out.table(others, more, right=others[1:])
 
 
-@command(rq_command, unsafe=False, epilog="Each task keeps its job's ID. Jobs that cannot be moved stay in RQ.")
+@command(
+    rq_command,
+    unsafe=False,
+    epilog="Each task keeps its job's ID. Jobs that would change, and scheduled and deferred jobs, stay in RQ, and "
+    "the exit code is then 1. In a Django project, set DJANGO_SETTINGS_MODULE.",
+)
 @click.argument("queue")
 @click.option("--dry-run", is_flag=True, help="List the jobs without moving them.")
 @click.option(
@@ -178,54 +203,69 @@ async def drain(
     rq_url: str | None,
 ) -> int:
     """Move the waiting jobs of QUEUE into the mesh as tasks."""
-    from streammesh.rq.queues import capability_of, take, waiting
+    from streammesh.errors import InvalidName, StoreUnavailable, TaskNotFound
+    from streammesh.rq.queues import WaitingJob, capability_of, not_yet_queued, take, waiting
 
-    _add_cwd_to_path()
+    await asyncio.to_thread(_prepare_imports)
     named = dict(_pair(argument) for argument in maps)
     client = _client(mesh, rq_url)
 
     def capability(found: WaitingJob) -> str:
         return named.get(found.function) or capability_of(found.function)
 
-    moved: list[tuple[WaitingJob, bool]]
-    if dry_run:
-        moved = [
-            (found, not found.problem)
-            for found in await asyncio.to_thread(waiting, client, queue, trust_pickle=trust_pickle)
-        ]
-    else:
-        loop = asyncio.get_running_loop()
+    loop = asyncio.get_running_loop()
 
-        def enqueue(found: WaitingJob) -> None:
-            work = mesh.enqueue(capability(found), dict(found.payload), id=found.id, key=key)
+    def enqueue(found: WaitingJob) -> None:
+        work = mesh.enqueue(capability(found), dict(found.payload), id=found.id, key=key)
+        try:
             asyncio.run_coroutine_threadsafe(work, loop).result()
+        except StoreUnavailable:
+            out.note(f"job {found.id} has left its queue and may have no task yet; run this command again to move it")
+            raise
 
-        moved = await asyncio.to_thread(lambda: list(take(client, queue, enqueue, trust_pickle=trust_pickle)))
-    for found, movable in moved:
-        if out.json:
-            out.lines(
-                [
-                    {
-                        "job": found.id,
-                        "function": found.function,
-                        "capability": capability(found) if movable else None,
-                        "moved": movable and not dry_run,
-                        "problem": found.problem or None,
-                    }
-                ]
-            )
-        elif out.quiet:
-            out.line(found.id)
+    def has_task(id: str) -> bool:
+        with suppress(TaskNotFound, InvalidName):
+            return bool(asyncio.run_coroutine_threadsafe(mesh.task(id).record(), loop).result())
+        return False
+
+    if dry_run:
+        jobs = iter(await asyncio.to_thread(waiting, client, queue, trust_pickle=trust_pickle))
+    else:
+        jobs = (found for found, _ in take(client, queue, enqueue, trust_pickle=trust_pickle, has_task=has_task))
+    moved, stay = [], 0
+    while found := await asyncio.to_thread(next, jobs, None):
+        _show_job(out, found, capability(found), dry_run)
+        if found.problem:
+            stay += 1
         else:
-            out.line(
-                f"{found.id}  {found.function} -> {capability(found)}"
-                if movable
-                else f"{found.id}  stays: {found.problem}"
-            )
-    count = sum(movable for _, movable in moved)
-    stay = len(moved) - count
-    out.note(f"{count} {'would be ' if dry_run else ''}moved, {stay} {'would stay' if dry_run else 'stayed'}")
+            moved.append((capability(found), found.options))
+    _note_options(out, moved)
+    for registry, ids in (await asyncio.to_thread(not_yet_queued, client, queue)).items():
+        stay += len(ids)
+        advice = "keep `rq worker --with-scheduler` running"
+        if ids:
+            out.note(f"{len(ids)} {registry} job{'s stay' if len(ids) != 1 else ' stays'} in RQ; {advice}")
+        for id in ids if out.json else ():
+            _show_job(out, WaitingJob(id, "", {}, f"is {registry}; {advice}"), "", dry_run)
+    out.note(f"{len(moved)} {'would be ' if dry_run else ''}moved, {stay} {'would stay' if dry_run else 'stayed'}")
     return 1 if stay else 0
+
+
+def _show_job(out: Output, job: WaitingJob, capability: str, dry_run: bool) -> None:
+    if out.json:
+        fields = {
+            "job": job.id,
+            "function": job.function,
+            "capability": None if job.problem else capability,
+            "moved": not (job.problem or dry_run),
+            "problem": job.problem or None,
+            "options": job.options or None,
+        }
+        out.lines([fields])
+    elif out.quiet:
+        out.line(job.id)
+    else:
+        out.line(f"{job.id}  stays: {job.problem}" if job.problem else f"{job.id}  {job.function} -> {capability}")
 
 
 def _pair(argument: str) -> tuple[str, str]:
@@ -237,7 +277,11 @@ def _pair(argument: str) -> tuple[str, str]:
     return function, capability
 
 
-@command(rq_command, unsafe=False, epilog="FILE is executed, as it is by `rq cron`.")
+@command(
+    rq_command,
+    unsafe=False,
+    epilog="FILE is executed, as it is by `rq cron`. In a Django project, set DJANGO_SETTINGS_MODULE.",
+)
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--write", is_flag=True, help="Add the schedules. Without this option, they are only listed.")
 @click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="Time zone of the cron expressions.")
@@ -248,7 +292,7 @@ async def import_cron(mesh: Mesh, out: Output, file: Path, write: bool, tz: str)
     """
     from streammesh.rq.queues import capability_of, crons
 
-    _add_cwd_to_path()
+    await asyncio.to_thread(_prepare_imports)
     found = await asyncio.to_thread(crons, file)
     for job in found:
         task = capability_of(job.function)
@@ -267,11 +311,13 @@ async def import_cron(mesh: Mesh, out: Output, file: Path, write: bool, tz: str)
                         "input": dict(job.payload),
                         "written": write and not job.problem,
                         "problem": job.problem or None,
+                        "options": job.options or None,
                     }
                 ]
             )
         else:
             out.line(f"{job.name}  {when}  -> {task}" + (f"  left out: {job.problem}" if job.problem else ""))
+    _note_options(out, ((capability_of(job.function), job.options) for job in found))
     bad = sum(bool(job.problem) for job in found)
     out.note(
         f"{(n := len(found) - bad)} schedule{'s' if n != 1 else ''} "
