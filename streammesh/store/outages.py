@@ -28,7 +28,7 @@ from streammesh.store.topology.topology_url import Address
 #: Calls wait for a probe until it is this old, so the first call after an outage succeeds.
 PROBE_WAIT_S = 0.5
 #: An outage that no call has met for this long may have ended, and the next failure may be a short restart.
-FORGET_AFTER_S = 300.0
+FORGET_AFTER_S = 60.0
 
 
 @dataclass(slots=True)
@@ -119,17 +119,17 @@ def _unavailable(reason: str) -> StoreUnavailable:
 
 def _probe(outage: _Outage, connections: Connections, servers: Sequence[Address | None]) -> None:
     try:
-        outage.silent = not any(_ping(connections, server) for server in servers)
+        outage.silent = not any(_responds(connections, server) for server in servers)
     finally:
         outage.probing_since = None
 
 
-def _ping(connections: Connections, server: Address | None) -> bool:
+def _responds(connections: Connections, server: Address | None) -> bool:
     """Return whether a call is worth trying. After a rejected login, for example, it reports the new cause."""
     try:
         connection = connections.synchronous("streammesh:probe", server)
         try:
-            connection.send_command("PING", check_health=False)
+            connection.send_command("INFO", "server", check_health=False)
             connection.read_response()
         finally:
             connection.disconnect()

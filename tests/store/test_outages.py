@@ -138,3 +138,12 @@ def test_failover_ends_an_outage_and_lost_sentinels_begin_one(tmp_path):
         group.kill_sentinels()
         new = sync.Mesh.connect(group.url, patience=SHORT)
         assert [outcome(new), outcome(new), outcome(mesh)] == ["retried", "quick", "sent"]
+
+
+async def test_queued_calls_time_out_together_with_the_call_ahead(mesh, monkeypatch):
+    monkeypatch.setattr("streammesh.store.link.CALL_TIMEOUT", 0.05)
+    monkeypatch.setattr("streammesh.store.link.BLOCKED_LOOP_THRESHOLD_S", 60)
+    link = mesh.store.link("call")
+    calls = link.call("BLPOP", mesh.keys.prefix(), 0, timeout=0.05), link.call("PING")
+    assert [*map(type, await asyncio.gather(*calls, return_exceptions=True))] == [TimeoutError] * 2
+    assert await link.call("PING") == "PONG"
