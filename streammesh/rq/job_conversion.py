@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from importlib.util import find_spec
 from pkgutil import resolve_name
@@ -10,7 +9,7 @@ from typing import Any
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments
-from streammesh.errors import ConfigError, PayloadError
+from streammesh.handlers.context import TaskContext
 from streammesh.serialization import codec
 
 #: A field of a job or an option of a cron job -> what a task would lose.
@@ -34,7 +33,7 @@ class Unconvertible(Exception):
 def check_features(fields: Mapping[str, Any]) -> None:
     """Raise `Unconvertible` if the job uses a feature that its task would not have."""
     if lost := [feature for field, feature in _FEATURES.items() if fields.get(field)]:
-        raise Unconvertible(f"would lose its {' and '.join(lost)}; run it with `rq worker`")
+        raise Unconvertible(f"would lose its {' and '.join(lost)}; let RQ run it")
 
 
 def capability_options(timeout: float | None, retries: int | None = None, intervals: Sequence[int] = ()) -> str:
@@ -69,31 +68,32 @@ def find_function(name: str) -> Callable[..., Any] | None:
 
 def payload_of(function: Callable[..., Any] | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the payload with which ``function`` gets the same arguments from an agent. Raises `Unconvertible`."""
-    payload = {**_named(function, args, kwargs), **kwargs} if args else dict(kwargs)
+    if function is None and args:
+        raise Unconvertible("has positional arguments, and its function cannot be imported to name them")
     try:
+        takes = None if function is None else Arguments.of("its function", function, context=TaskContext)
+        payload = _named(function, takes, args, kwargs) if function and takes else dict(kwargs)
         received = codec.decode_object(codec.encode(codec.fields_of(payload)))
-        if function is not None:
-            received = Arguments.of("its function", function).bind(received, "payload", "its function")
-    except (ConfigError, PayloadError) as error:
+        received = takes.bind(received, "payload", "its function") if takes else received
+    except Exception as error:
+        # The name may now refer to anything, such as a Django task. That must not stop the other jobs.
         raise Unconvertible(str(error)) from None
     for name, value in payload.items():
         if not _unchanged(value, received[name]):
             raise Unconvertible(
-                f"its argument {name!r} ({type(value).__name__}) would change in JSON; annotate the parameter with "
-                "its full type, or run the job with `rq worker`"
+                f"its argument {name!r} ({type(value).__name__}) would change in JSON; let RQ run it, or annotate "
+                "the parameter if its type is missing"
             )
     return payload
 
 
-def _named(function: Callable[..., Any] | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-    if function is None:
-        raise Unconvertible("has positional arguments, and its function cannot be imported to name them")
-    try:
-        parameters = signature_of(function).bind(*args, **kwargs).signature.parameters.values()
-        names = [one.name for one in parameters if one.kind is inspect.Parameter.POSITIONAL_OR_KEYWORD]
-        return dict(zip(names[: len(args)], args, strict=True))
-    except (TypeError, ValueError):
-        raise Unconvertible("has positional arguments that cannot be named") from None
+def _named(
+    function: Callable[..., Any], takes: Arguments, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    names = [name for name in signature_of(function).parameters if name in takes.allowed][: len(args)]
+    if len(names) < len(args) or kwargs.keys() & names:
+        raise Unconvertible("has positional arguments that cannot be named")
+    return {**dict(zip(names, args, strict=True)), **kwargs}
 
 
 def _unchanged(sent: Any, received: Any) -> bool:

@@ -85,10 +85,26 @@ def numbers(client: Any) -> list[QueueCounts]:
     return found
 
 
-def waiting(client: Any, queue: str, *, trust_pickle: bool = False) -> list[WaitingJob]:
+def waiting(
+    client: Any, queue: str, *, trust_pickle: bool = False, has_task: Callable[[str], bool] = lambda _: False
+) -> list[WaitingJob]:
     """Return a queue's waiting jobs in order, starting with any that `take` has partly moved."""
-    ids = [*client.lrange(LEAVING + queue, 0, -1)[::-1], *client.lrange(f"rq:queue:{queue}", 0, -1)]
-    return [_read_job(client, id.decode(), trust_pickle=trust_pickle) for id in ids]
+    return [job for job, _ in _read_queue(client, queue, trust_pickle, has_task)]
+
+
+def _read_queue(
+    client: Any, queue: str, trust_pickle: bool, has_task: Callable[[str], bool]
+) -> Iterator[tuple[WaitingJob, bool]]:
+    """Yield each job, and whether an interrupted `take` has removed it from the queue."""
+    interrupted, queued = client.lrange(LEAVING + queue, 0, -1)[::-1], client.lrange(f"rq:queue:{queue}", 0, -1)
+    for id in interrupted:
+        yield _read_job(client, id.decode(), trust_pickle=trust_pickle), True
+    for id in queued:
+        job = _read_job(client, id.decode(), trust_pickle=trust_pickle)
+        if not job.problem and has_task(job.id):
+            # RQ runs a reused ID again, but the mesh would drop the task as a duplicate.
+            job = replace(job, problem="a task with its ID already exists; let RQ run it", options="")
+        yield job, False
 
 
 def not_yet_queued(client: Any, queue: str) -> dict[str, list[str]]:
@@ -113,10 +129,10 @@ def take(
     ``enqueue`` and deleted. After a crash, the next call resumes the move, and the job's ID prevents a duplicate task.
     """
     source, leaving = f"rq:queue:{queue}", LEAVING + queue
-    interrupted, stayed = client.lrange(leaving, 0, -1)[::-1], b""
-    for id in [*interrupted, *client.lrange(source, 0, -1)]:
-        found = _read_job(client, id.decode(), trust_pickle=trust_pickle)
-        if id not in interrupted:
+    stayed = ""
+    for job, interrupted in _read_queue(client, queue, trust_pickle, has_task):
+        found, id = job, job.id
+        if not interrupted:
             if found.problem:
                 stayed = id
                 yield found, False

@@ -11,7 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from streammesh import Agent, Reject, Retry
+from streammesh import Agent, Reject, Retry, TaskContext
 
 
 def build(title: str, pages: int = 1) -> dict[str, Any]:
@@ -22,7 +22,7 @@ def untyped(value, **more):
     return value
 
 
-def typed(price: Decimal, sizes: dict[int, tuple[int, int]]) -> None:
+def typed(ctx: TaskContext, price: Decimal, sizes: dict[int, tuple[int, int]]) -> None:
     pass
 
 

@@ -185,6 +185,7 @@ def test_job_that_would_change_stays_in_its_place_with_the_reason(cli, queue, cl
     for value in (Decimal(2), {1: "a"}, [(1, 2)], {"status": HTTPStatus.OK}):
         reasons[queue.enqueue(reports.untyped, value=value).id] = "'value'"
     reasons[queue.enqueue(reports.typed, "1.5", {}).id] = "'price' (str) would change"
+    reasons[queue.enqueue("tests.rq.reports.heavy", n=1).id] = "not a callable"
     typed = queue.enqueue(reports.typed, Decimal("1.5"), {1: (2, 3)})
 
     done = cli("rq", "drain", queue.name, "--trust-pickle", "--json")
@@ -250,3 +251,16 @@ def test_django_project_is_set_up_and_a_failed_import_leaves_the_job(url, namesp
     assert (done.returncode, queue.job_ids) == (-9, [broken, killed])
     assert "cannot be imported: KeyError: 'API_URL'" in done.stdout
     assert json.loads(rq("import-cron", "beat.py", "--write", "--json").stdout)["written"]
+
+
+def test_job_that_reuses_the_id_of_a_moved_job_stays(cli, queue):
+    for code in (0, 1):
+        queue.enqueue(reports.build, "a", job_id=queue.name)
+        assert [cli("rq", "drain", queue.name, *more).code for more in (["--dry-run"], [])] == [code, code]
+    assert queue.job_ids == [queue.name]
+
+
+def test_rejected_jobs_return_to_their_places(cli, queue):
+    ids = [queue.enqueue(function, "a").id for function in (reports.build, "nowhere.at_all") * 2]
+    assert cli("rq", "drain", queue.name, "--map", "tests.rq.reports.build=Not a name").code == 1
+    assert queue.job_ids == ids

@@ -229,7 +229,7 @@ async def drain(
         return False
 
     if dry_run:
-        jobs = iter(await asyncio.to_thread(waiting, client, queue, trust_pickle=trust_pickle))
+        jobs = iter(await asyncio.to_thread(waiting, client, queue, trust_pickle=trust_pickle, has_task=has_task))
     else:
         jobs = (found for found, _ in take(client, queue, enqueue, trust_pickle=trust_pickle, has_task=has_task))
     moved, stay = [], 0
