@@ -9,6 +9,7 @@ from typing import Any
 
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments
+from streammesh.errors import ConfigError
 from streammesh.handlers.context import TaskContext
 from streammesh.serialization import codec
 
@@ -71,7 +72,7 @@ def payload_of(function: Callable[..., Any] | None, args: Sequence[Any], kwargs:
     if function is None and args:
         raise Unconvertible("has positional arguments, and its function cannot be imported to name them")
     try:
-        takes = None if function is None else Arguments.of("its function", function, context=TaskContext)
+        takes = None if function is None else _parameters(function, needed=bool(args))
         payload = _named(function, takes, args, kwargs) if function and takes else dict(kwargs)
         received = codec.decode_object(codec.encode(codec.fields_of(payload)))
         received = takes.bind(received, "payload", "its function") if takes else received
@@ -85,6 +86,16 @@ def payload_of(function: Callable[..., Any] | None, args: Sequence[Any], kwargs:
                 "the parameter if its type is missing"
             )
     return payload
+
+
+def _parameters(function: Callable[..., Any], *, needed: bool) -> Arguments | None:
+    try:
+        return Arguments.of("its function", function, context=TaskContext)
+    except ConfigError:
+        if needed:
+            raise
+        # No agent can declare this function, so another handler gets the keyword arguments.
+        return None
 
 
 def _named(
