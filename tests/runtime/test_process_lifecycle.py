@@ -232,13 +232,16 @@ LEAVES = {
     "processes": "def leave():\n    kept.append(ProcessPoolExecutor(1)); kept[0].submit(time.sleep, 90)",
     "a function for the end": "async def leave():\n    __import__('atexit').register(time.sleep, 90)",
     "work of its thread on the loop": "def leave(ctx: 'TaskContext'):\n    ctx.run(for_ever())",
-    "a blocked loop": "async def leave():\n    time.sleep(90)",
+    "a blocked loop": "async def leave():\n    open(__file__ + '.blocked', 'w').close(); time.sleep(90)",
 }
 
 
-def _working(mesh: sync.Mesh, handler: str) -> Callable[[], bool]:
+def _working(mesh: sync.Mesh, handler: str, program: subprocess.Popen[str]) -> Callable[[], bool]:
     """Whether the handler has left what it leaves, or is at it."""
     task = mesh.enqueue("leave", id="leave")
+    if handler == LEAVES["a blocked loop"]:
+        # A task is running from its claim, and an agent that is stopped just then hands it back unstarted.
+        return Path(f"{program.args[-1]}.blocked").exists
     # A child that is still starting at the exit may outlive the agent, and would keep the test's pipes open.
     states = ("succeeded",) if handler == LEAVES["processes"] else ("running", "succeeded")
     return lambda: task.record().state in states
@@ -250,11 +253,11 @@ def test_agent_exits_after_the_grace_period_even_if_a_handler_left_work_running(
 ) -> None:
     program = script(AGENT.format(handler=handler, options=""))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
-        eventually_sync(_working(mesh, handler), what="it is at work")
+        eventually_sync(_working(mesh, handler, program), what="it is at work")
         program.send_signal(signal.SIGTERM)
         code, out, err = ended(program)
     assert code == 143, err
-    blocked = "async def leave():\n    time.sleep" in handler
+    blocked = handler == LEAVES["a blocked loop"]
     assert ("after 143 True" in out) != blocked, err
 
 
@@ -266,7 +269,7 @@ def test_second_signal_exits_the_agent_immediately(
 ) -> None:
     program = script(AGENT.format(handler=handler, options="").replace("grace=0.5", "grace=600"))
     with sync.Mesh.connect(url, namespace=namespace) as mesh:
-        eventually_sync(_working(mesh, handler), what="it is at work")
+        eventually_sync(_working(mesh, handler, program), what="it is at work")
         program.send_signal(signal.SIGINT)
 
         def again() -> bool:
