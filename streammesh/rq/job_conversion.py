@@ -78,7 +78,7 @@ def payload_of(function: Callable[..., Any] | None, args: Sequence[Any], kwargs:
         received = takes.bind(received, "payload", "its function") if takes else received
     except Exception as error:
         # The name may now refer to anything, such as a Django task. That must not stop the other jobs.
-        raise Unconvertible(str(error)) from None
+        raise Unconvertible(str(error) or type(error).__name__) from None
     for name, value in payload.items():
         if not _unchanged(value, received[name]):
             raise Unconvertible(

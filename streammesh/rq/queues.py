@@ -148,6 +148,9 @@ def take(
         elif has_task(found.id):
             # The interrupted call had other options. Back in RQ, the job would run twice.
             found = replace(found, problem="")
+        else:
+            doubt = "an interrupted drain may have run it as a task whose record has expired"
+            found = replace(found, problem=f"{found.problem} ({doubt})")
         if found.problem:
             client.eval(_PUT_BACK, 2, source, leaving, id, stayed)
             stayed = id

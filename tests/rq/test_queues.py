@@ -12,6 +12,7 @@ from datetime import timedelta
 from decimal import Decimal
 from http import HTTPStatus
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import tenacity
@@ -220,7 +221,9 @@ def test_interrupted_move_that_cannot_be_repeated_ends_in_exactly_one_system(cli
     client.lmove(queue.key, LEAVING + queue.name)
     if has_task:
         cli.ok("enqueue", "build", "--id", job.id)
-    assert cli("rq", "drain", queue.name, "--json").objects[0]["moved"] is has_task
+    (report,) = cli("rq", "drain", queue.name, "--json").objects
+    assert report["moved"] is has_task
+    assert has_task or "may have run it" in report["problem"]
     assert (queue.job_ids, client.llen(LEAVING + queue.name)) == ([] if has_task else [job.id], 0)
 
 
@@ -264,3 +267,20 @@ def test_rejected_jobs_return_to_their_places(cli, queue):
     ids = [queue.enqueue(function, "a").id for function in (reports.build, "nowhere.at_all") * 2]
     assert cli("rq", "drain", queue.name, "--map", "tests.rq.reports.build=Not a name").code == 1
     assert queue.job_ids == ids
+
+
+def test_error_without_a_message_does_not_pass_for_no_problem(queue, client, monkeypatch):
+    monkeypatch.setattr("streammesh.rq.job_conversion._named", Mock(side_effect=AssertionError))
+    job = queue.enqueue(reports.build, "a")
+    ((found, moved),) = take(client, queue.name, lambda _: None)
+    assert (found.problem, moved, queue.job_ids) == ("AssertionError", False, [job.id])
+
+
+def test_job_that_becomes_due_during_the_drain_is_counted(cli, queue, monkeypatch):
+    def take_and_add(*args, **options):
+        yield from take(*args, **options)
+        queue.enqueue(reports.build, "due")
+
+    monkeypatch.setattr("streammesh.rq.queues.take", take_and_add)
+    done = cli("rq", "drain", queue.name)
+    assert (done.code, done.err.splitlines()[-1]) == (1, "0 moved, 1 stayed")

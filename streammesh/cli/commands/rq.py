@@ -240,7 +240,12 @@ async def drain(
         else:
             moved.append((capability(found), found.options))
     _note_options(out, moved)
-    for registry, ids in (await asyncio.to_thread(not_yet_queued, client, queue)).items():
+    # Jobs go from the registries to the queue, so a count in this order misses none.
+    later = await asyncio.to_thread(not_yet_queued, client, queue)
+    if not dry_run and (queued := await asyncio.to_thread(client.llen, f"rq:queue:{queue}")) > stay:
+        out.note("more jobs arrived during the drain; run this command again")
+        stay = queued
+    for registry, ids in later.items():
         stay += len(ids)
         advice = "keep `rq worker --with-scheduler` running"
         if ids:
