@@ -149,9 +149,17 @@ class Registry:
 
     async def agents(self) -> list[AgentInfo]:
         """Return all live agents, most recent heartbeat first. A corrupt card gives the state `unreadable`."""
+        return (await self.agents_and_overdue())[0]
+
+    async def agents_and_overdue(self) -> tuple[list[AgentInfo], list[str]]:
+        """Return the live agents, and the IDs of those whose card has expired but that no sweep has declared dead.
+
+        After an outage that outlasts the lease, every agent is overdue until its next heartbeat.
+        """
         scored: list[str] = await self._store.command("ZRANGE", self._keys.agents, 0, -1, "WITHSCORES")
         replies = await self._store.commands([("TIME",), *(("HGETALL", self._keys.agent(id)) for id in scored[::2])])
-        return await self._alive(scored, replies[1:], replies[0])
+        overdue = [id for id, card in zip(scored[::2], replies[1:], strict=True) if not card]
+        return await self._alive(scored, replies[1:], replies[0]), overdue
 
     async def seen(self) -> list[AgentInfo]:
         """Return the live agents in one round trip, for inspection. An index key of the wrong type gives []."""

@@ -743,17 +743,19 @@ class Journal:
     async def untried(self, id: str, stream: str, me: str, *, other_shapes: bool = False) -> list[str]:
         """Return the other live agents that offer the workflow ``stream`` and have not had a mismatch with the run.
 
-        With ``other_shapes``, return only agents whose workflows have different signatures or types.
+        With ``other_shapes``, return only agents whose workflows have different signatures or types. Overdue
+        agents count either way, because their code is unknown.
         """
         tried = str(await self._store.command("HGET", self._keys.run(id), "misfits") or "").split()
-        agents = await self._registry.agents()
+        agents, overdue = await self._registry.agents_and_overdue()
         mine = next((agent.fields.get("shapes") for agent in agents if agent.id == me), None) if other_shapes else None
-        return [
+        offering = [
             agent.id
             for agent in agents
-            if stream in agent.fields.get("workflows", "").split() and agent.id not in (me, *tried)
+            if stream in agent.fields.get("workflows", "").split()
             if mine is None or agent.fields.get("shapes") != mine
         ]
+        return [other for other in (*offering, *overdue) if other not in (me, *tried)]
 
     def _commit_batch(self, shard: int, agent: str, when_full: WhenFull | None = None) -> Batch[Commit, list[str]]:
         async def send(commits: list[Commit]) -> Sequence[list[str]]:

@@ -619,6 +619,8 @@ class RunActivation:
                 ", ".join(others[:5]),
                 reason,
             )
+            # A heartbeat may see the handover before its reply arrives, and must not report the run as lost.
+            self._claim.settling = True
             status = await self._mesh.journal.give_up(
                 self._services.me, self._id, self._claim.attempt, reason, "misfit", MAX_HANDOVERS
             )

@@ -4,8 +4,8 @@ A refused task goes to a healthy agent that offers the capability and has not re
 two random candidates. After the second refusal, it returns to the capability's queue. Each move is one script, so the
 task always has one owner, and no failure is counted.
 
-The task becomes a dead letter (`no_capable_agent`) if no live agent offers the capability, or if its deadline would
-pass before it is offered again.
+The task becomes a dead letter (`no_capable_agent`) if no live agent offers the capability and none is overdue, or if
+its deadline would pass before it is offered again.
 """
 
 from __future__ import annotations
@@ -86,8 +86,8 @@ class RefusedTasks:
         self._slots = slots
         self._clock = clock
         self._closed = closed
-        #: The live agents, and the monotonic time at which they were read.
-        self._agents: list[AgentInfo] = []
+        #: The live agents, the IDs of overdue ones, and the monotonic time at which they were read.
+        self._agents: tuple[list[AgentInfo], list[str]] = [], []
         self._agents_read_at = -math.inf
         self._agents_lock = asyncio.Lock()
 
@@ -147,7 +147,9 @@ class RefusedTasks:
             # Before giving up, check for agents that have just joined.
             offering = await self._mesh.peers(claim.capability, fresh=True)
         if not offering:
-            return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
+            agents, overdue = await self._read_agents()
+            if not overdue and not any(claim.capability in queues_of(peer) for peer in agents):
+                return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
         candidates = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
         if candidates and len(before) + 1 < MAX_REFUSALS:
             to = self._choose(claim, candidates)
@@ -163,29 +165,33 @@ class RefusedTasks:
         """Reassign a task whose payload is invalid here, or whose handler cannot be loaded.
 
         During a rollout, an agent with a different signature may accept it. With ``anybody``, any other agent
-        qualifies. Return None if there is no candidate.
+        qualifies. Return None if there is no candidate, but defer the task while one may only be late.
         """
         before = claim.fields.get("refused", "").split()
         if len(before) + 1 >= MAX_REFUSALS:
             return None
+        agents, overdue = await self._read_agents()
+        known = {peer.id: _parameter_hash(peer, claim.capability) for peer in agents}
+        mine = known.get(self._me)
+        others = [peer for peer in agents if peer.id not in (self._me, *before) and known[peer.id]]
+        qualified = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
+        candidates = [peer for peer in qualified if peer.willing]
+        if not candidates:
+            may_return = overdue or any(peer.status == "suspect" for peer in qualified)
+            return self._defer(claim, reoffer_delay(claim.attempt), reason) if may_return else None
+        to = self._choose(claim, candidates)
+        _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self._me, claim.id, to.id, reason)
+        return Delegate(truncated(f"{self._me} could not take it: {reason}"), to.id)
+
+    async def _read_agents(self) -> tuple[list[AgentInfo], list[str]]:
         asked = time.monotonic()
         async with self._agents_lock:
             # Thousands of tasks may fail alike, so concurrent callers share one read. An older read could miss an agent
             # that has just started.
             if self._agents_read_at < asked:
                 read_at = time.monotonic()
-                self._agents, self._agents_read_at = await self._mesh.registry.agents(), read_at
-        known = {peer.id: _parameter_hash(peer, claim.capability) for peer in self._agents}
-        mine = known.get(self._me)
-        others = [
-            peer for peer in self._agents if peer.willing and peer.id not in (self._me, *before) and known[peer.id]
-        ]
-        candidates = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
-        if not candidates:
-            return None
-        to = self._choose(claim, candidates)
-        _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self._me, claim.id, to.id, reason)
-        return Delegate(truncated(f"{self._me} could not take it: {reason}"), to.id)
+                self._agents, self._agents_read_at = await self._mesh.registry.agents_and_overdue(), read_at
+        return self._agents
 
     def _choose(self, claim: TaskClaim, candidates: list[AgentInfo]) -> AgentInfo:
         """Prefer this agent's replicas for a task that may have been sent to their name."""
