@@ -36,7 +36,7 @@ class Mended:
 
 def shop(customer: Any, name: str = "shop") -> Agent:
     """An agent whose workflows read a customer, which they declare as ``customer``, in each way, and then wait."""
-    agent = Agent(name, lease=3.0)
+    agent = Agent(name)
 
     def load() -> Any:
         return customer("Ada") if customer is not New else New("Ada", "UK")
@@ -123,7 +123,7 @@ async def test_value_that_no_longer_validates_makes_the_run_stuck_until_fixed(ur
 async def test_step_result_that_failed_type_validation_raises_the_same_error_in_every_replay(
     url: str, namespace: str
 ) -> None:
-    agent = Agent("lying", lease=3.0)
+    agent = Agent("lying")
 
     def lies() -> New:
         return {"name": "Ada"}  # type: ignore[return-value]

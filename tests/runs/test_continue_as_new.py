@@ -19,7 +19,7 @@ pytestmark = pytest.mark.sharded
 
 
 def renewing() -> Agent:
-    agent = Agent("renewing", lease=3.0)
+    agent = Agent("renewing")
 
     @agent.workflow("busy")
     async def busy(run: Run, round: int = 0, heard: int = 0) -> int:
@@ -154,7 +154,7 @@ async def test_signals_do_not_count_toward_the_maximum_number_of_steps_in_a_jour
 ) -> None:
     """A run that works off what others sent is not full of it."""
     monkeypatch.setattr("streammesh.agent.runs.run_activation.MAX_COMMANDS", 30)
-    agent = Agent("reader", lease=3.0)
+    agent = Agent("reader")
 
     @agent.workflow("reader")
     async def reader(run: Run, heard: int = 0) -> int:
@@ -224,7 +224,7 @@ async def test_run_that_exceeds_the_maximum_number_of_steps_is_stuck_until_the_c
 async def test_no_signal_or_update_is_lost_while_a_finally_block_delays_continue_as_new(
     mesh: Mesh, serve: Serve, goes_on: bool
 ) -> None:
-    agent = Agent("basket", lease=3.0)
+    agent = Agent("basket")
 
     @agent.workflow("basket")
     async def basket(run: Run, items: list[str], first: bool = True) -> list[str]:

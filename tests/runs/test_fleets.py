@@ -19,7 +19,7 @@ pytestmark = pytest.mark.anyio
 
 def clerk(name: str, new: bool, slots: int = 4) -> Agent:
     """An agent with the old code, or with the new one, which has a step more behind a patch."""
-    agent = Agent(name, lease=3.0, slots=slots)
+    agent = Agent(name, slots=slots)
 
     @agent.workflow("order")
     async def order(run: Run) -> str:
@@ -120,7 +120,7 @@ async def test_run_whose_activation_always_fails_gets_stuck_without_affecting_ot
         return await former(self, agent, commit)
 
     monkeypatch.setattr(Journal, "commit", commit)
-    agent = Agent("clerk", lease=3.0)
+    agent = Agent("clerk")
     steps: list[int] = []
 
     @agent.workflow("bad")
@@ -153,7 +153,7 @@ async def test_run_whose_activation_always_fails_gets_stuck_without_affecting_ot
 
 async def test_clock_jump_does_not_lengthen_later_timers(url: str, namespace: str) -> None:
     """A year ahead for a moment, as one record says: later sleeps are as long as they say."""
-    agent = Agent("clerk", lease=3.0)
+    agent = Agent("clerk")
 
     @agent.workflow("sleeper")
     async def sleeper(run: Run) -> str:
@@ -178,7 +178,7 @@ async def test_large_journal_write_is_split_into_several_smaller_writes(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("streammesh.agent.runs.run_activation.COMMIT_PART_BYTES", 20_000)
-    agent = Agent("clerk", lease=3.0)
+    agent = Agent("clerk")
     weights: list[int] = []
 
     @agent.capability("size")
@@ -236,7 +236,7 @@ async def test_long_replay_yields_to_the_event_loop(url: str, namespace: str, mo
 
 
 async def test_exception_group_in_a_run_is_reported_with_its_inner_error(url: str, namespace: str) -> None:
-    agent = Agent("clerk", lease=3.0)
+    agent = Agent("clerk")
 
     @agent.workflow("asks")
     async def asks(run: Run) -> str:

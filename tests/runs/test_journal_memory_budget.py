@@ -147,7 +147,7 @@ async def test_long_journals_are_loaded_only_within_the_budget(
         weights.append(self.reserved)
 
     monkeypatch.setattr(JournalMemory, "reserve", reserve)
-    agent = Agent("a", journal_budget=5 * MB, lease=3.0)
+    agent = Agent("a", journal_budget=5 * MB)
 
     @agent.workflow("long")
     async def long(run: Run) -> int:
@@ -225,7 +225,7 @@ async def test_large_values_are_loaded_only_within_the_budget(
 AGENT = """
 from streammesh import Agent, Run
 
-agent = Agent("a", lease=3.0)
+agent = Agent("a")
 
 
 @agent.workflow("keeps")

@@ -110,7 +110,7 @@ async def test_large_values_are_stored_in_an_expiring_redis_hash(mesh: Mesh, red
 
 async def test_a_long_journal_is_read_in_pages(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """By who looks at it, and by an agent whose claim did not carry it."""
-    agent = Agent("pager", lease=3.0)
+    agent = Agent("pager")
 
     @agent.workflow("long")
     async def long(run: Run) -> int:

@@ -394,7 +394,7 @@ async def test_one_failing_item_does_not_fail_its_batch(mesh: Mesh) -> None:
 
 
 async def test_sync_steps_that_wait_for_other_runs_do_not_deadlock_the_thread_pool(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("narrow", lease=3.0, slots=1)
+    agent = Agent("narrow", slots=1)
     loop = asyncio.get_running_loop()
 
     @agent.workflow("inner")
