@@ -181,11 +181,11 @@ class InvalidPayload(PayloadError):
 
 
 class StorageNotConfigured(InvalidPayload):
-    """A large value is in the external storage, but this process has no storage URL. The data is intact."""
+    """A large value or a packed history is in the storage, but this process has no storage URL. The data is intact."""
 
 
 class LargeValueMissing(InvalidPayload):
-    """A large value is missing from Redis or the external storage, or is corrupt. Its task or run is intact."""
+    """A large value or a packed history is missing from its store, or is corrupt. Its task or run is intact."""
 
 
 class PayloadTooLarge(PayloadError):

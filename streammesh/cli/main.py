@@ -45,6 +45,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "archive": ("archive", "List archived runs, and manage the archive."),
         "outbox": ("outbox", "Recover the lost rows of SQL outboxes, and retire outboxes."),
         "storage": ("storage", "Assign the external storage to this mesh."),
+        "packing": ("packing", "Turn the packing of old journals on or off."),
         "prune": ("prune", "Delete finished runs and tasks early, to free memory."),
         "erase": ("erase", "Permanently delete the runs and tasks of a customer."),
         "acl": ("acl", "Print the Redis ACL rule for a role."),

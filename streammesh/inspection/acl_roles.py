@@ -42,6 +42,8 @@ class Role:
 _CONNECTION = ("client|id", "client|setinfo", "client|setname", "cluster|info", "cluster|slots", "info", "select")
 #: Any writer may request a durability level.
 _DURABILITY = ("set", "wait", "waitaof")
+#: This only makes memory estimates more exact, so a rule from an earlier release stays valid.
+_FOR_ESTIMATES = ("object|encoding",)
 #: Servers older than 7.2 reject a rule that names these commands.
 _SINCE_7_2 = ("client|setinfo", "waitaof")
 
@@ -129,7 +131,8 @@ def acl_rule(role: str, namespace: str, version: tuple[int, ...] = (7, 2)) -> st
     """
     grant = ROLES[role]
     unsupported = _SINCE_7_2 if version < (7, 2) else ()
-    commands = sorted({*_CONNECTION, *grant.commands} - set(unsupported))
+    optional = _FOR_ESTIMATES if role in ("observer", "operator") else ()
+    commands = sorted({*_CONNECTION, *grant.commands, *optional} - set(unsupported))
     rule = ["resetkeys", "resetchannels", "clearselectors", "-@all", *(f"+{command}" for command in commands)]
     writes = (*grant.writes, *grant.spare_writes)
     # The bare prefix is the first key of every script.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from streammesh.runs.packing.packer import Packer
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -15,8 +16,15 @@ INTERVAL_S = 1.0
 PAUSE_S = 0.02
 
 
-async def sweep_indexes(store: Store, keys: Keys, shard: int, interval: float = INTERVAL_S) -> None:
-    """Remove the entries of expired records, and index the records that earlier releases wrote."""
-    while await store.run("index_sweep", [keys.prefix(shard)], [BATCH, int(interval * 1000)]):
+async def sweep_indexes(
+    store: Store, keys: Keys, shard: int, interval: float = INTERVAL_S, packer: Packer | None = None
+) -> None:
+    """Remove the entries of expired records, index the records that earlier releases wrote, and pack journals."""
+    while True:
+        urgent, packable = await store.run("index_sweep", [keys.prefix(shard)], [BATCH, int(interval * 1000)])
+        if packable and packer:
+            await packer.pack(shard, packable)
+        if not urgent:
+            return
         interval = 0
         await asyncio.sleep(PAUSE_S)

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from streammesh.inspection.memory_usage import DAY_S, Kind, Usage
+from streammesh.runs.packing.packer import PACK_AFTER_S
 
 #: The retentions that may be suggested, in seconds.
 RETENTIONS = (*(days * 86400 for days in (30, 14, 7, 3, 2, 1)), 43200, 21600, 10800, 3600, 1800, 600, 300, 60)
@@ -17,7 +18,8 @@ RETENTIONS = (*(days * 86400 for days in (30, 14, 7, 3, 2, 1)), 43200, 21600, 10
 class Share:
     """One kind and name on a server: the bytes `held` now, and `added` per second for `retention` seconds.
 
-    `added` is None if the rate is unknown. `seconds` is how far back the rate reaches.
+    `added` is None if the rate is unknown. `seconds` is how far back the rate reaches. Packing frees `freed` of
+    the added bytes an hour later. `packs` tells whether the first runs are that old.
     """
 
     kind: Kind
@@ -29,13 +31,18 @@ class Share:
     held: float
     added: float | None
     seconds: float
+    freed: float = 0.0
+    packs: bool = False
+
+    def _steady(self, retention: float) -> float:
+        return (self.added or 0) * retention - self.freed * max(0.0, retention - PACK_AFTER_S)
 
     @property
     def need(self) -> float:
         """The bytes in the steady state. Work without a retention or a known rate stays as it is."""
         if self.added is None or not self.retention:
             return self.held
-        return self.added * self.retention + (self.held if self.kind == "dead" else 0)
+        return self._steady(self.retention) + (self.held if self.kind == "dead" else 0)
 
     def after(self, seconds: float) -> float:
         """Return the bytes after `seconds`."""
@@ -43,11 +50,12 @@ class Share:
             return self.held
         if self.expiring or self.need < self.held:
             return self.held + (self.need - self.held) * min(1.0, seconds / self.retention)
-        return min(self.need, self.held + self.added * seconds)
+        wait = 0.0 if self.packs or not self.added else max(0.0, PACK_AFTER_S - self.held / self.added)
+        return min(self.need, self.held + self.added * seconds - self.freed * max(0.0, seconds - wait))
 
     def saving(self, retention: float) -> float:
         """Return the bytes that a shorter retention would save."""
-        return (self.added or 0) * max(0.0, self.retention - retention) if self.set_by else 0.0
+        return max(0.0, self._steady(self.retention) - self._steady(retention)) if self.set_by else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +113,9 @@ def _share(group: Sequence[Usage], recent: bool) -> Share:
         first.retention,
         first.set_by,
         expiring=any(usage.expiring for usage in group),
-        held=sum(usage.count for usage in group) * first.size,
+        held=sum(usage.count * first.size - usage.saved for usage in group),
         added=sum(known) * first.size if known else None,
         seconds=max(rate.seconds for rate in rates),
+        freed=sum((rate.per_second or 0) * usage.saving for rate, usage in zip(rates, group, strict=True)),
+        packs=any(usage.saved for usage in group),
     )

@@ -12,8 +12,10 @@ from statistics import fmean
 from typing import Any, Literal
 
 from streammesh.inspection.overview import MeshOverview
+from streammesh.inspection.packing_savings import SampledJournal, mean_saving
 from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing
 from streammesh.inspection.server_memory import ServerMemory
+from streammesh.runs.packing.packer import PACK_AFTER_S, Packer
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -32,7 +34,7 @@ _CHUNK_RETENTION_S = {"tasks": 3600.0, "runs": DAY_S}
 #: Bytes for each entry of a hash table, by `ServerMemory.compact`.
 _ENTRY_BYTES = {False: 40, True: 8}
 #: The queries per script call, which bound the time for which Redis serves no other client.
-_BATCH = {"stored": 200, "samples": 10, "rate": 20}
+_BATCH = {"stored": 200, "samples": 10, "journals": 10, "rate": 20}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,7 @@ class Usage:
 
     `rate` covers the retention, but at most a day, which evens out daily peaks. `expiring` tells whether the first
     records have expired. `set_by` is what sets the retention: `code`, `start`, `gateway`, or nothing.
+    Packing frees `saving` bytes of the mean record after an hour, and has `saved` bytes of the stored records.
     """
 
     kind: Kind
@@ -61,6 +64,8 @@ class Usage:
     recent: Rate = Rate()
     expiring: bool = False
     set_by: str = ""
+    saving: float = 0.0
+    saved: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +77,9 @@ class _Stock:
     shard: int
     stored: int
     ended: int
+    #: The stored runs that have succeeded, and those of them that are old enough to be packed.
+    succeeded: int = 0
+    old: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +90,8 @@ class _Means:
     retention: float
     chunks: float
     set_by: str
+    #: The bytes that packing frees for each succeeded run.
+    saving: float = 0.0
 
 
 async def read_usage(store: Store, keys: Keys, servers: Sequence[ServerMemory]) -> tuple[list[Usage], bool]:
@@ -91,7 +101,7 @@ async def read_usage(store: Store, keys: Keys, servers: Sequence[ServerMemory]) 
     for name in await RunListing(store, keys).workflows(agents=()):
         versions.setdefault(name.partition("@")[0], []).append(name)
     workflows = [" ".join(names) for names in versions.values()][:MAX_WORKFLOWS]
-    reader = _UsageReader(store, keys, servers)
+    reader = _UsageReader(store, keys, servers, packing=await Packer(store, keys).is_on())
     stocks = await reader.stocks(capabilities, workflows)
     # Shards hold the same kinds of records, so one shard's samples stand for all.
     fullest = {
@@ -122,13 +132,14 @@ def _chunks(usage: Usage, size: float) -> Usage | None:
     retention = _CHUNK_RETENTION_S[usage.kind]
     steady = (usage.rate.per_second or 0) * retention
     count = steady if usage.expiring else min(usage.count, steady or usage.count)
-    return replace(usage, kind="chunks", count=count, size=size, retention=retention, set_by="")
+    return replace(usage, kind="chunks", count=count, size=size, retention=retention, set_by="", saving=0, saved=0)
 
 
 class _UsageReader:
     """Runs the queries of lua/lib/memory_usage.lua."""
 
-    def __init__(self, store: Store, keys: Keys, servers: Sequence[ServerMemory]) -> None:
+    def __init__(self, store: Store, keys: Keys, servers: Sequence[ServerMemory], *, packing: bool) -> None:
+        self._packing = packing
         self._store = store
         self._keys = keys
         self._entry_bytes = {shard: _ENTRY_BYTES[server.compact] for server in servers for shard in server.shards}
@@ -160,8 +171,14 @@ class _UsageReader:
                 sizes, retentions, chunks, setters = zip(*rows, strict=True)
                 retention = round(fmean(retentions, sizes) / 1000)
                 set_by = Counter(setters).most_common(1)[0][0]
-                found[stock.kind, stock.query] = _Means(fmean(sizes), retention, fmean(chunks), set_by)
+                packs = self._packing and stock.succeeded and retention > PACK_AFTER_S
+                saving = await self._saving(stock, most) if packs else 0.0
+                found[stock.kind, stock.query] = _Means(fmean(sizes), retention, fmean(chunks), set_by, saving)
         return found
+
+    async def _saving(self, stock: _Stock, most: int) -> float:
+        (rows,) = await self._ask("journals", [(stock.shard, stock.query, most, self._entry_bytes[stock.shard])])
+        return await mean_saving(self._store, self._keys, [SampledJournal(*row) for row in rows])
 
     async def usages(self, stocks: Sequence[_Stock], samples: dict[tuple[Kind, str], _Means]) -> list[Usage]:
         """Read the rates of the stocks that have some, and return a usage for each stock."""
@@ -198,6 +215,8 @@ def _usage(stock: _Stock, sample: _Means, replies: dict[float, list[int]]) -> Us
         longer = sample.retention > window
         count = min(stock.ended, max(added, steady)) if longer else added * sample.retention / window
     expiring = stock.ended > 1.05 * count
+    # If most runs fail, the size is that of a failed run, which may be smaller.
+    saving = min(sample.saving, sample.size)
     return replace(
         usage,
         count=count,
@@ -206,6 +225,8 @@ def _usage(stock: _Stock, sample: _Means, replies: dict[float, list[int]]) -> Us
         recent=recent,
         expiring=expiring,
         set_by=sample.set_by,
+        saving=saving * stock.succeeded / max(1, stock.stored),
+        saved=saving * stock.old,
     )
 
 

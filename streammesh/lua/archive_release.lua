@@ -27,6 +27,6 @@ if not expires then return 'gone' end
 if version == 'off' then redis.call('HDEL', key, 'archive') else redis.call('HSET', key, 'archive', 'done') end
 if expires >= 0 then
   for _, kept in ipairs(keys_of_run(id)) do redis.call('PEXPIRE', kept, text(math.max(expires - now, 0))) end
-  soft('ZADD', index_key('run', 'expiry'), text(expires), id)
+  visit_finished_run(id, run[2], expires, now)
 end
 return 'ok'

@@ -1,17 +1,17 @@
 #!lua flags=allow-oom
 -- Does a bounded amount of index maintenance: removes the entries of expired records, and indexes what earlier releases
 -- wrote. It also queues finished runs that the archive has missed. `tally:~index` holds the progress.
--- Uses record_index, newest_entries, index_backfill
+-- Uses record_index, newest_entries, index_backfill, packing
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of records for each job  2 minimum ms since any agent's last sweep
--- Returns 1 if urgent work remains, otherwise 0
+-- Returns {1 if urgent work remains and otherwise 0, the IDs of runs whose journals are old enough to be packed}
 -- Called by inspection.index_sweep.sweep_indexes
 local now = clock()
 local progress_key = TAG .. 'tally:~index'
 local progress = fields(redis.call('HGETALL', progress_key))
-if math.abs(now - (finite(progress.swept) or 0)) < tonumber(ARGV[2]) then return 0 end
+if math.abs(now - (finite(progress.swept) or 0)) < tonumber(ARGV[2]) then return {0, {}} end
 local batch = tonumber(ARGV[1])
-local urgent = backfill_indexes(progress_key, progress, batch, now)
+local urgent, packable = backfill_indexes(progress_key, progress, batch, now), {}
 
 local function remove_expired(kind)
   local expiry = index_key(kind, 'expiry')
@@ -21,6 +21,8 @@ local function remove_expired(kind)
     if ttl == -2 then
       remove_from_index(kind, id)
       redis.call('ZREM', expiry, id)
+    elseif kind == 'run' then
+      if offer_for_packing(id, ttl, now) then packable[#packable + 1] = id end
     else
       redis.call('ZADD', expiry, text(now + (ttl < 0 and 3600000 or ttl + 1)), id)
     end
@@ -42,4 +44,4 @@ end
 remove_expired('run')
 remove_expired('task')
 remove_deleted_runs()
-return urgent and 1 or 0
+return {urgent and 1 or 0, packable}

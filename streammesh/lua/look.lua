@@ -16,6 +16,7 @@
 --        letters   max dead letters, '1' to include payloads: see newest_letters
 --        stored    kind, name: see count_stored
 --        samples   kind, name, max records, bytes per hash table entry: see sample_stored
+--        journals  name, max records, bytes per hash table entry: see sample_journals
 --        rate      kind, name, window ms: see rate_of_stored
 --        each      argument count of a command that lists members, that command, then the commands that read each
 --          member, separated by ';': see read_each
@@ -90,6 +91,7 @@ local VIEWS = {
   each = read_each,
   stored = function(kind, name) return count_stored(kind, name) end,
   samples = function(kind, name, most, entry) return sample_stored(kind, name, tonumber(most), tonumber(entry)) end,
+  journals = function(name, most, entry) return sample_journals(name, tonumber(most), tonumber(entry)) end,
   rate = function(kind, name, window) return rate_of_stored(kind, name, tonumber(window)) end,
   numbers = function(most, due, ...) return count_mesh(tonumber(most), tonumber(due), {...}) end,
   delayed = function(most, part, parts) return count_delayed(tonumber(most), tonumber(part), tonumber(parts)) end,

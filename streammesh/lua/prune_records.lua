@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Deletes finished runs or tasks that nothing needs, and estimates their size. It stops early after large records.
--- Uses pruning, archive_queue, journal
+-- Uses pruning, archive_queue, journal, hash_encoding
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run | task  2 '1' for a dry run, then two values per record: its ID, and '<state> <capability> <finished_at>'
 -- Returns {verdict, bytes, 1 if it waits for the archive or else 0} for each record that was examined. The verdict
@@ -13,9 +13,9 @@ local MAX_BYTES, SAMPLE = 2000000, 40
 local KEY_BYTES, FIELD_BYTES, INDEX_ENTRY_BYTES, PIECE_BYTES = 150, 60, 130, 250000
 
 local function record_bytes(id, flat)
-  local bytes, compact, headers = 0, #flat <= 256, 0
+  local bytes, compact, headers = 0, is_listpack(TAG .. kind .. ':' .. id, flat), 0
   for _, value in ipairs(flat) do
-    bytes, compact = bytes + #value + 2, compact and #value <= 64
+    bytes = bytes + #value + 2
     if string.sub(value, 1, 7) == 'header.' then headers = headers + 1 end
   end
   local entries = kind == 'run' and headers + 3 or headers > 0 and headers + 2 or 0

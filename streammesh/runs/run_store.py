@@ -28,6 +28,7 @@ from streammesh.runs.child_ids import with_ancestors
 from streammesh.runs.engine.journal_records import Record, only, read_record, untyped
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.large_records import record_text
+from streammesh.runs.packing.stored_form import packed_length, read_packed
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import MARK, VALUE_FIELDS, LargeValue, reference_in
@@ -68,6 +69,11 @@ RECORD_OVERHEAD_BYTES = 1000
 EFFECT_WEIGHT_BYTES = 8 * 1024
 
 _T = TypeVar("_T")
+
+
+def is_placeholder(text: str) -> bool:
+    """Return whether a journal item only stands for a large record."""
+    return bool(_LARGE_RECORD_SUFFIX.search(text[-48:]))
 
 
 class JournalChanged(Exception):
@@ -599,18 +605,26 @@ class Journal:
     async def streamed(self, head: RunRecord, id: str) -> StreamedRun:
         """Return ``head`` with the journal ``id`` in Redis. The iteration raises JournalChanged if it is incomplete."""
         first = [text async for text in self.read(id, 1)]
-        length = await self._store.command("LLEN", self._keys.journal(id))
+        length = await self._length(id)
 
         async def texts() -> AsyncIterator[str]:
             count, several_reads = 0, length > PAGE_RECORDS
             async for text in self.read(id, length):
-                several_reads = several_reads or MARK in text or bool(_LARGE_RECORD_SUFFIX.search(text[-48:]))
+                several_reads = several_reads or MARK in text or is_placeholder(text)
                 count += 1
                 yield text
             if count != length or (several_reads and not await self._starts_with(id, first)):
                 raise JournalChanged
 
         return StreamedRun(head, life_of("".join(first)), length, texts())
+
+    async def _length(self, id: str) -> int:
+        key = self._keys.journal(id)
+        # A packed journal has one or two items.
+        while (length := int(await self._store.command("LLEN", key))) in (1, 2):
+            if len(items := await self._store.command("LRANGE", key, 0, 2)) == length:
+                return packed_length(items[0]) or length
+        return length
 
     async def head(self, id: str, *, archive: bool = True, result: bool = False) -> RunRecord:
         """Return a run's record, from Redis or else from the ``archive``. Raises RunNotFound.
@@ -631,7 +645,7 @@ class Journal:
     async def _texts(self, id: str) -> list[str]:
         while True:
             texts = [text async for text in self.read(id)]
-            one_read = len(texts) <= PAGE_RECORDS and not any(_LARGE_RECORD_SUFFIX.search(text[-48:]) for text in texts)
+            one_read = len(texts) < PAGE_RECORDS and not any(map(is_placeholder, texts))
             # Read again if the run expired or continued as new between two reads.
             if one_read or await self._starts_with(id, texts[:1]):
                 return texts
@@ -652,6 +666,13 @@ class Journal:
         while length is None or at < length:
             last = at + PAGE_RECORDS if length is None else min(at + PAGE_RECORDS, length)
             page: list[str] = await self._store.command("LRANGE", key, at, last - 1)
+            # A journal can be packed or unpacked between any two reads.
+            if packed_length(page[0]) if page else at > start:
+                if packed := await read_packed(self._store, self._keys, id):
+                    yield packed.texts[at:length]
+                    return
+                if await self._length(id) > at:
+                    continue
             at += PAGE_RECORDS
             texts, large, size = list[str](), list[tuple[int, str]](), 0
             for number, text in enumerate(page, 1):
@@ -672,6 +693,8 @@ class Journal:
         size = length * RECORD_OVERHEAD_BYTES
         for at in range(0, length, page):
             texts: list[str] = await self._store.command("LRANGE", key, at, min(at + page, length) - 1)
+            if texts and packed_length(texts[0]):
+                texts = await self._texts(id)
             for text in texts:
                 found = _LARGE_RECORD_SUFFIX.search(text[-48:])
                 size += len(text) if found is None else int(found[2])
@@ -683,7 +706,11 @@ class Journal:
     async def _load_large(self, id: str, texts: list[str], large: list[tuple[int, str]]) -> None:
         """Replace the placeholders in ``texts`` with the large records."""
         if large:
-            whole = await self._store.command("HMGET", self._keys.large(id), *(place for _, place in large))
+            read = "HMGET", self._keys.large(id), *(place for _, place in large)
+            if not all(whole := await self._store.command(*read)):
+                packed = await read_packed(self._store, self._keys, id)
+                found = dict(enumerate(packed.texts if packed else ()))
+                whole = [found.get(int(place)) for _, place in large] if packed else await self._store.command(*read)
             for (number, _), text in zip(large, whole, strict=True):
                 texts[number] = text or texts[number]
 

@@ -21,7 +21,7 @@ The registry, membership, control, broadcast and limits are in shard 0. Scripts 
 and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for future keys
 (see `inspection/acl_roles.py`).
 
-    {mesh}:meta                    HASH    layout, shards, tags, created_at, epoch (the last one assigned)
+    {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, epoch (the last one assigned)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
@@ -35,7 +35,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:inboxes                 ZSET    agent ID -> ms at which its inbox or mail stream in this shard was created
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
     {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended
-    {mesh}:journal:<run>           LIST    the run's history, as JSON records; TTL once it has ended
+    {mesh}:journal:<run>           LIST    the run's history, as JSON records or packed; TTL once it has ended
     {mesh}:large:<run>             HASH    position -> a record over 16 KiB; large values; late outcomes; journal's TTL
     {mesh}:large:~<value>          HASH    the tasks, runs, dead letters and auctions that hold a value over 1 MiB
     {mesh}:large:~<value>:pieces   HASH    number -> a piece of the compressed value, unless it is in external storage
@@ -51,7 +51,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:started:~<group>:<workflow>  ZSET  `<start time> <id>` of the open, succeeded, failed or cancelled runs
     {mesh}:started:~<kind>:ids     ZSET    `<id> <time> …` of each run (kind `run`) or task with headers (`task`)
     {mesh}:started:~<kind>:headers ZSET    `<header digest> <time> <id>` for each header of a run or task
-    {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which its index entries are next checked for removal
+    {mesh}:started:~<kind>:expiry  ZSET    ID -> ms at which the record is next checked for expiry or packing
     {mesh}:started:~archive:state  HASH    exists while the archive is on: location, last pass, errors and attempts
     {mesh}:started:~archive:queue  ZSET    unarchived run -> ms from which an agent may take it; negative if set aside
     {mesh}:started:~archive:taken  ZSET    unarchived run that an agent has leased before -> ms at which it was queued
@@ -74,7 +74,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:started:~limit:usage:<limit> ZSET `<run> <bucket>` -> ms since which it waits; negative if it holds a slot
     {mesh}:started:~limit:backlog  HASH    workflow that has just got limits -> the last wake-up that was lined up
     {mesh}:started:~limit:state    HASH    the last arrival number, and the progress of the checks of the lines
-    {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes
+    {mesh}:tally:~index            HASH    the progress of the sweep that maintains these indexes; no_packing
     {mesh}:tally:<workflow>        HASH    counts of waiting runs; totals of finished runs and other run metrics
     {mesh}:halted-runs             ZSET    paused or stuck run -> ms at which it halted
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed
@@ -427,6 +427,9 @@ class Keys:
 
     def index(self, kind: str, part: str, shard: int = 0) -> str:
         return self.started(f"~{kind}:{part}", shard)
+
+    def index_progress(self, shard: int = 0) -> str:
+        return f"{self.prefix(shard)}tally:~index"
 
     def erasure(self, digest: str, shard: int = 0) -> str:
         return self.started(f"~erase:{digest}", shard)

@@ -97,6 +97,8 @@ migrate --dry-run
 archive ls -> 2
 archive retry
 archive off
+packing off
+packing on
 storage adopt -y -> 2
 outbox recover orders --resend -y -> 4
 outbox forget orders -> 4

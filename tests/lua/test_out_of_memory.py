@@ -26,17 +26,19 @@ archive_take auction_bid auction_cancel auction_confirm auction_score_bids aucti
 bulk_step bulk_stop call_uncount capability_pause clock_move due_correct erase_records erase_traces
 failure_hook_put inbox_drain inbox_hand_on index_sweep letter_remove limit_act limit_put memory_turns mesh_open
 outbox_advance outbox_note_loss outbox_report outbox_request outbox_watermark
-prune_records run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork
+prune_records run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork run_pack
 run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel task_find_orphans
 task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take
 topic_trim value_forget
 value_release value_sweep vote_cast vote_close write_when_full
 """
+#: An operator runs this one again after freeing memory.
+REFUSED = {"run_unpack"}
 READS = "agent_list erase_index_check look run_retry_check schedule_read"
 
 
 def test_every_script_is_classified_and_has_the_flag_of_its_class() -> None:
-    expected = dict.fromkeys(CREATES_WORK | USES_HEADROOM | THROTTLED | DROPPED, "#!lua")
+    expected = dict.fromkeys(CREATES_WORK | USES_HEADROOM | THROTTLED | DROPPED | REFUSED, "#!lua")
     expected |= dict.fromkeys(ALWAYS.split(), "#!lua flags=allow-oom")
     expected |= dict.fromkeys(READS.split(), "#!lua flags=no-writes")
     files = (Path(scripts.__file__).parents[1] / "lua").glob("*.lua")

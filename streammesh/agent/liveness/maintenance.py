@@ -24,6 +24,7 @@ from streammesh.registry.peer_suspicion import SelfHealth
 from streammesh.runs.archive.archiver import Archiver
 from streammesh.runs.archive.queue import ArchiveQueue, OptOuts
 from streammesh.runs.lost_waits import LostWaits
+from streammesh.runs.packing.packer import Packer
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.store.reply_listener import ended
 from streammesh.store.storage.guarded_storage import GuardedStorage
@@ -73,6 +74,7 @@ class Maintenance:
         self._on_death = on_death
         self._sweeper = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
         self._auditor = LostWaits(mesh.store, mesh.keys)
+        self._packer = Packer(mesh.store, mesh.keys)
         storage = mesh.store.external
         self.archiver = Archiver(mesh.store, mesh.keys, mesh.journal, storage, lease) if storage else None
         self.opt_outs = OptOuts(ArchiveQueue(mesh.store, mesh.keys), mesh.keys.shards)
@@ -114,7 +116,7 @@ class Maintenance:
                 if now >= self._next_audit:
                     self._next_audit = now + AUDIT_INTERVAL_S
                     await self._on_each_shard("check for lost waits", shards, self._audit)
-                    await self._on_each_shard("update the indexes", shards, self._sweep_indexes)
+                    await self._on_each_shard("update the indexes and pack journals", shards, self._sweep_indexes)
                     await self._on_each_shard("opt out of the archive", self.opt_outs.due(), self.opt_outs.repeat)
                     if self.archiver:
                         await self._on_each_shard(ARCHIVE_JOB, shards, self.archiver.archive)
@@ -233,7 +235,7 @@ class Maintenance:
         await self._storage_watch.check(self._counters.live)
 
     async def _sweep_indexes(self, shard: int) -> None:
-        await sweep_indexes(self._mesh.store, self._mesh.keys, shard)
+        await sweep_indexes(self._mesh.store, self._mesh.keys, shard, packer=self._packer)
 
     async def _fire(self, shard: int) -> None:
         """Fire due timers.

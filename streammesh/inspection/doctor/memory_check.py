@@ -118,7 +118,8 @@ def _share_text(share: Share) -> str:
     rate = share.added / share.size
     kept = "in a week, never expiring" if share.kind == "dead" else f"later, kept {_span(share.retention)}"
     shown = f"{rate:,.0f}/s" if rate >= 10 else f"{rate:.2g}/s" if rate >= 0.1 else f"{rate * 86400:,.0f}/day"
-    return f"{text}, {memory_text(share.need)} {kept} ({shown} of {memory_text(share.size)})"
+    packed = f", packed to {memory_text(share.size - share.freed / rate)}" if share.freed else ""
+    return f"{text}, {memory_text(share.need)} {kept} ({shown} of {memory_text(share.size)}{packed})"
 
 
 def _span(seconds: float) -> str:

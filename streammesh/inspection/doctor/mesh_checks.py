@@ -12,6 +12,7 @@ from typing import Any
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.archive_check import examine_archive
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
+from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.doctor.storage_check import examine_storage
 from streammesh.inspection.limit_explain import holders_of
@@ -85,12 +86,25 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     `brief` skips the key scan and reads fewer events, for pages that refresh often.
     """
     overview = await MeshOverview(store, keys).overview()
-    sweep, incidents, runs, storage, archive, outboxes, schedules, limits, topics, streams = await asyncio.gather(
+    (
+        sweep,
+        incidents,
+        runs,
+        storage,
+        archive,
+        packing,
+        outboxes,
+        schedules,
+        limits,
+        topics,
+        streams,
+    ) = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
         _runs(store, keys, overview),
         examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
+        examine_packing(store, keys, overview),
         examine_outboxes(store, keys, overview.now_ms),
         _schedules(store, keys, overview),
         _limits(store, keys, overview.now_ms),
@@ -107,6 +121,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *runs,
         *storage,
         *archive,
+        *packing,
         *outboxes,
         *schedules,
         *limits,

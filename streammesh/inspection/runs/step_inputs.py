@@ -6,17 +6,19 @@ record expires.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import cache, partial
 from typing import Any, cast
 
-from streammesh.errors import PayloadError
+from streammesh.errors import PayloadError, StorageUnavailable
 from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.runs.conversation import RequestedCalls
 from streammesh.inspection.runs.run_history import RunSteps, Step
 from streammesh.runs.engine.journal_records import Record, read_record
 from streammesh.runs.model_steps import is_model_step, parsed, tool_name
+from streammesh.runs.packing.stored_form import packed_length
 from streammesh.runs.run_store import Journal
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import list_of, whole
@@ -27,6 +29,8 @@ from streammesh.wire.keys import Keys
 MAX_INPUT_BYTES = 16 * 1024
 #: The maximum number of inputs that are read from outside the journal.
 MAX_READS = 120
+#: The seconds for reading the journals of packed children, and how many are read concurrently.
+PACKED_TIMEOUT_S, CONCURRENT_PACKED = 3.0, 8
 
 
 async def step_inputs(store: Store, keys: Keys, run: RunSteps, steps: Iterable[Step]) -> dict[int, Any]:
@@ -44,13 +48,30 @@ async def step_inputs(store: Store, keys: Keys, run: RunSteps, steps: Iterable[S
         ("LRANGE", keys.journal(step.id), 0, 0) if step.what == "child" else ("HMGET", keys.task(step.id), "payload")
         for step in elsewhere
     )
-    for step, reply in zip(elsewhere, await store.commands(reads), strict=True):
-        for text in filter(None, list_of(reply)):
+    replies = [*map(list_of, await store.commands(reads))]
+    await _unpack_starts(store, keys, elsewhere, replies)
+    for step, reply in zip(elsewhere, replies, strict=True):
+        for text in filter(None, reply):
             with suppress(PayloadError):
                 value = codec.decode_object(text)
                 if (input := _first_input(cast("Record", value)) if step.what == "child" else value) is not None:
                     inputs[step.index] = input
     return inputs
+
+
+async def _unpack_starts(store: Store, keys: Keys, steps: list[Step], replies: list[list[str]]) -> None:
+    """Replace the stubs of packed children with their start records. `full_input` reports why one cannot be read."""
+
+    async def unpack(at: int) -> None:
+        with suppress(PayloadError, StorageUnavailable):
+            texts = Journal(store, keys).read(steps[at].id, 1)
+            replies[at] = [text async for text in texts if len(text) <= MAX_INPUT_BYTES]
+
+    packed = [at for at, step in enumerate(steps) if step.what == "child" and any(map(packed_length, replies[at]))]
+    with suppress(TimeoutError):
+        async with asyncio.timeout(PACKED_TIMEOUT_S):
+            for first in range(0, len(packed), CONCURRENT_PACKED):
+                await asyncio.gather(*map(unpack, packed[first : first + CONCURRENT_PACKED]))
 
 
 async def full_input(store: Store, keys: Keys, run: RunSteps, step: Step, record: Record) -> tuple[Any, str]:

@@ -31,7 +31,7 @@ local function retain_child(id, child_id, needed_until, now)
     local left = text(math.max(expires - now, 0))
     for _, kept in ipairs(keys_of_run(child_id)) do redis.call('PEXPIRE', kept, left) end
   end
-  soft('ZADD', index_key('run', 'expiry'), text(expires), child_id)
+  visit_finished_run(child_id, child.state, expires, now)
 end
 
 -- Calls `retain_child` for each child that is registered in `head`.

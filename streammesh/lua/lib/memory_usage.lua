@@ -22,6 +22,7 @@ local function run_indexes(name, groups)
 end
 
 -- Returns how many records exist, and how many have ever ended. Finished tasks have only the second count.
+-- Finished runs have two more: how many of the records have succeeded, and how many of those started over an hour ago.
 local function count_stored(kind, name)
   local stored, ended = 0, 0
   if kind == 'tasks' then
@@ -44,7 +45,13 @@ local function count_stored(kind, name)
       ended = ended + sum_of(see('HMGET', TAG .. 'tally:' .. workflow, unpack(RUN_ENDS)))
     end
   end
-  return {stored, ended}
+  if kind ~= 'runs' then return {stored, ended} end
+  local succeeded, old = 0, 0
+  for _, key in ipairs(run_indexes(name, {'succeeded'})) do
+    succeeded = succeeded + (see('ZCARD', key) or 0)
+    old = old + (see('ZLEXCOUNT', key, '-', '(' .. iso(clock() - 3600000)) or 0)
+  end
+  return {stored, ended, succeeded, old}
 end
 
 -- Returns the index that represents a workflow: the largest group of the version that started a run last.
@@ -154,6 +161,19 @@ local function sample_stored(kind, name, most, entry)
     local row = sample()
     rows[#rows + 1] = row
   until not row or #rows >= most or measured_bytes > BUDGET / 4
+  return rows
+end
+
+-- Returns up to `most` rows {ID, bytes of the journal, 1 if the archive takes the run} of recent succeeded runs.
+local function sample_journals(name, most, entry)
+  local rows = {}
+  for _, member in ipairs(spread_members('ZRANGE', main_index(name, {'succeeded'}), most)) do
+    local id = string.match(member, '%S*$')
+    local run = see('HMGET', TAG .. 'run:' .. id, 'archive', 'capability', 'version') or {}
+    local archived = run[1] and not see('HGET', index_key('archive', 'excluded'), versioned_name(run[2], run[3]))
+    if run[2] then rows[#rows + 1] = {id, math.floor(journal_bytes(id, entry)), archived and 1 or 0} end
+    if measured_bytes > BUDGET / 4 then break end
+  end
   return rows
 end
 

@@ -5,7 +5,7 @@
 --   started:~<group>:<workflow>  positions of runs. The groups are open, succeeded, failed and cancelled.
 --   started:~<kind>:headers      `<header digest> <position>`
 --   started:~<kind>:ids          `<id> <time> <workflow or -> <header digests>`, which names all entries of a record
---   started:~<kind>:expiry       ID -> ms at which index_sweep checks whether the record has expired
+--   started:~<kind>:expiry       ID -> ms at which index_sweep checks whether the record has expired or can be packed
 -- The names start with `started:`, and writers use no further commands, so that existing ACL rules cover them.
 
 local function index_key(first, second) return TAG .. 'started:~' .. first .. ':' .. second end
@@ -98,6 +98,12 @@ local function index_new_run(id, workflow, at, digests)
   soft('ZADD', index_key('open', workflow), '0', at .. ' ' .. id)
 end
 
+-- Makes index_sweep visit a finished run when it expires, or earlier for packing (lib/packing.lua).
+local function visit_finished_run(id, state, expires, now)
+  local at = state == 'succeeded' and math.min(expires, now + 3600000) or expires
+  soft('ZADD', index_key('run', 'expiry'), text(at), id)
+end
+
 -- A faster `index_run` for a run that has just finished. `head` is its record, and `expires` is in epoch ms.
 local function index_finished_run(id, head, state, expires, now)
   local workflow, position = versioned_name(head.capability, head.version), (head.started_at or '') .. ' ' .. id
@@ -106,7 +112,7 @@ local function index_finished_run(id, head, state, expires, now)
   else
     index_run(id, now)
   end
-  soft('ZADD', index_key('run', 'expiry'), text(expires), id)
+  visit_finished_run(id, state, expires, now)
   soft('HINCRBY', TAG .. 'tally:' .. workflow, 'indexed_ends', '1')
 end
 

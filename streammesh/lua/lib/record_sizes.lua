@@ -1,6 +1,6 @@
 -- Estimates the memory of records from their contents, because the ACL roles and some hosted servers lack MEMORY USAGE.
 -- `entry` is the server's overhead for each entry of a hash table. `ops/bench/run sizing` checks the estimates.
--- Uses newest_entries, journal
+-- Uses newest_entries, journal, hash_encoding
 
 -- The bytes that this call has read for its estimates.
 local measured_bytes = 0
@@ -33,12 +33,11 @@ local function record_bytes(kind, id, entry)
   local key = TAG .. kind .. ':' .. id
   local flat = see('HGETALL', key) or {}
   if #flat == 0 then return nil end
-  local packed, spread, compact, headers, extra = 7, 64, #flat <= 256, 0, key_bytes(key, entry)
+  local packed, spread, headers, extra = 7, 64, 0, key_bytes(key, entry)
   for n = 1, #flat, 2 do
     local name, value = flat[n], flat[n + 1]
     packed = packed + #name + #value + 5
     spread = spread + entry + allocated(#name + 2) + allocated(#value + 4)
-    compact = compact and #name <= 64 and #value <= 64
     if string.sub(name, 1, 7) == 'header.' then headers = headers + 1 end
     -- A run's journal refers to the same values.
     if kind == 'task' then extra = extra + large_value_bytes(value) end
@@ -48,7 +47,7 @@ local function record_bytes(kind, id, entry)
     extra = extra + sorted_member_bytes(#id + 36 + 17 * headers, entry) + sorted_member_bytes(#id, entry) +
       headers * sorted_member_bytes(#id + 42, entry) + (kind == 'run' and sorted_member_bytes(#id + 25, entry) or 0)
   end
-  return (compact and allocated(packed) or spread) + extra, fields(flat)
+  return (is_listpack(key, flat) and allocated(packed) or spread) + extra, fields(flat)
 end
 
 -- A long journal is estimated from its first and last records and 30 others.

@@ -1,0 +1,1 @@
+"""Shrinks the journals of runs that succeeded over an hour ago."""
