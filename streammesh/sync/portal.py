@@ -35,6 +35,8 @@ _Result = TypeVar("_Result")
 EXIT_TIMEOUT_S = 2.0
 #: How long a script may take on the calling thread before the loop thread repeats it.
 DIRECT_TIMEOUT_S = 1.0
+#: Opening the connection of `Portal.run_script` pays only for a client that keeps enqueueing.
+CALLS_BEFORE_LINK = 20
 #: How long a call may block an event loop that runs an agent.
 MAX_AGENT_BLOCK_S = 3.0
 _BLOCKED_AGENT = (
@@ -114,6 +116,7 @@ class _Loop:
         self.open = False
         #: The connection for `Portal.run_script`, unless a thread is using it. A list, because `pop` needs no lock.
         self.idle_link: list[ThreadLink] = []
+        self.calls_before_link = CALLS_BEFORE_LINK
         self.stopping = asyncio.Event()
         started: Future[None] = Future()
 
@@ -299,6 +302,9 @@ class Portal:
         if known_outages and (self._mesh.store.where, None) in known_outages:
             return False
         loop = self._current_loop()
+        if loop is not None and loop.calls_before_link > 0:
+            loop.calls_before_link -= 1
+            return False
         return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
 
     def run_script(self, name: str, keys: list[str], args: list[Any]) -> Any:

@@ -14,6 +14,7 @@ from streammesh.errors import ConfigError, InvalidName, InvalidPayload
 from streammesh.store.embedded import Embedded
 from streammesh.store.scripts import load_script
 from streammesh.store.thread_link import ThreadLink
+from streammesh.sync.portal import CALLS_BEFORE_LINK
 from tests.conftest import ended
 from tests.support.cutting_proxy import Line
 
@@ -34,8 +35,9 @@ async def line(server):
 @pytest.fixture
 async def client(line, namespace):
     client = await asyncio.to_thread(sync.Mesh.connect(line.url, namespace=namespace).open)
-    # Loads the script.
-    await asyncio.to_thread(client.enqueue, "other")
+    # Opens the direct connection, and loads the script.
+    for _ in range(CALLS_BEFORE_LINK + 1):
+        await asyncio.to_thread(client.enqueue, "other")
     yield client
     await asyncio.to_thread(client.close)
 
