@@ -41,6 +41,7 @@ from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 from streammesh.runtime.protected_tasks import agent_loop, listed, run_to_completion, running_loop, unlisted
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.reply_listener import ended
+from streammesh.store.store import POOL_SIZE
 from streammesh.wire.error_text import exc_info
 
 _log = logging.getLogger("streammesh.agent")
@@ -341,8 +342,13 @@ class AgentRuntime:
         await parts.offered.declare(*self._declared.handlers.values())
         await WorkflowLimits(self._mesh, self._declared.workflows, self._declared.limits).declare()
         await parts.offered.describe(self._declared.workflows.values())
-        for schedule in self._declared.schedules.values():
-            await schedule.put(self._mesh, self._declared.name)
+        schedules = [*self._declared.schedules.values()]
+        for at in range(0, len(schedules), POOL_SIZE):
+            puts = (schedule.put(self._mesh, self._declared.name) for schedule in schedules[at : at + POOL_SIZE])
+            # No write may outlive a start that has failed.
+            for error in await asyncio.gather(*puts, return_exceptions=True):
+                if error is not None:
+                    raise error
         for topic in self._declared.topics:
             # The topic's reader repeats the call, and logs its error. After a loss of data, every message is unread.
             with contextlib.suppress(MeshError):
