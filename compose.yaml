@@ -120,7 +120,7 @@ x-another: &another # a further server, which starts after the first one has gen
 x-replica: &replica
   <<: *another
   profiles: [ha]
-  command: [sh, /ops/replica.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
+  command: [sh, /ops/replica.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction, --hash-max-listpack-value, "1024"]
 
 x-sentinel: &sentinel
   <<: *another
@@ -136,7 +136,7 @@ x-node: &node
   <<: *another
   profiles: [cluster]
   environment: *durability
-  command: [sh, /ops/cluster_node.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction]
+  command: [sh, /ops/cluster_node.sh, /run/streammesh, --appendonly, "yes", --appendfsync, "${STREAMMESH_APPENDFSYNC:-always}", --save, "", --maxmemory, "${STREAMMESH_MAXMEMORY:-1gb}", --maxmemory-policy, noeviction, --hash-max-listpack-value, "1024"]
   healthcheck:
     <<: *answers
     test: [CMD-SHELL, 'REDISCLI_AUTH=$$(cat /run/streammesh/password) valkey-cli --user streammesh cluster info | grep -q cluster_state:ok']
@@ -158,6 +158,8 @@ services:
       - ${STREAMMESH_MAXMEMORY:-1gb}
       - --maxmemory-policy
       - noeviction # a full server rejects new tasks with an error, and never drops accepted ones
+      - --hash-max-listpack-value
+      - "1024" # keeps small tasks in the compact encoding
     ports: ["127.0.0.1:${STREAMMESH_PORT:-6379}:6379"]
     networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.10" }, loopback: {} }
     volumes: ["valkey:/data", "secret:/run/streammesh", "./ops:/ops:ro"]

@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Replaces the journal of a succeeded run with its packed form. See runs/packing/stored_form.py.
--- Uses packing
+-- Uses record_index, packing
 -- KEYS 1 prefix of the shard
 -- ARGV 1 action, then its arguments:
 --        offer    run IDs. Returns those that are due, and makes index_sweep offer the others in time.

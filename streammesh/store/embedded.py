@@ -141,6 +141,8 @@ class Embedded:
             "",
             "--maxmemory-policy",
             "noeviction",
+            "--hash-max-listpack-value",
+            "1024",
             "--daemonize",
             "no",
         ]

@@ -77,6 +77,16 @@ local function spread_members(command, key, most)
   return chosen
 end
 
+-- Like `spread_members` for an index of runs. If some of them are too recent to be packed, returns only those.
+local function spread_runs(index, most)
+  local members, recent, since = spread_members('ZRANGE', index, most), {}, iso(clock() - 3600000)
+  for _, member in ipairs(members) do
+    local finished = see('HGET', TAG .. 'run:' .. string.match(member, '%S*$'), 'finished_at')
+    if finished and finished > since then recent[#recent + 1] = member end
+  end
+  return recent[1] and recent or members
+end
+
 -- Returns a sample row of a task or run, or nil if its record is gone.
 local function sample_record(kind, id, entry, now)
   local bytes, record = record_bytes(kind, id, entry)
@@ -133,7 +143,7 @@ local function sampler_of(kind, name, most, entry, now)
   if kind == 'delayed' then return timer_sampler(most, entry, now) end
   if kind == 'runs' or kind == 'open' then
     local index = main_index(name, kind == 'open' and {'open'} or RUN_ENDS)
-    return member_sampler('run', spread_members('ZRANGE', index, most), entry, now)
+    return member_sampler('run', spread_runs(index, most), entry, now)
   end
   local largest, size = '', -1
   if kind == 'tasks' then
@@ -167,7 +177,7 @@ end
 -- Returns up to `most` rows {ID, bytes of the journal, 1 if the archive takes the run} of recent succeeded runs.
 local function sample_journals(name, most, entry)
   local rows = {}
-  for _, member in ipairs(spread_members('ZRANGE', main_index(name, {'succeeded'}), most)) do
+  for _, member in ipairs(spread_runs(main_index(name, {'succeeded'}), most)) do
     local id = string.match(member, '%S*$')
     local run = see('HMGET', TAG .. 'run:' .. id, 'archive', 'capability', 'version') or {}
     local archived = run[1] and not see('HGET', index_key('archive', 'excluded'), versioned_name(run[2], run[3]))
