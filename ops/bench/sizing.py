@@ -7,12 +7,14 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from statistics import fmean
 
 from ops.bench.figures import Figure
+from ops.bench.item_sizes import ITEMS, item_size, order_of, shop
 from ops.bench.process import Server
 from ops.bench.workload_size import Size
-from streammesh import Agent, Mesh, Run
+from streammesh import Mesh
 from streammesh.inspection.memory_forecast import Forecast
 from streammesh.inspection.memory_usage import read_usage
 from streammesh.inspection.server_memory import read_server_memory
@@ -22,22 +24,12 @@ __all__ = ["measure"]
 
 Submit = Callable[[Mesh], Awaitable[object]]
 
-#: Row of the sizing table -> how to add one item, and by how much to divide the number of items.
-ITEMS: dict[str, tuple[Submit, int]] = {
-    "a queued task": (lambda mesh: mesh.enqueue("unserved", text="hello"), 1),
-    "a finished task": (lambda mesh: mesh.enqueue("echo", text="hello"), 1),
-    "a finished task with a header": (lambda mesh: mesh.enqueue("echo", {"text": "hello"}, headers={"to": "ada"}), 1),
-    "a finished task with 1 kB in and 1 kB out": (lambda mesh: mesh.enqueue("echo", text="x" * 1000), 1),
-    "a dead task with its letter": (lambda mesh: mesh.enqueue("fail"), 1),
-    "a parked run": (lambda mesh: mesh.start("parked"), 1),
-    "a finished run of 10 local steps": (lambda mesh: mesh.start("steps"), 3),
-    "a finished run of 10 tasks, with its tasks": (lambda mesh: mesh.start("calls", capability="echo"), 6),
-    "the same when its tasks have expired": (lambda mesh: mesh.start("calls", capability="once"), 6),
-}
+#: Size of a value -> the most that a run of local steps may keep of its memory: packed, and in the archive.
+KEPT_SHARES = {200: (0.55, 0.25), 2000: (0.45, 0.15)}
 #: Load -> how to add one item, and the items per second.
 LOADS: dict[str, tuple[Submit, float]] = {
-    "tasks": (lambda mesh: mesh.enqueue("echo", text="x" * 200), 100),
-    "runs": (lambda mesh: mesh.start("calls", capability="echo"), 10),
+    "tasks": (lambda mesh: mesh.enqueue("price", order=order_of(200, time.time())), 100),
+    "runs": (lambda mesh: mesh.start("calls", order=order_of(200, time.time())), 10),
 }
 
 
@@ -45,10 +37,10 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
     """Measure the sizing table, then compare the projection before any record has expired with the later memory."""
     logging.getLogger("streammesh").setLevel(logging.CRITICAL)  # the dead letters are intended
     figures = []
-    for name, (submit, divisor) in ITEMS.items():
-        say(f"sizing: {name}")
-        measured, estimated = asyncio.run(_item(submit, size.sized // divisor))
-        figures.append(Figure(name, "bytes", (measured,), "doctor's estimate", (estimated,)))
+    for item in ITEMS:
+        say(f"sizing: {item}")
+        for value in KEPT_SHARES:
+            figures += asyncio.run(_rows(item, value, size.sized))
 
     async def loads() -> list[tuple[float, float, float]]:
         return await asyncio.gather(*(_steady(*load, size.projected) for load in LOADS.values()))
@@ -64,43 +56,30 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
     return figures
 
 
-def _agent(retention: float) -> Agent:
-    agent = Agent("sizing", lease=4)
-
-    @agent.capability("echo", retention=retention)
-    async def echo(text: str) -> str:
-        return text
-
-    @agent.capability("once", retention=0)
-    async def once(text: str) -> str:
-        return text
-
-    @agent.capability("fail")
-    async def fail() -> None:
-        raise ValueError("the address has no domain")
-
-    async def double(n: int) -> int:
-        return 2 * n
-
-    @agent.workflow("steps", retention=retention)
-    async def steps(run: Run) -> int:
-        return sum([await run.step(double, n) for n in range(10)])
-
-    @agent.workflow("calls", retention=retention)
-    async def calls(run: Run, capability: str) -> int:
-        return len([await run.call(capability, text="hello") for _ in range(10)])
-
-    @agent.workflow("parked")
-    async def parked(run: Run) -> None:
-        await run.signal("go")
-
-    return agent
+async def _rows(item: str, value: int, count: int) -> list[Figure]:
+    """A new item with the default settings is stored as release 0.5 kept it, so it is the floor of the other forms."""
+    name, is_run = f"{item}, values of {value} B", ITEMS[item][1] == "runs"
+    sized = partial(item_size, item, value, count // 3 if is_run else count)
+    forms = {"new": await sized(), "listpack 1024": await sized(listpack=1024)}
+    targets = {"listpack 1024": 0.65} if (item, value) == ("a finished task", 200) else {}
+    if is_run:
+        forms["packed"] = await sized(packed=True)
+        forms["archived, listpack 1024"] = await sized(packed=True, storage=True, listpack=1024)
+        targets = dict(zip([*forms][2:], KEPT_SHARES[value], strict=True))
+    rows = [
+        Figure.against(f"{name}: {form}", "bytes", [one.measured], "new", [forms["new"].measured], most=targets[form])
+        if form in targets
+        else Figure.shown(f"{name}: {form}", "bytes", [one.measured])
+        for form, one in forms.items()
+    ]
+    error = max(abs(one.estimated / one.measured - 1) for one in forms.values())
+    return [*rows, Figure.at_most(f"{name}: doctor's largest error", "%", [error * 100], 25)]
 
 
 @asynccontextmanager
 async def _site(retention: float) -> AsyncIterator[Mesh]:
     with Server() as server:
-        async with Mesh.connect(server.url) as mesh, working(mesh, _agent(retention)):
+        async with Mesh.connect(server.url) as mesh, working(mesh, shop(200, retention)):
             yield mesh
 
 
@@ -109,42 +88,6 @@ async def _forecast(mesh: Mesh) -> tuple[int, Forecast]:
     usages, _ = await read_usage(mesh.store, mesh.keys, servers)
     used = servers[0].used or 0
     return used, Forecast.of(used, usages)
-
-
-async def _wait_until_idle(mesh: Mesh) -> None:
-    async with asyncio.timeout(300):
-        while True:
-            runs, capabilities = await mesh.runlist.numbers(), await mesh.status.capabilities()
-            if not any(runs.active.values()) and not any(
-                one.agents * (one.waiting + one.running) for one in capabilities
-            ):
-                return
-            await asyncio.sleep(0.1)
-
-
-async def _item(submit: Submit, count: int) -> tuple[float, float]:
-    """Return the measured and the estimated bytes of an item."""
-
-    async def add(mesh: Mesh) -> tuple[float, float]:
-        for start in range(0, count, 50):
-            await asyncio.gather(*(submit(mesh) for _ in range(min(50, count - start))))
-        await _wait_until_idle(mesh)
-        # The agent reports its counts with the next heartbeat.
-        await asyncio.sleep(1.5)
-        # Events and replies are bounded, so they do not belong to an item.
-        for key in (mesh.keys.events(), *await mesh.store.command("KEYS", mesh.keys.replies("*"))):
-            await mesh.store.command("XTRIM", key, "MAXLEN", 0)
-        _, forecast = await _forecast(mesh)
-        # Redis 8 counts the garbage of scripts as used memory.
-        await mesh.store.command("SCRIPT", "FLUSH", "SYNC")
-        info = (await mesh.store.server_info())[None]
-        data = int(info["used_memory"]) - int(info["mem_not_counted_for_evict"]) - int(info["mem_clients_normal"])
-        return data, sum(share.held for share in forecast.shares)
-
-    async with _site(3600) as mesh:
-        # The first round creates the keys and opens the connections.
-        before, after = await add(mesh), await add(mesh)
-    return (after[0] - before[0]) / count, (after[1] - before[1]) / count
 
 
 async def _steady(submit: Submit, rate: float, retention: float) -> tuple[float, float, float]:

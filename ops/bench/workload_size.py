@@ -37,7 +37,7 @@ class Size:
     steady: int = 2_500
     stored: int = 50_000
     retention: float = 15.0
-    sized: int = 3_000
+    sized: int = 300
     projected: float = 240.0
     idle: float = 10.0
     million: int = 1_000_000
