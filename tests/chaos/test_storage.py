@@ -8,74 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import random
-import subprocess
-import sys
 from collections import Counter
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 
-from streammesh import Mesh
-from streammesh.errors import StoreUnavailable
 from streammesh.serialization.large_reference import MARK
 from streammesh.testing.leaks import leaked_keys
 from tests.chaos.storage_app import expected_book, text_for
-from tests.chaos.storage_faults import FaultyBucket, FaultyDirectory
+from tests.chaos.storage_fleet import acknowledged, staged, strike
 from tests.support.eventually import eventually
-from tests.support.servers import Server
-from tests.support.topologies import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 ROUNDS = 12
 
-#: Redis must not lose acknowledged writes when it is killed.
-DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 PATIENCE_S = 400
-
-
-class Fleet:
-    """Agent processes, and the faults that strike them and their Redis servers."""
-
-    def __init__(self, servers, mesh, log, rng):
-        self._servers, self._mesh, self._log, self._rng = servers, mesh, log, rng
-        self._agents = [self._start() for _ in range(2)]
-
-    def _start(self):
-        command = [sys.executable, "-m", "tests.chaos.storage_app", self._mesh.url, self._mesh.namespace]
-        return subprocess.Popen(command, stdout=self._log, stderr=self._log)
-
-    def kill_all(self):
-        for agent in self._agents:
-            agent.kill()
-            agent.wait()
-
-    def restart_all(self):
-        self.kill_all()
-        self._agents = [self._start() for _ in self._agents]
-
-    @asynccontextmanager
-    async def killed_agent(self):
-        victim = self._agents.pop(self._rng.randrange(len(self._agents)))
-        victim.kill()
-        victim.wait()
-        self._agents.append(self._start())
-        yield
-
-    @asynccontextmanager
-    async def killed_redis(self):
-        server = self._rng.choice(self._servers)
-        await asyncio.to_thread(server.kill)
-        yield
-        await asyncio.to_thread(server.start)
-
-
-async def acknowledged(call):
-    """Repeat a call, as an application does, until it succeeds."""
-    while True:
-        with suppress(StoreUnavailable):
-            return await call()
-        await asyncio.sleep(0.2)
 
 
 async def submit(mesh, number):
@@ -83,15 +30,6 @@ async def submit(mesh, number):
     await acknowledged(lambda: mesh.enqueue("rewrite", text=text, id=f"task-{number}"))
     run = await acknowledged(lambda: mesh.start("book", text=text, id=f"book-{number}"))
     await acknowledged(lambda: run.signal("preface", text_for(f"preface {number}"), id="preface"))
-
-
-async def strike(faults, rng):
-    """Hold the given faults together for a while."""
-    async with AsyncExitStack() as stack:
-        for fault in faults:
-            await stack.enter_async_context(fault())
-            await asyncio.sleep(rng.uniform(0.0, 1.0))
-        await asyncio.sleep(rng.choice([0.2, 1.0, 4.0]))
 
 
 async def play(mesh, fleet, storage, rng):
@@ -165,30 +103,9 @@ end
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["server", "cluster"])
 @pytest.mark.parametrize("kind", ["directory", "s3"])
-async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no_large_values(
-    request, monkeypatch, tmp_path, kind, topology
-):
+async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no_large_values(request, kind, topology):
     rng = random.Random(f"{request.config.getoption('--chaos-seed')} {kind} {topology}")
-    async with AsyncExitStack() as stack:
-        if kind == "directory":
-            storage = FaultyDirectory(tmp_path)
-        else:
-            real, empty = [await asyncio.to_thread(request.getfixturevalue, name) for name in ("seaweedfs", "fake_s3")]
-            storage = await stack.enter_async_context(FaultyBucket(real, topology, empty))
-        monkeypatch.setenv("STREAMMESH_STORAGE_URL", storage.url)
-        if topology == "cluster":
-            redis = stack.enter_context(Cluster("valkey", tmp_path / "nodes", replicas=0, options=DURABLE))
-        else:
-            (tmp_path / "redis").mkdir()
-            redis = Server("valkey", tmp_path / "redis", DURABLE)
-            stack.callback(redis.kill)
-            redis.start()
-        mesh = await stack.enter_async_context(Mesh.connect(redis.url, patience=15))
-        log = stack.enter_context((tmp_path / "agents.log").open("wb"))
-        fleet = Fleet(getattr(redis, "nodes", [redis]), mesh, log, rng)
-        stack.callback(fleet.kill_all)
-        await eventually(lambda: mesh.store.command("HGET", mesh.keys.storage, "id"))
-
+    async with staged(request, kind, topology, rng, "storage_app") as (mesh, fleet, storage):
         count = await play(mesh, fleet, storage, rng)
         assert int(await mesh.store.command("HGET", mesh.keys.storage, "errors")) > 0
         await check_results(mesh, count)

@@ -89,3 +89,10 @@ def test_what_is_not_known_is_called_unknown() -> None:
 def test_shards_add_up_and_unexplained_memory_stays() -> None:
     forecast = Forecast.of(GIB, [ORDERS, replace(ORDERS, shard=1)])
     assert forecast.need == pytest.approx(GIB + 20 * 4096 * (WEEK - HOUR))
+
+
+def test_packed_runs_count_in_full_for_their_first_hour_only() -> None:
+    (share,) = Forecast.of(GIB, [replace(ORDERS, saving=3072)]).shares
+    assert share.need == 10 * (HOUR * 4096 + (WEEK - HOUR) * 1024)
+    assert share.after(HOUR) - share.held == 10 * HOUR * 1024
+    assert share.need - share.saving(600) == 10 * 600 * 4096

@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from ops.bench.item_sizes import item_size
 from streammesh import Agent, Mesh, Run, TaskContext
 from streammesh.inspection.doctor.memory_check import examine_memory
+from streammesh.inspection.memory_forecast import Forecast
 from streammesh.inspection.memory_usage import Usage, read_usage
 from streammesh.inspection.server_memory import read_server_memory
 from streammesh.inspection.task_statistics import TaskStatistics
@@ -21,6 +23,7 @@ from streammesh.testing.clock import MeshClock
 from tests.cli.conftest import Cli
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
+from tests.support.packed_runs import sweep_after
 from tests.support.servers import Server
 from tests.support.topologies import Cluster, ask
 
@@ -199,3 +202,38 @@ async def test_each_primary_of_a_cluster_is_compared_with_its_own_limit(tmp_path
             waiting, _ = await read_usage(mesh.store, mesh.keys, await read_server_memory(mesh.store, mesh.keys))
     assert [one.text.partition(": ")[0] for one in found if one.verdict != "ok"] == [f"127.0.0.1:{tight.port}"]
     assert (len(found), sum(one.count for one in waiting)) == (3, 300)
+
+
+@pytest.mark.parametrize("storage", [False, True])
+async def test_the_size_of_packed_runs_is_known_before_any_is_packed(storage) -> None:
+    size = await item_size("a run of 10 local steps", 2000, 16, packed=True, storage=storage)
+    assert size.estimated == pytest.approx(size.measured, rel=0.25)
+
+
+async def test_an_observer_sees_the_effect_of_a_larger_listpack(own: Server) -> None:
+    users = Users(own.url)
+    async with Mesh.connect(own.url) as mesh:
+        await mesh.enqueue("spread", text="x" * 200)
+        await mesh.store.command("CONFIG", "SET", "hash-max-listpack-value", 1024)
+        await mesh.enqueue("packed", text="x" * 200)
+        async with Mesh(
+            users.role("observer", "mesh"), "mesh", shards=None, patience=30, name="c", unsafe=False, looking=True
+        ) as observer:
+            found = await usages(observer)
+    users.close()
+    assert found["waiting", "packed"].size < found["waiting", "spread"].size - 50
+
+
+async def test_the_projection_counts_runs_as_packed_after_their_first_hour(mesh: Mesh) -> None:
+    await MeshClock.take(mesh)
+    for minutes in (50, 20):
+        async with working(mesh, shop()):
+            for _ in range(3):
+                await (await mesh.start("order", size=5000, steps=4, retention=DAY)).result(30)
+        await sweep_after(mesh, minutes=minutes)
+    for _ in range(2):
+        (share,) = Forecast.of(10**9, [(await usages(mesh))["runs", "order"]]).shares
+        keys = [key(run.id) for run in await mesh.runs() for key in (mesh.keys.run, mesh.keys.journal)]
+        actual = sum([await mesh.store.command("MEMORY", "USAGE", key, "SAMPLES", 0) for key in keys])
+        assert share.held == pytest.approx(actual, rel=0.25, abs=4000)
+        await sweep_after(mesh, minutes=60)
