@@ -26,7 +26,7 @@ SUBJECTS = {
     "tasks.md": (
         "Tasks",
         (
-            "Task TaskRecord TaskState Unique Debounce Chunk Restarted Idle Content remote_capability "
+            "Task TaskRecord TaskState Unique Debounce Chunk Restarted Idle Content Encrypted remote_capability "
             "declarations.declared.Options tasks.dead_letters.DeadLetters DeadLetter limits.limit_store.Limits"
         ),
     ),

@@ -32,6 +32,7 @@ if _typing.TYPE_CHECKING:
     from streammesh.runs.record import RunRecord, RunState
     from streammesh.runs.run import Run, current_run
     from streammesh.runs.token_usage import TokenUsage
+    from streammesh.runtime.encrypted import Encrypted
     from streammesh.runtime.task_control_exceptions import Defer, Refuse, Reject, Retry, Throttled
     from streammesh.runtime.value_kinds import treat_as
     from streammesh.scheduling.record import ScheduleRecord
@@ -67,6 +68,7 @@ __all__ = [
     "Debounce",
     "Decision",
     "Defer",
+    "Encrypted",
     "Idle",
     "Load",
     "Membership",
@@ -131,6 +133,7 @@ _HOMES = {
     "Debounce": "wire.deduplication",
     "Decision": "voting.decision",
     "Defer": "runtime.task_control_exceptions",
+    "Encrypted": "runtime.encrypted",
     "Load": "agent.tasks.refused_tasks",
     "Membership": "registry.membership_events",
     "Mesh": "client.mesh",

@@ -5,7 +5,8 @@
 -- ARGV 1 agent  2 run ID  3 attempt  4 reason  5 misfit (this agent's code does not match the journal, but another
 --      agent's may) | storage (it is unavailable) | failed (any other cause)  6 tries after which the run is stuck
 --      7 optional maximum backoff in ms. The backoff starts at two seconds and doubles. Without ARGV 7, the run is
---      queued immediately. For storage, no try is counted, and the backoff is ARGV 7.
+--      queued immediately. For storage, no try is counted, and the backoff is ARGV 7. A missing encryption key is
+--      reported as storage, with a reason.
 -- Returns 'queued' | 'parked' | 'stuck' | 'fenced' (nothing changed: this attempt no longer owns the run)
 -- Fence: the run must be running, and owned by this agent and attempt, so a repeated call returns 'fenced'.
 -- A commit with records resets the try count.
@@ -25,7 +26,7 @@ if not outage and tries >= tonumber(ARGV[6]) then
   event('run.stuck', 'run', id, 'workflow', run[5], 'msg', reason, 'at', iso(now))
   return 'stuck'
 end
-if not outage then redis.call('HSET', key, 'tries', text(tries)) end
+redis.call('HSET', key, outage and 'missing_key' or 'tries', outage and reason or text(tries))
 if ARGV[5] == 'misfit' then
   local misfits = run[7] or ''
   if not string.find(' ' .. misfits .. ' ', ' ' .. agent .. ' ', 1, true) then

@@ -748,8 +748,8 @@ class Journal:
     ) -> str:
         """Release a run that this agent could not execute. It backs off for up to ``wait`` seconds.
 
-        ``kind`` is 'misfit' if the code does not match the journal, 'storage' in an outage, and otherwise 'failed'.
-        Returns 'queued', 'parked', 'fenced', or 'stuck' after ``max_attempts``.
+        ``kind`` is 'misfit' if the code does not match the journal, 'storage' in an outage or for a missing encryption
+        key, and otherwise 'failed'. Returns 'queued', 'parked', 'fenced', or 'stuck' after ``max_attempts``.
         """
         args = [agent, id, attempt, reason, kind, max_attempts, int(wait * 1000)]
         reply: str = await self._store.run("run_give_up", [self._keys.prefix(self._keys.shard_of(id))], args)

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of, name_of
+from streammesh.serialization.ciphertext import is_encrypted
 from streammesh.serialization.pydantic_models import has_non_finite, is_table
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text, message_of
@@ -28,7 +29,7 @@ _LARGE_EXPONENT = re.compile(rb'e\+?[0-9]{3,}\s*"')
 def is_pydantic(kind: Any) -> bool:
     """Return whether Pydantic handles a class or `Annotated` marker, without importing Pydantic."""
     if hasattr(kind, "__get_pydantic_core_schema__") or "__pydantic_validator__" in getattr(kind, "__dict__", ()):
-        return True
+        return not is_encrypted(kind)
     return kind.__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 

@@ -61,7 +61,7 @@ def check_secret(value: Any) -> None:
             error_message(
                 "secret",
                 "it is a secret and would be serialized as asterisks; pass a reference to the secret, or pass "
-                ".get_secret_value() if you accept that Redis stores the secret in plain text",
+                "streammesh.Encrypted.of(secret.get_secret_value())",
             )
         )
 
@@ -368,7 +368,7 @@ def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
         return error_message(
             "model-secret",
             "{place} is a secret and would be serialized as asterisks; pass a reference to the secret, or "
-            "add a @field_serializer that returns .get_secret_value() if Redis may store it in plain text",
+            "annotate the field as streammesh.Encrypted[str]",
             place=place,
         )
     return error_message(

@@ -44,6 +44,7 @@ from streammesh.serialization.annotations import (
     variables_of,
     with_types,
 )
+from streammesh.serialization.ciphertext import build_encrypted, is_encrypted, mentions_encrypted
 from streammesh.serialization.pydantic_builder import by_pydantic, is_bare_model, is_pydantic
 from streammesh.serialization.pydantic_models import fields_of
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, expected, member_key, of_text, whole_key
@@ -68,6 +69,7 @@ class Shape:
     - ``unsure``: classes without fields that may not round-trip, because they share a union with another such class or
       have a custom constructor.
     - ``model``: the annotation, if it is just one Pydantic model. The codec checks that its instances round-trip.
+    - ``encrypted``: the annotation has `Encrypted` at some depth.
     """
 
     build: Build
@@ -77,6 +79,7 @@ class Shape:
     pydantic: tuple[Any, ...] = ()
     unsure: frozenset[type] = frozenset()
     model: type | None = None
+    encrypted: bool = False
 
 
 def shape_of(annotation: Any) -> Shape | None:
@@ -120,15 +123,19 @@ class _ShapeCompiler:
         self._unresolved: list[str] = []
         self._pydantic: list[Any] = []
         self._unsure: set[type] = set()
+        self._encrypted = False
 
     def shape(self, annotation: Any) -> Shape | None:
         found = self._shape(annotation)
         unresolved = tuple(dict.fromkeys(self._unresolved))
         pydantic, unsure = tuple(self._pydantic), frozenset(self._unsure)
-        return found and dataclasses.replace(found, unresolved=unresolved, pydantic=pydantic, unsure=unsure)
+        return found and dataclasses.replace(
+            found, unresolved=unresolved, pydantic=pydantic, unsure=unsure, encrypted=self._encrypted
+        )
 
     def _by_pydantic(self, annotation: Any) -> Shape:
         self._pydantic.append(annotation)
+        self._encrypted |= mentions_encrypted(annotation)
         is_model = isinstance(annotation, type) and hasattr(annotation, "__pydantic_root_model__")
         return Shape(by_pydantic(annotation), model=annotation if is_model else None)
 
@@ -201,13 +208,20 @@ class _ShapeCompiler:
         if issubclass(kind, Enum):
             return self._one_of({codec.encode(member.value): member for member in kind.__members__.values()}, kind)
         if dataclasses.is_dataclass(kind):
-            return self._once(annotation, lambda: self._dataclass(kind, args))
+            compile_class = self._ciphertext if is_encrypted(kind) else self._dataclass
+            return self._once(annotation, lambda: compile_class(kind, args))
         if is_typed_dict(kind):
             return self._once(annotation, lambda: self._typed_dict(kind, args))
         if is_named_tuple(kind):
             self._note_constructor(kind)
             return self._once(annotation, lambda: self._named_tuple(kind, args))
         return self._without_fields(annotation, kind, args)
+
+    def _ciphertext(self, kind: Any, args: tuple[Any, ...]) -> Build:
+        self._encrypted, plain = True, args[0] if args else Any
+        # Report an unsupported type now, and not only in `reveal`.
+        self._shape(plain)
+        return partial(build_encrypted, kind, plain)
 
     def _without_fields(self, annotation: Any, kind: type, args: tuple[Any, ...]) -> Shape:
         """Compile a class such as UUID or Path, or a subclass of str, int, float or OrderedDict."""

@@ -58,7 +58,8 @@ ALLOWED_IMPORTERS: dict[str, frozenset[str]] = {
         "obstore": "store.storage.s3",
         "orjson": "serialization.codec",
         "pydantic": "serialization.pydantic_builder serialization.pydantic_rules serialization.pydantic_schema gateway",
-        "pydantic_core": "serialization.pydantic_builder serialization.pydantic_rules",
+        "pydantic_core": "serialization.pydantic_builder serialization.pydantic_rules runtime.encrypted",
+        "cryptography": "runtime.encrypted runtime.encryption_keys",
         "tenacity": "store.store handlers.handler handlers.retry_delay agent.agent gateway.push",
         "anyio": "runtime.protected_tasks gateway",
         "click": "cli",
@@ -95,7 +96,12 @@ ADAPTERS = {
 NEWER_STDLIB = {"annotationlib"}
 # The modules that may read the environment, each with the only function that may do so (None allows any). A worker
 # process only restores the environment between tasks.
-ENVIRONMENT = {"cli": None, "client.settings": "from_env", "isolation.leaked_state": None}
+ENVIRONMENT = {
+    "cli": None,
+    "client.settings": "from_env",
+    "isolation.leaked_state": None,
+    "runtime.encryption_keys": "_configured",
+}
 READS_ENVIRONMENT = {"environ", "environb", "getenv", "getenvb"}
 BANNED_IMPORTS = {"pickle", "_pickle", "marshal", "shelve", "dill", "cloudpickle", "imp"}
 BANNED_CALLS = {"eval", "exec", "compile", "__import__"}

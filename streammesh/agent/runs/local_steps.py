@@ -28,6 +28,7 @@ from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.step_identity import identity_of, keyless_reason
 from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
+from streammesh.runtime.encryption_keys import ciphers
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
 from streammesh.runtime.handler_threads import thread_pool
@@ -35,6 +36,7 @@ from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.serialization import codec
+from streammesh.serialization.ciphertext import Encryption, key_ids_in
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
@@ -299,6 +301,8 @@ class LocalSteps:
         outbox = self._outbox
         if outbox.given_up:
             self.cancel_abandoned()
+        if Encryption.imported:
+            self._check_keys()
         starts = outbox.take_starts()
         self._started_paths += [start.path for start in starts]
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
@@ -308,9 +312,18 @@ class LocalSteps:
 
     def start_single(self) -> None:
         """Do the work of `start_new` if the outbox holds only one step, which need not wait for a commit."""
+        if Encryption.imported:
+            self._check_keys()
         start = self._outbox.starts.pop()
         self._started_paths.append(start.path)
         self._start_step(start)
+
+    def _check_keys(self) -> None:
+        """Raise MissingKey before a step starts that could not reveal its arguments, or encrypt its result."""
+        for start in self._outbox.starts:
+            needed = {*key_ids_in((start.args, start.kwargs))}
+            if needed or (start.shape and start.shape.encrypted):
+                ciphers(needed)
 
     async def start_deferred(self, starts: list[StepStart], *, committed: bool) -> None:
         """Start the steps that `start_new` returned if everything is ``committed``. Otherwise queue them again."""

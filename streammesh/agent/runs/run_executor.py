@@ -23,6 +23,7 @@ from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import RunActivation
 from streammesh.agent.runs.run_committer import RunCommitter
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
+from streammesh.agent.tasks.key_check import warn_of_missing_key
 from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     MeshError,
@@ -31,6 +32,7 @@ from streammesh.errors import (
 )
 from streammesh.handlers.around import Around
 from streammesh.runs.workflow import Workflow
+from streammesh.runtime.encryption_keys import MissingKey
 from streammesh.runtime.guarded_call import Raised
 from streammesh.runtime.protected_tasks import cancel_once_started
 from streammesh.wire.error_text import error_text, exc_info
@@ -162,15 +164,18 @@ class RunExecutor:
         in_middleware = isinstance(error, Raised)
         error = error.error if isinstance(error, Raised) else error
         run = claim.id.removeprefix("run ")
-        if isinstance(error, MeshError):
+        missing_key = str(error) if isinstance(error, MissingKey) else ""
+        if missing_key:
+            warn_of_missing_key(self._me, claim.capability, missing_key)
+        elif isinstance(error, MeshError):
             _log.warning("agent=%s run=%s was interrupted and will be replayed: %s", self._me, run, error)
         else:
             _log.error("agent=%s run=%s was interrupted and will be replayed", self._me, run, exc_info=exc_info(error))
-        if isinstance(error, StorageUnavailable) and not in_middleware and not claim.stopping:
+        if isinstance(error, StorageUnavailable | MissingKey) and not in_middleware and not claim.stopping:
             # Wait in Redis, so that other runs can use the slot.
             with contextlib.suppress(MeshError):
                 delay = random.uniform(*STORAGE_RETRY_DELAY_S)
-                await self._mesh.journal.give_up(self._me, run, claim.attempt, "", "storage", 0, delay)
+                await self._mesh.journal.give_up(self._me, run, claim.attempt, missing_key, "storage", 0, delay)
                 self._settler.forget(claim)
                 return
         if not in_middleware:

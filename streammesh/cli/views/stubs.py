@@ -21,6 +21,7 @@ from typing import Any
 from streammesh.declarations.declaration_checks import signature_of
 from streammesh.declarations.signature import Arguments, annotation_of
 from streammesh.serialization.annotations import hints_of, is_typed_dict
+from streammesh.serialization.ciphertext import is_encrypted
 from streammesh.text.printable import clean
 
 #: Types that are serialized as JSON strings or numbers, and that the stubs import.
@@ -66,7 +67,7 @@ def module_text(source: str, offered: Iterable[Offered]) -> str:
     """Return the source code of the stub module for ``source``."""
     types = _Types()
     names = {"Any", "cast", "dataclass", "field", "remote_capability", "remote_workflow", "typing", "annotations"}
-    names |= {name.partition(".")[0] for name in _SCALARS.values()} | {"collections", "enum"}
+    names |= {name.partition(".")[0] for name in _SCALARS.values()} | {"collections", "enum", "Encrypted"}
     types.taken |= names
     functions = []
     for stub in offered:
@@ -84,7 +85,7 @@ def module_text(source: str, offered: Iterable[Offered]) -> str:
     for module, exports in (
         ("dataclasses", ("dataclass", "field")),
         ("typing", ("Any", "cast")),
-        ("streammesh", ("remote_capability", "remote_workflow")),
+        ("streammesh", ("Encrypted", "remote_capability", "remote_workflow")),
     ):
         used = [export for export in exports if re.search(rf"(?<![.\w]){export}\b", body)]
         if module == "streammesh" and used:
@@ -220,6 +221,8 @@ class _Types:
             kind = origin or annotation
             inner = ", ".join("..." if arg is ... else self.text(arg) for arg in args) or _CONTAINERS[kind]
             return f"{'' if kind.__module__ == 'builtins' else 'collections.abc.'}{kind.__name__}[{inner}]"
+        if is_encrypted(origin or annotation):
+            return f"Encrypted[{self.text(args[0] if args else Any)}]"
         if hasattr(annotation, "__supertype__"):
             return self.text(annotation.__supertype__)
         if not isinstance(annotation, type) and not is_typed_dict(annotation):

@@ -160,10 +160,10 @@ class RunExplainer:
         if (left := number(run.head.fields.get("retry_at")) - now) > 0:
             return "timer", f"middleware failed (see the agent's log); retrying in {duration(left / 1000)}"
         if (left := number(run.head.fields.get("storage_retry_at")) - now) > 0:
-            return (
-                "timer",
-                f"its large values cannot be fetched (see the agent's log); retrying in {duration(left / 1000)}",
-            )
+            cause = "its large values cannot be fetched (see the agent's log)"
+            if missing_key := run.head.fields.get("missing_key"):
+                cause = f"{run.head.fields.get('agent')} cannot start its next step: {missing_key}"
+            return "timer", f"{cause}; retrying in {duration(left / 1000)}"
         if not run.waits:
             return "idle", "has nothing to wait for: only a signal or a cancellation can wake it"
         if run.waits[0].kind == "idle":
