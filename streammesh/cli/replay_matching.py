@@ -50,6 +50,8 @@ async def replay_matching(
                     checked += 1
                     _add_mismatches(groups, check, run)
                 bar.update(1)
+    if not listed:
+        out.warn(f"no run of the mesh {mesh.namespace!r} at {mesh.store.where} matches; check --url and --namespace")
     _report(out, check, checked, skipped, groups, unreadable)
 
 
@@ -105,9 +107,10 @@ def _report(
     ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
     failed = len({id for _, ids in groups.values() for id in ids})
     unserved = skipped.total() if check.fails_on_skipped else 0
+    empty = check.fails_on_skipped and not checked
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
-        counts = {"ok": not (failed or unreadable or unserved), "checked": checked, "skipped": dict(skipped)}
+        counts = {"ok": not (failed or unreadable or unserved or empty), "checked": checked, "skipped": dict(skipped)}
         out.object({**counts, "mismatches": mismatches, **({"unreadable": unreadable} if unreadable else {})})
     else:
         for where, (error, ids) in ordered:
@@ -115,7 +118,7 @@ def _report(
             out.line(f"{where}: {' '.join(ids[:SHOWN_IDS])}{more}")
             out.line(f"  {error}")
         if not failed:
-            out.line(f"{checked} of {checked} runs match the code")
+            out.line(f"{checked} of {checked} runs match the code" if checked else "no run was checked")
     if skipped:
         out.warn(f"skipped {skipped.total()} runs of workflows that this app lacks: {', '.join(sorted(skipped))}")
     for id, error in unreadable.items():
@@ -128,3 +131,5 @@ def _report(
         )
     if unserved:
         raise Ended(f"the app cannot continue {unserved} runs; keep their workflows until those runs have ended", 1)
+    if empty:
+        raise Ended("no run was checked, which fails with --fail-on-skipped", 1)

@@ -62,6 +62,13 @@ def test_run_replay_fails_for_dropped_fields_until_each_is_allowed(cli: Cli, sel
     assert replay("--prefixes", "--allow-drop", "input.*").code == 0
 
 
+def test_a_check_of_no_run_names_the_mesh_and_fails_on_request(cli: Cli) -> None:
+    replay = ("run", "replay", "--app", f"{__name__}:billing", "--state", "open")
+    passed, failed = cli.ok(*replay), cli(*replay, "--fail-on-skipped", "--json")
+    assert (passed.lines, cli.namespace in passed.err) == (["no run was checked"], True)
+    assert (failed.code, failed.json["ok"]) == (1, False)
+
+
 def test_runs_of_other_apps_fail_the_check_only_on_request(cli: Cli) -> None:
     cli.ok("run", "start", "membership")
     replay = ("run", "replay", "--app", f"{__name__}:billing", "--state", "open", "--json")

@@ -196,7 +196,11 @@ async def export(
     metavar="FIELD",
     help="Accept the loss of this stored field, such as input.plan.seats, seats or 'webhook.*'. Repeatable.",
 )
-@click.option("--fail-on-skipped", is_flag=True, help="Fail if a run belongs to a workflow that the app lacks.")
+@click.option(
+    "--fail-on-skipped",
+    is_flag=True,
+    help="Fail if a run belongs to a workflow that the app lacks, or if no run is checked.",
+)
 @run_filters(STATES)
 def replay(
     session: Session,
