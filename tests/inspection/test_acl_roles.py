@@ -23,7 +23,9 @@ from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 
-CONTAINERS = ("XGROUP", "XINFO")
+CONTAINERS = ("XGROUP", "XINFO", "OBJECT")
+#: Scripts check this permission before they use it.
+OPTIONAL = "object|encoding"
 
 
 @pytest.fixture
@@ -77,7 +79,7 @@ def test_each_acl_role_allows_every_command_and_key_used_by_its_lua_scripts(role
         for name, second in re.findall(r"(?:redis\.p?call|soft|see|try)\('(\w+)'(?:, *'(\w+)')?", text)
     }
     assert len(commands) >= 20
-    assert commands - set(ROLES[role].commands) == set()
+    assert commands - {*ROLES[role].commands, OPTIONAL} == set()
     keys = {f"{word}*" if word.endswith(":") else word for word in re.findall(r"TAG \.\. '([a-z-]+:?)'", text)}
     assert "*" in ROLES[role].reads or keys - {*ROLES[role].writes, *ROLES[role].reads} == set()
 
@@ -87,7 +89,7 @@ def test_released_rules_lack_only_the_permissions_that_the_upgrading_page_names(
     gateway_permissions = {"producer": {"attached:*"}, "caller": {"attached:*", "+pttl"}}
     for role in ROLES:
         lacks = set(acl_rule(role, "NAMESPACE", (7, 0)).split()) - set(released_rule(release, role).split())
-        spare = {*ROLES[role].spare_writes, *ROLES[role].spare_reads}
+        spare = {*ROLES[role].spare_writes, *ROLES[role].spare_reads, f"+{OPTIONAL}"}
         needed = {word.rpartition("}:")[2] for word in lacks} - spare
         assert needed == (gateway_permissions.get(role, set()) if release == "53baeb4f" else set()), role
 

@@ -13,6 +13,7 @@ import pytest
 from streammesh import Mesh
 from streammesh.inspection.doctor.server_checks import Finding, examine_server
 from streammesh.store.store import Store
+from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy
 from tests.support.servers import Server
@@ -101,3 +102,13 @@ async def test_doctor_reports_a_fault_if_replica_durability_is_set_but_redis_lac
     with HostedProxy(server.port, missing=["WAIT"]) as proxy:
         found = (await findings(f"{proxy.url}?durability=replica"))["durability"]
     assert (found.verdict, "needs the WAIT command" in found.text) == ("fault", True)
+
+
+@pytest.mark.parametrize(("rule", "noted"), [("nopass", True), (">secret", False), ("off", False), ("-@all", False)])
+async def test_an_observer_learns_that_the_default_user_has_no_password(hosted, rule, noted) -> None:
+    users = Users((server := hosted()).url)
+    url = users.role("observer", "mesh")
+    users.client.execute_command("ACL", "SETUSER", "default", rule)
+    users.client.close()
+    found = await findings(url)
+    assert ("access" in found and str(server.port) in found["access"].text) == noted

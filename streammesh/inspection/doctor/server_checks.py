@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from importlib import metadata
 from typing import Literal
 
-from streammesh.errors import ConfigError, Forbidden
+from streammesh.errors import ConfigError, Forbidden, MeshError
 from streammesh.inspection.server_memory import FULL_SHARE, ServerMemory, memory_text
 from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
+from streammesh.store.topology.topology_url import Address
 from streammesh.wire.durability import Durability
 
 Verdict = Literal["ok", "note", "fault"]
@@ -25,10 +26,6 @@ SETTINGS = (
     "timeout",
     "maxclients",
     "maxmemory-clients",
-    "requirepass",
-    "protected-mode",
-    "bind",
-    "port",
 )
 
 
@@ -88,6 +85,7 @@ async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
         ]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
         found += _replicas(info, store.confirmations.default, waits=store.confirmations.waits)
+        found += [] if brief else await _default_user(store, server, info)
     found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
     return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
 
@@ -291,20 +289,29 @@ def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
                 "CONFIG SET timeout 0",
             )
         )
-    exposed = (
-        config.get("protected-mode") == "no" and config.get("requirepass", "x") == "" and config.get("port") != "0"
-    )
-    bound = config.get("bind", "127.0.0.1").replace("-::1", "").split()
-    if exposed and any(not address.startswith(("127.", "::1")) for address in bound or ["*"]):
-        found.append(
-            Finding(
-                "access",
-                "note",
-                "no password, and the server listens beyond loopback: anyone who can reach the port has full access",
-                "CONFIG SET requirepass, or bind 127.0.0.1",
-            )
-        )
     return found
+
+
+async def _default_user(store: Store, server: Address | None, info: dict[str, str]) -> list[Finding]:
+    """Log one connection out, and see whether it still works. No role may read the ACL, and CONFIG does not show it."""
+    if info.get("tcp_port") == "0":
+        return []
+    link = store.link("doctor")
+    link.server = server
+    try:
+        await store.command("RESET", link=link, patient=False)
+        connected_at = link.since
+        await store.command("DBSIZE", link=link, patient=False)
+    except MeshError:
+        return []
+    finally:
+        await store.drop(link)
+    if link.since != connected_at:
+        return []  # The new connection has logged in again.
+    text = (
+        f"the default user of {store.server_name(server)} has no password, so anyone who can reach the port has access"
+    )
+    return [Finding("access", "note", text, "ACL SETUSER default '>PASSWORD', and save the users")]
 
 
 async def _clock(store: Store) -> list[Finding]:
