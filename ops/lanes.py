@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import io
 import os
 import re
@@ -38,9 +39,33 @@ class Lane:
     setup: Sequence[str] = ()
     #: The name of an earlier lane that leaves cores idle. This lane starts with that one, and prints its output later.
     alongside: str = ""
+    #: Whether the result can depend on a file, given its path in the checkout.
+    uses: Callable[[str], bool] = lambda path: True
 
     def is_selected_by(self, name: str) -> bool:
         return name in (self.name, self.name.partition("/")[0])
+
+
+@dataclass(frozen=True)
+class Progress:
+    """The lanes that have passed in ``checkout``. Each has a record in ``folder``."""
+
+    folder: Path
+    checkout: Path = ROOT
+
+    def record_of(self, lane: Lane) -> Path:
+        """Return a path that depends on the lane's commands, and on the contents of the files that it uses."""
+        digest = hashlib.sha256("\n".join(lane.commands).encode())
+        for name in sorted(self._git("ls-files", "-z", "--cached", "--others", "--exclude-standard").split("\0")):
+            if (path := self.checkout / name).is_file() and lane.uses(name):
+                digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
+        return self.folder / f"{lane.name}.{digest.hexdigest()[:16]}.passed"
+
+    def commit(self) -> str:
+        return self._git("describe", "--always", "--dirty", "--abbrev=8", "--exclude=*").strip()
+
+    def _git(self, *arguments: str) -> str:
+        return subprocess.check_output(["git", *arguments], cwd=self.checkout, text=True)
 
 
 def install_in(environment: str, python: str, options: str, extras: Sequence[str] = ("dev",)) -> list[str]:
@@ -145,12 +170,11 @@ def _run_with(
 def main(
     lanes: Sequence[Lane],
     arguments: Sequence[str],
-    progress: Path | None = None,
-    has_changed: Callable[[], bool] = lambda: False,
+    progress: Progress | None = None,
 ) -> int:
     """Run all selected lanes, and return 1 if any failed. Lanes recorded as passed in ``progress`` do not run again.
 
-    The run stops if ``has_changed`` says that a lane may have tested other code.
+    The run stops if a lane's files change while it runs.
     """
     parser = argparse.ArgumentParser(usage="[--list] [LANE ...]")
     parser.add_argument("names", nargs="*", metavar="LANE", help="run only these lanes")
@@ -167,26 +191,25 @@ def main(
         distinct = {tuple(lane.setup) for lane in selected}
         running = {setup: stack.enter_context(_in_background(setup)) for setup in distinct}
         setups = {lane.name: running[tuple(lane.setup)] for lane in selected}
-        return _run_all(selected, setups, progress, has_changed)
+        return _run_all(selected, setups, progress)
 
 
 def _run_all(
     selected: Sequence[Lane],
     setups: Mapping[str, Callable[[], bool]],
-    progress: Path | None,
-    has_changed: Callable[[], bool],
+    progress: Progress | None,
 ) -> int:
     started, results, failed = time.monotonic(), {}, []
     ended: dict[str, tuple[bool, str]] = {}
     for lane in selected:
-        record = progress / f"{lane.name}.passed" if progress else None
+        record = progress.record_of(lane) if progress else None
         if record and record.exists():
             results[lane.name] = f"{record.read_text()} (earlier run)"
             continue
         if lane.name not in ended:
             ended |= _run_with(lane, setups, [other for other in selected if other.alongside == lane.name])
         passed, results[lane.name] = ended[lane.name]
-        if has_changed():
+        if progress and progress.record_of(lane) != record:
             print(f"FAILED: the code changed while {lane.name} ran; start again, and edit in another checkout")
             return 1
         if not passed:
@@ -194,7 +217,8 @@ def _run_all(
             if lane.is_gate:
                 results |= {later.name: "not run" for later in selected if later.name not in results}
                 break
-        elif record:
+        elif progress and record:
+            results[lane.name] += f" on {progress.commit()}"
             record.parent.mkdir(parents=True, exist_ok=True)
             record.write_text(results[lane.name])
 

@@ -68,20 +68,29 @@ def test_release_draws_a_new_seed_and_keeps_it_when_it_resumes(tmp_path: Path) -
     assert len(set(drawn)) > 1
 
 
-def test_rerun_repeats_only_the_ci_jobs_that_failed(tmp_path: Path) -> None:
-    once, repaired = tmp_path / "once", tmp_path / "repaired"
-    selection = [Lane("slow/first", [f"mkdir {once}"]), Lane("slow/second", [f"test -e {repaired}"])]
-    assert [lanes.main(selection, [], tmp_path / "progress") for _ in range(2)] == [1, 1]
+@pytest.fixture
+def progress(tmp_path: Path) -> lanes.Progress:
+    subprocess.run(["git", "init", "-q", checkout := tmp_path / "checkout"], check=True)
+    options = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+    subprocess.run(["git", *options, "commit", "-qm", "first", "--allow-empty"], cwd=checkout, check=True)
+    return lanes.Progress(tmp_path / "progress", checkout)
+
+
+def test_rerun_repeats_only_the_lanes_that_failed_or_whose_files_have_changed(tmp_path: Path, progress) -> None:
+    once, repaired, app = tmp_path / "once", progress.checkout / "repaired", progress.checkout / "app.py"
+    app.write_text("first")
+    selection = [Lane("slow/a", [f"mkdir {once}"], uses="app.py".__eq__), Lane("slow/b", [f"test -e {repaired}"])]
+    assert [lanes.main(selection, [], progress) for _ in range(2)] == [1, 1]
     repaired.touch()
     # mkdir fails if it runs again.
-    assert lanes.main(selection, [], tmp_path / "progress") == 0
-    assert lanes.main(selection, [], tmp_path / "other-code") == 1
+    assert lanes.main(selection, [], progress) == 0
+    app.write_text("second")
+    assert lanes.main(selection, [], progress) == 1
 
 
-def test_ci_job_is_not_recorded_as_passed_if_the_code_changed_during_the_job(tmp_path: Path) -> None:
-    edited = tmp_path / "edited"
-    assert lanes.main([Lane("first", [f"touch {edited}"])], [], tmp_path / "progress", edited.exists) == 1
-    assert not (tmp_path / "progress").exists()
+def test_ci_job_is_not_recorded_as_passed_if_the_code_changed_during_the_job(progress) -> None:
+    assert lanes.main([Lane("first", [f"touch {progress.checkout / 'edited'}"])], [], progress) == 1
+    assert not progress.folder.exists()
 
 
 def test_ci_jobs_are_selected_by_name_or_group() -> None:
@@ -91,25 +100,19 @@ def test_ci_jobs_are_selected_by_name_or_group() -> None:
         lanes.main(selection, ["typo"])
 
 
-def test_release_script_starts_a_new_progress_folder_when_the_code_changes(tmp_path: Path) -> None:
-    def commit() -> None:
-        subprocess.run(["git", "add", "."], cwd=tmp_path, check=True)
-        options = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-        subprocess.run(["git", *options, "commit", "-qm", "change"], cwd=tmp_path, check=True)
-
-    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
-    (tmp_path / "app.py").write_text("first")
-    commit()
-    folders = [release.progress_folder(tmp_path)]
-    assert release.progress_folder(tmp_path) == folders[0]
-    for change in (
-        lambda: (tmp_path / "app.py").write_text("2"),
-        lambda: (tmp_path / "new.py").write_text("3"),
-        commit,
-    ):
-        change()
-        folders.append(release.progress_folder(tmp_path))
-    assert len(set(folders)) == 4
+@pytest.mark.parametrize(
+    ("path", "repeated"),
+    [
+        ("streammesh/lua/look.lua", "core slow/gossip soak/server-0"),
+        ("tests/support/servers.py", "core slow/gossip soak/server-0"),
+        ("tests/gossip/test_properties.py", "core slow/gossip"),
+        ("tests/chaos/test_packing.py", "core"),
+        ("docs/quickstart.md", "core"),
+    ],
+)
+def test_a_change_repeats_the_release_lanes_that_use_the_file(path: str, repeated: str) -> None:
+    using = {lane.name for lane in release.LANES if lane.uses(path)}
+    assert using & {"core", "slow/gossip", "soak/server-0"} == {*repeated.split()}
 
 
 ON_PATH = ["git", "redis-server", "redis-cli", "chromium", "promtool", "openssl", "systemd-analyze", "cc", "valgrind"]

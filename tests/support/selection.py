@@ -45,6 +45,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--set", choices=list(SETS), help="run a set of files from tests/support/selection.py, on Valkey")
     parser.addoption("--except-set", choices=list(SETS), help="omit the tests that this set runs")
     parser.addoption("--realtime", choices=["only", "omit"], help="run only the tests marked realtime, or omit them")
+    parser.addoption("--part", metavar="K/N", help="run every Nth of the selected tests, starting with the Kth")
     for flag, text in {
         "--slow": "also run the tests marked slow, and run every test on every server and shard count",
         "--variants": "run only the tests that have a variant for each server or shard count, in all variants",
@@ -91,6 +92,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     elif not (option.slow or option.cluster or option.markexpr):
         others = _unselected_variants(kept)
         kept = [item for item in kept if item not in others]
+    if option.part:
+        first, step = map(int, option.part.split("/"))
+        kept = kept[first - 1 :: step]
     config.hook.pytest_deselected(items=list(set(items) - set(kept)))
     items[:] = kept
 
