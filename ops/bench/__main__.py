@@ -67,6 +67,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "timers": runs.timers,
     "takeover": runs.takeover,
     "peers": peers.measure,
+    "calls": peers.calls,
     "dbos": dbos_comparison.measure,
     "streams": streams.measure,
     "large-values": large_values.measure,
@@ -107,7 +108,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday)",
     )
     parser.add_argument(
-        "--against", default="", metavar="COMMIT", help="measure the everyday group on this commit too, and show ratios"
+        "--against", default="", metavar="COMMIT", help="also measure everyday and calls on this commit"
     )
     parser.add_argument(
         "--install-peers", metavar="PYTHON", help="first install the peers group's task queues with this interpreter"
@@ -126,13 +127,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     if chosen.rounds is not None:
         size = dataclasses.replace(size, rounds=chosen.rounds, everyday_rounds=chosen.rounds)
     names = chosen.groups or [group for group in GROUPS if chosen.slow or group not in SLOW]
-    if chosen.against and "everyday" not in names:
-        parser.error("--against applies only to the everyday group; add `everyday` to the groups")
+    if chosen.against and not {"everyday", "calls"} & {*names}:
+        parser.error("--against applies only to the everyday group and to calls; add one of them to the groups")
     if chosen.against and not has_commit(chosen.against):
         parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
     if chosen.install_peers and not shutil.which(chosen.install_peers):
         parser.error(f"--install-peers {chosen.install_peers!r} is not a program; give a Python interpreter")
     groups = GROUPS | {"everyday": partial(everyday.measure, against=chosen.against)}
+    groups["calls"] = partial(peers.calls, against=chosen.against)
     setup = machine.describe()
     began = time.monotonic()
 
@@ -146,7 +148,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         spins.append(spin())
         figures[name] = groups[name](size, say)
     print(f"CPU: {setup['cpu']}; Python {setup['python']}; {setup['server']}")
-    if chosen.against:
+    if chosen.against and "everyday" in names:
         print(f"everyday: each ratio is this tree divided by {chosen.against}, as the median over the rounds")
     print(table(figures))
     if chosen.json:

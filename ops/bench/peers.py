@@ -13,10 +13,12 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
+from ops.bench.commits import unpack
 from ops.bench.figures import Figure
 from ops.bench.process import Server, quiet
 from ops.bench.workload_size import Size
@@ -42,6 +44,9 @@ class Queue:
     pushes_results: bool = True
     #: Whether `peer_app.py` can spread the queue's tasks over many types.
     has_types: bool = False
+    #: For another commit of streammesh: its name, and the folder with its package.
+    commit: str = ""
+    folder: str = ""
 
     @property
     def python(self) -> Path:
@@ -92,7 +97,24 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
     ]
 
 
+def calls(size: Size, say: Callable[[str], None], against: str = "") -> list[Figure]:
+    """Measure only the latency, beside ardiq and the commit ``against``. Rounds are short, so use many."""
+    with TemporaryDirectory() as folder:
+        others = [replace(OURS, commit=against, folder=str(unpack(against, folder)))] if against else []
+        others += [peer for peer in PEERS if peer.name == "ardiq" and peer.python.exists()]
+        found: dict[Queue, list[float]] = {queue: [] for queue in (OURS, *others)}
+        for turn in range(size.rounds):
+            say(f"calls, round {turn + 1} of {size.rounds}")
+            for queue in reversed(found) if turn % 2 else found:
+                quiet(size.patience)
+                found[queue].append(_latency(queue, 1, size))
+    compared = [Figure(*LATENCY, tuple(found[OURS]), _label(other), tuple(found[other])) for other in others]
+    return compared or [Figure.shown(*LATENCY, found[OURS])]
+
+
 def _label(peer: Queue) -> str:
+    if peer.commit:
+        return peer.commit
     python = subprocess.check_output([peer.python, "--version"], text=True).strip()
     return f"{peer.name} {peer.requirement.partition('==')[2]} on {python}"
 
@@ -109,12 +131,16 @@ def _round(queue: Queue, size: Size) -> Iterator[tuple[tuple[str, str], float]]:
             with start("work", server, count, size.slots) as figure:
                 yield THROUGHPUT if types == 1 else SPREAD, figure()
         if queue.pushes_results:
-            with (
-                Server() as server,
-                start("work", server, 0, CALL_SLOTS),
-                start("call", server, size.calls, CALL_SLOTS) as figure,
-            ):
-                yield LATENCY if types == 1 else SPREAD_LATENCY, figure()
+            yield LATENCY if types == 1 else SPREAD_LATENCY, _latency(queue, types, size)
+
+
+def _latency(queue: Queue, types: int, size: Size) -> float:
+    with (
+        Server() as server,
+        _process(queue, types, "work", server, 0, CALL_SLOTS),
+        _process(queue, types, "call", server, size.calls, CALL_SLOTS) as figure,
+    ):
+        return figure()
 
 
 @contextmanager
@@ -126,6 +152,7 @@ def _process(
     command = [str(part) for part in (queue.python, "-P", script, queue.name, role, server.url, count, slots, types)]
     # Celery exits if it runs as root without this variable.
     env = os.environ | {"C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
+    env |= {"PYTHONPATH": queue.folder} if queue.folder else {}
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=server.folder, env=env) as process:
 
         def figure() -> float:
