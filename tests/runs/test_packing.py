@@ -273,3 +273,14 @@ async def test_an_archive_that_is_turned_on_later_gets_the_plain_records(mesh, s
     assert [run.texts for run in await archive.write()] == before
     await sweep_after(stored, minutes=61)
     assert await form_of(mesh, "kept") == "stub"
+
+
+async def test_commands_that_give_up_a_storage_mind_the_histories_in_it(stored, volume, tmp_path, monkeypatch):
+    await finish(stored, a={}, b={})
+    await sweep_after(stored, hours=2)
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", volume.url)
+    assert (await command(stored, "storage", "adopt", "-y")).code == 0
+    next(tmp_path.rglob("a/*.jsonl")).unlink()
+    refusal = await command(stored, "storage", "adopt", "-y")
+    assert (refusal.code, "1 packed runs, such as runs/a/" in refusal.err) == (1, True)
+    assert "streammesh packing off" in (await command(stored, "archive", "off")).err

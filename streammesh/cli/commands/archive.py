@@ -100,8 +100,14 @@ async def retry(mesh: Mesh, out: Output) -> None:
 async def off(mesh: Mesh, out: Output) -> None:
     """Let finished runs expire without being archived, including those that wait. Archived runs are not deleted."""
     from streammesh.runs.archive.queue import ArchiveQueue
+    from streammesh.runs.packing.scan import only_in_archive
 
     count = await ArchiveQueue(mesh.store, mesh.keys).turn_off()
+    if await anext(only_in_archive(mesh.store, mesh.keys), None):
+        out.warn(
+            "the archive has the only copy of some packed histories. Before you delete the storage, run "
+            "`streammesh packing off` with STREAMMESH_STORAGE_URL"
+        )
     if out.json:
         out.object({"unarchived": count})
     else:

@@ -28,7 +28,12 @@ def packing_command() -> None:
     """
 
 
-@command(packing_command, epilog="Upgrade all agents and clients first. Release 0.5 cannot read a packed journal.")
+@command(
+    packing_command,
+    epilog="Upgrade all agents and clients first. Release 0.5 cannot read a packed journal. "
+    "With a storage, clients need STREAMMESH_STORAGE_URL to read histories, and the storage must keep each run for "
+    "its whole retention.",
+)
 async def on(mesh: Mesh, out: Output) -> None:
     """Let agents pack journals, and pack those that are already old enough. If it is interrupted, run it again."""
     from streammesh.runs.packing.switch import turn_on

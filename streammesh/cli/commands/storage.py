@@ -23,13 +23,14 @@ def storage_command() -> None:
 
 @command(storage_command, epilog="A Redis restart or failover does not need this command.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--force", is_flag=True, help="Adopt the storage even if it is empty or lacks large values in use.")
+@click.option("--force", is_flag=True, help="Adopt the storage even if it is empty or lacks data that is in use.")
 async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
     """Make $STREAMMESH_STORAGE_URL the storage of this mesh, after a move or a restore.
 
     Any other mesh that uses this storage loses access to it. So do agents that still use this mesh's old storage.
     """
     from streammesh.errors import ConfigError, StorageUnavailable
+    from streammesh.runs.packing.scan import missing_histories
     from streammesh.store.storage.external_storage import MARKER
     from streammesh.store.storage.guarded_storage import GuardedStorage
     from streammesh.store.storage.inventory import has_objects, missing_values
@@ -43,6 +44,12 @@ async def adopt(mesh: Mesh, out: Output, yes: bool, force: bool) -> None:
             f"the storage {storage.where} lacks {len(missing)} of the large values that are in use, such as "
             f"{missing[0]}. Mount the storage or finish copying it. If the values are lost, pass --force; the tasks "
             "and runs that need them will then fail",
+            1,
+        )
+    if not force and (lost := await missing_histories(mesh.store, mesh.keys, storage.unguarded)):
+        raise Ended(
+            f"the storage {storage.where} lacks the histories of {len(lost)} packed runs, such as {lost[0]}. Mount the "
+            "storage or finish copying it. If you can do without these histories, pass --force",
             1,
         )
     owner, has_marker = "", await storage.unguarded.get(MARKER) is not None

@@ -41,6 +41,11 @@ def packed_length(first: str) -> int:
     return int(found[1]) if (found := _STUB.fullmatch(first)) else 0
 
 
+def archive_key(id: str, stub: str) -> str:
+    """Return the key of the archived object that a stub names, or ''."""
+    return f"{folder_of(id)}/{found[2]}" if (found := _STUB.fullmatch(stub)) and found[2] else ""
+
+
 def compressed(texts: Sequence[str]) -> list[bytes]:
     """Return the items of a journal that keeps these records in Redis, or [] if that would save nothing."""
     body = _joined(texts)
@@ -71,15 +76,15 @@ async def archived_texts(storage: ExternalStorage, id: str, key: str) -> list[st
 async def read_packed(store: Store, keys: Keys, id: str) -> Unpacked | None:
     """Read a packed journal. Return None for any other. Raises StorageUnavailable or InvalidPayload."""
     while (items := await store.command("LRANGE", keys.journal(id), 0, 1)) and (stub := _STUB.fullmatch(items[0])):
-        length, name, digest = stub.groups()
-        if not name:
+        length, _, digest = stub.groups()
+        if not (key := archive_key(id, stub[0])):
             return Unpacked(stub[0], _decompressed(id, items[-1], int(length)))
         if store.external is None:
             raise StorageNotConfigured(
                 f"the history of run {id} is in the archive, but this process has no storage configured; set "
                 "STREAMMESH_STORAGE_URL for every agent and client of the mesh"
             )
-        texts = await archived_texts(store.external, id, key := f"{folder_of(id)}/{name}")
+        texts = await archived_texts(store.external, id, key)
         if codec.digest(_joined(texts)) == digest:
             return Unpacked(stub[0], texts)
         # Otherwise the run was erased or replaced during the read.

@@ -7,12 +7,12 @@ The setting is in the mesh's metadata, which the scripts of other shards cannot 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 
 from streammesh.errors import ConfigError, InvalidPayload, StorageNotConfigured
 from streammesh.runs.packing.packer import CONCURRENT_JOURNALS, Packer
-from streammesh.runs.packing.stored_form import packed_length, read_packed
-from streammesh.store.lenient_replies import list_of
+from streammesh.runs.packing.scan import journals, stubs
+from streammesh.runs.packing.stored_form import read_packed
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -30,7 +30,7 @@ async def turn_on(store: Store, keys: Keys, progress: Callable[[int], object] = 
     for shard in range(keys.shards):
         await store.command("HDEL", keys.index_progress(shard), "no_packing")
     await store.command("HSET", keys.meta, "packing", "on")
-    async for shard, ids in _journals(store, keys):
+    async for shard, ids in journals(store, keys):
         if due := await packer.due_among(shard, ids):
             count += (packed := await packer.pack(shard, due))
             progress(packed)
@@ -49,9 +49,8 @@ async def turn_off(store: Store, keys: Keys, progress: Callable[[int], object] =
     # A scan skips keys if Redis restarts or fails over, so repeat it until it finds nothing.
     while count != before:
         before, lost = count, {}
-        async for _, ids in _journals(store, keys):
-            firsts = await store.commands(("LRANGE", keys.journal(id), 0, 0) for id in ids)
-            packed = [id for id, first in zip(ids, firsts, strict=True) if any(map(packed_length, list_of(first)))]
+        async for page in stubs(store, keys):
+            packed = [*page]
             for at in range(0, len(packed), CONCURRENT_JOURNALS):
                 some = packed[at : at + CONCURRENT_JOURNALS]
                 count += (unpacked := sum(await asyncio.gather(*(_unpack(store, keys, id, lost) for id in some))))
@@ -71,13 +70,3 @@ async def _unpack(store: Store, keys: Keys, id: str, lost: dict[str, str]) -> in
         return 0
     records = (text.encode(errors="surrogateescape") for text in found.texts)
     return int(await store.run("run_unpack", [keys.prefix(keys.shard_of(id))], [id, found.stub, *records]))
-
-
-async def _journals(store: Store, keys: Keys) -> AsyncIterator[tuple[int, list[str]]]:
-    """Yield a shard and some IDs of its journals. No index lists the copies that wait for the archive."""
-    for shard in range(keys.shards):
-        prefix, cursor = f"{keys.prefix(shard)}journal:", None
-        while cursor != "0":
-            cursor, found = await store.command("SCAN", cursor or 0, "MATCH", f"{prefix}*", "COUNT", 1000)
-            if found:
-                yield shard, [key.removeprefix(prefix) for key in found]
