@@ -14,7 +14,7 @@ from streammesh.runtime.encryption_keys import ciphers
 from streammesh.runtime.protected_tasks import in_workflow
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import name_of
-from streammesh.serialization.ciphertext import Ciphertext, build_encrypted
+from streammesh.serialization.ciphertext import Ciphertext, build_encrypted, ciphertext_schema
 from streammesh.serialization.value_builders import shape_of, unwrapped
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 
@@ -30,8 +30,8 @@ class Encrypted(Ciphertext, Generic[T_co]):
     ``encryption`` extra. Its JSON is ``{"encrypted": "…"}``, and ``Encrypted[str](**json)`` rebuilds it.
     """
 
-    @staticmethod
-    def of(value: T) -> Encrypted[T]:
+    @classmethod
+    def of(cls, value: T) -> Encrypted[T]:
         """Encrypt ``value`` with the first key. Equal values give equal ciphertext.
 
         Raises ConfigError in workflow code or without a key, and InvalidPayload if the value cannot be serialized.
@@ -40,7 +40,7 @@ class Encrypted(Ciphertext, Generic[T_co]):
         id, cipher = next(iter(ciphers().items()))
         plain = codec.encode(value, what="value to encrypt", limit=codec.MAX_VALUE_BYTES, sort=True)
         token = f"v1.{id}.{base64.urlsafe_b64encode(cipher.encrypt(plain, None)).decode()}"
-        return cast("Encrypted[T]", build_encrypted(Encrypted, _annotation_of(value), {"encrypted": token}))
+        return cast("Encrypted[T]", build_encrypted(cls, _annotation_of(value), {"encrypted": token}))
 
     def reveal(self) -> T_co:
         """Decrypt the value, and deserialize it as the annotated type.
@@ -87,7 +87,13 @@ class Encrypted(Ciphertext, Generic[T_co]):
 
         stored = core_schema.typed_dict_schema({"encrypted": core_schema.typed_dict_field(core_schema.str_schema())})
         written = core_schema.plain_serializer_function_ser_schema(as_json, return_schema=stored)
-        return core_schema.no_info_wrap_validator_function(build, stored, serialization=written)
+        return core_schema.no_info_wrap_validator_function(
+            build, stored, serialization=written, metadata={"streammesh_encrypted": True}
+        )
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, schema: Any, handler: Any) -> dict[str, Any]:
+        return ciphertext_schema()
 
 
 def _plain_type(annotation: Any) -> Any:

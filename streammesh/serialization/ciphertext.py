@@ -15,7 +15,7 @@ from streammesh.serialization.value_errors import ValueMismatch
 
 #: The format's version, the ID of the key, and the output of AES-SIV in URL-safe base64.
 _TOKEN = re.compile(r"v1\.[0-9a-f]{8}\.[A-Za-z0-9_-]{22,}={0,2}")
-_KEY_ID_IN_JSON = re.compile(rb'\{\s*"encrypted"\s*:\s*"v1\.([0-9a-f]{8})\.')
+_KEY_ID_IN_JSON = re.compile(rb'\{"encrypted":"v1\.([0-9a-f]{8})\.')
 
 
 @dataclass(frozen=True, init=False)
@@ -38,6 +38,18 @@ class Encryption:
     """Lets a process that has never imported `Encrypted` skip all checks for it."""
 
     imported: ClassVar[bool] = False
+
+
+def ciphertext_schema() -> dict[str, Any]:
+    """Return the JSON Schema with which a gateway rejects a plain value before it is stored."""
+    about = "Ciphertext from streammesh.Encrypted.of(). Never send the plain value."
+    token = {"type": "string", "pattern": f"^{_TOKEN.pattern}$", "description": about}
+    return {
+        "type": "object",
+        "properties": {"encrypted": token},
+        "required": ["encrypted"],
+        "additionalProperties": False,
+    }
 
 
 def _is_token(value: object) -> bool:

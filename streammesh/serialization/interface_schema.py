@@ -26,6 +26,7 @@ from typing import Any
 from streammesh.serialization import codec
 from streammesh.serialization import value_builders as builders
 from streammesh.serialization.annotations import is_typed_dict, lacks_a_name
+from streammesh.serialization.ciphertext import ciphertext_schema, is_encrypted
 from streammesh.serialization.json_schema import default_of, schema_of
 from streammesh.serialization.pydantic_builder import is_bare_model, is_pydantic
 from streammesh.serialization.pydantic_schema import result_schema_by_pydantic, schema_by_pydantic
@@ -88,6 +89,8 @@ class SchemaWriter:
         return {"anyOf": [self.write(member) for member in members]}
 
     def _class(self, annotation: Any, kind: type, args: tuple[Any, ...]) -> Schema:
+        if is_encrypted(kind):
+            return ciphertext_schema()
         if is_pydantic(kind):
             return self._by_pydantic(annotation)
         if issubclass(kind, Enum):

@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Any
 
 from streammesh.serialization import codec
+from streammesh.serialization.ciphertext import ciphertext_schema
 from streammesh.serialization.interface_schema import Schema, nullable
 from streammesh.serialization.pydantic_models import is_table
 from streammesh.serialization.scalar_builders import has_custom_lookup
@@ -53,6 +54,8 @@ class PydanticRules:
         match node:
             case {"on_error": "omit" | "default"}:
                 return {}
+            case {"metadata": {"streammesh_encrypted": True}}:
+                return ciphertext_schema()
             case {"type": "definitions"}:
                 self._shared |= {shared["ref"]: shared for shared in node["definitions"]}
                 return self._write(node["schema"], config)

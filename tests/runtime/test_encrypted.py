@@ -12,11 +12,14 @@ from typing import TypedDict
 
 import pydantic
 import pytest
+from jsonschema import Draft202012Validator
 
 from streammesh import Agent, Encrypted, Run
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, TaskError
 from streammesh.runtime.encryption_keys import FILE_VARIABLE, VARIABLE
 from streammesh.serialization import codec
+from streammesh.serialization.accepted_schema import AcceptedWriter
+from streammesh.serialization.interface_schema import SchemaWriter
 from streammesh.serialization.value_builders import shape_of
 from tests.cli.conftest import Cli
 from tests.support.data_scan import places_with
@@ -68,6 +71,11 @@ async def charge_all(orders: list[Order]) -> list[int]:
 @agent.capability("isolated", isolation="process")
 def isolated(card: Encrypted[Card]) -> int:
     return card.reveal().expires.year
+
+
+@agent.capability("any-card")
+async def any_card(passed_on: dict | None = None, **cards: Encrypted[Card]) -> int:
+    return cards["card"].reveal().expires.year
 
 
 @pytest.fixture(autouse=True)
@@ -160,6 +168,7 @@ async def test_a_plain_value_in_place_of_an_encrypted_one_is_never_stored(mesh, 
         (charge, {"customer": Customer.model_construct(cards=[SECRET])}),
         (charge, {"logins": [{"token": Encrypted.of("")}] * 9 + [{"token": SECRET}]}),
         (charge_all, {"card": CARD}),
+        (any_card, {"card": CARD}),
     ]:
         with pytest.raises(InvalidPayload, match=r"Encrypted\.of") as caught:
             await mesh.enqueue(callee, **fields)
@@ -173,7 +182,7 @@ async def test_a_plain_value_in_place_of_an_encrypted_one_is_never_stored(mesh, 
     assert SECRET not in caplog.text
 
 
-@pytest.mark.parametrize("callee", [charge_all, isolated])
+@pytest.mark.parametrize("callee", [charge_all, isolated, any_card])
 async def test_a_task_waits_for_its_key_and_says_why(mesh, serve, keys, caplog, callee):
     task = await mesh.enqueue(callee, card=Encrypted.of(CARD))
     keys.write_text(NEW)
@@ -239,3 +248,52 @@ def test_stubs_keep_the_annotation(url, namespace):
     text = Cli(url, namespace).ok("stubs", "--app", f"{__name__}:agent").out
     assert "from streammesh import Encrypted, " in text
     assert "def isolated(card: Encrypted[Card])" in text
+
+
+async def test_a_task_needs_no_key_for_a_value_that_it_takes_as_a_dict(mesh, serve, keys):
+    foreign = Encrypted.of(SECRET)
+    keys.write_text(NEW)
+    await serve(agent)
+    assert await mesh.call(any_card.with_options(timeout=30), passed_on=foreign, card=Encrypted.of(CARD)) == 2030
+
+
+async def test_a_step_that_lacks_its_key_lets_the_running_steps_finish(mesh, serve, keys, caplog):
+    own, mailing, blocked, mailed = Agent("bank"), asyncio.Event(), asyncio.Event(), []
+
+    async def mail() -> None:
+        mailing.set()
+        await blocked.wait()
+        mailed.append(1)
+
+    async def prepare() -> None:
+        await mailing.wait()
+
+    async def use(card: Encrypted[str]) -> int:
+        return len(card.reveal())
+
+    @own.workflow("pay")
+    async def pay(run: Run, card: Encrypted[str]) -> int:
+        sending = asyncio.ensure_future(run.step(mail, at_most_once=True))
+        await run.step(prepare)
+        return (await asyncio.gather(run.step(use, card, at_most_once=True), sending))[0]
+
+    async def prepared():
+        return any(record.get("name") == "prepare" for record in await run.history())
+
+    run = await mesh.start(pay, card=Encrypted.of(SECRET))
+    keys.write_text(NEW)
+    await serve(own)
+    await eventually(prepared)
+    blocked.set()
+    await eventually(lambda: "lacks the encryption key" in caplog.text)
+    keys.write_text(OLD)
+    assert (await run.result(60), mailed) == (len(SECRET), [1])
+
+
+@pytest.mark.parametrize("kind", [SchemaWriter, AcceptedWriter])
+def test_the_schemas_of_a_gateway_allow_only_ciphertext(kind):
+    good = {"encrypted": Encrypted.of(CARD).encrypted}
+    for annotation, payload in {Order: lambda card: {"card": card}, Customer: lambda card: {"cards": [card]}}.items():
+        validator = Draft202012Validator((writer := kind()).document(writer.write(annotation)))
+        cards = [good, SECRET, {"number": SECRET}, {"encrypted": SECRET}, good | {"number": SECRET}]
+        assert [card for card in cards if validator.is_valid(payload(card))] == [good]

@@ -301,8 +301,6 @@ class LocalSteps:
         outbox = self._outbox
         if outbox.given_up:
             self.cancel_abandoned()
-        if Encryption.imported:
-            self._check_keys()
         starts = outbox.take_starts()
         self._started_paths += [start.path for start in starts]
         if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
@@ -313,12 +311,12 @@ class LocalSteps:
     def start_single(self) -> None:
         """Do the work of `start_new` if the outbox holds only one step, which need not wait for a commit."""
         if Encryption.imported:
-            self._check_keys()
+            self.check_keys()
         start = self._outbox.starts.pop()
         self._started_paths.append(start.path)
         self._start_step(start)
 
-    def _check_keys(self) -> None:
+    def check_keys(self) -> None:
         """Raise MissingKey before a step starts that could not reveal its arguments, or encrypt its result."""
         for start in self._outbox.starts:
             needed = {*key_ids_in((start.args, start.kwargs))}

@@ -32,8 +32,10 @@ from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.run_store import Commit
 from streammesh.runs.updates import unread_updates
+from streammesh.runtime.encryption_keys import MissingKey
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
+from streammesh.serialization.ciphertext import Encryption
 from streammesh.store.reply_listener import Answer
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
@@ -279,6 +281,8 @@ class RunActivation:
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
+            if Encryption.imported and then == "continue":
+                await self._require_keys()
             deferred = await self._steps.start_new() if outbox.starts or outbox.given_up else []
             if then != "continue" and self._workflow.limits:
                 await self._stop_steps()
@@ -482,7 +486,20 @@ class RunActivation:
         return busy
 
     async def _release(self) -> None:
-        """Let the running steps finish, commit their outcomes, and release the run."""
+        if await self._finish_steps():
+            self._services.slots.stop(self._claim, StopReason.RELEASE)
+            await asyncio.sleep(0)
+
+    async def _require_keys(self) -> None:
+        """If a new step lacks an encryption key, raise MissingKey once the running steps are recorded."""
+        try:
+            self._steps.check_keys()
+        except MissingKey:
+            await self._finish_steps()
+            raise
+
+    async def _finish_steps(self) -> bool:
+        """Let the running steps finish, and commit their outcomes. Return False if the run was lost."""
         execution, reread = self._execution, list[Effect]()
         while self._steps.tasks or self._steps.stopping or execution.outbox.records:
             await self._deliver_announced()
@@ -494,11 +511,10 @@ class RunActivation:
             execution.outbox.effects.extend(reread)
             if execution.outbox.records:
                 if (await self._commit("continue", ""))[0] == "fenced":
-                    return
+                    return False
             elif self._steps.tasks or self._steps.stopping:
                 await self._wait()
-        self._services.slots.stop(self._claim, StopReason.RELEASE)
-        await asyncio.sleep(0)
+        return True
 
     async def _commit(  # noqa: C901 (a hot path, whose halves would have to share six values)
         self, then: str, value: Any, more_notes: Sequence[Effect] = ()

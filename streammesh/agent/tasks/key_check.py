@@ -22,7 +22,10 @@ _log = logging.getLogger("streammesh.agent")
 
 def check_keys(agent: str, handler: Handler, claim: TaskClaim) -> None:
     """Raise Raised with a Refuse if the handler could not reveal its arguments, or encrypt its result."""
-    needed = key_ids_in_json(claim.fetched or codec.encode_unchecked(claim.payload)) if handler.takes.encrypted else ()
+    needed = set[str]()
+    if handler.takes.encrypted:
+        payload = codec.decode_own(claim.fetched) if claim.fetched else claim.payload
+        needed = key_ids_in_json(codec.encode_unchecked([part for *_, part in handler.takes.encrypted_parts(payload)]))
     if needed or returns_encrypted(handler.function):
         try:
             ciphers(needed)
