@@ -225,7 +225,9 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
         for name, member in vars(base).items()
     }
     for name, member in found.items():
-        public = not name.startswith("_") and name not in INTERNAL_METHODS
+        public = not name.startswith("_") and (
+            name not in INTERNAL_METHODS or getattr(member, "__qualname__", "") == "Encrypted.of"
+        )
         if public and (inspect.isfunction(member) or isinstance(member, property)) and member.__doc__:
             yield name, member
 
