@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import traceback
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
@@ -297,3 +298,14 @@ def test_the_schemas_of_a_gateway_allow_only_ciphertext(kind):
         validator = Draft202012Validator((writer := kind()).document(writer.write(annotation)))
         cards = [good, SECRET, {"number": SECRET}, {"encrypted": SECRET}, good | {"number": SECRET}]
         assert [card for card in cards if validator.is_valid(payload(card))] == [good]
+
+
+async def test_encrypted_chunks_may_be_combined_into_a_plain_result(mesh, serve):
+    own = Agent("bank")
+
+    @own.capability("issue", result=len)
+    async def issue() -> AsyncIterator[Encrypted[str]]:
+        yield Encrypted.of(SECRET)
+
+    await serve(own)
+    assert await mesh.call("issue") == 1
