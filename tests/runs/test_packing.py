@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import InvalidPayload, LargeValueMissing, StorageNotConfigured, StorageUnavailable
+from streammesh.errors import InvalidPayload, LargeValueMissing, ServerFull, StorageNotConfigured, StorageUnavailable
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.runs.run_history import RunHistory
@@ -27,6 +27,7 @@ from tests.support.driven_archive import Archive
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.packed_runs import form_of, sweep_after
+from tests.support.servers import Server
 from tests.support.serving import at_work, serving
 
 
@@ -284,3 +285,15 @@ async def test_commands_that_give_up_a_storage_mind_the_histories_in_it(stored, 
     refusal = await command(stored, "storage", "adopt", "-y")
     assert (refusal.code, "1 packed runs, such as runs/a/" in refusal.err) == (1, True)
     assert "streammesh packing off" in (await command(stored, "archive", "off")).err
+
+
+async def test_a_full_server_packs_journals_and_loses_none_to_an_attempt_to_unpack(request, tmp_path):
+    request.addfinalizer((server := Server("valkey", tmp_path)).kill)
+    server.start()
+    async with Mesh.connect(server.url) as mesh:
+        before = await finish(mesh, a={})
+        await mesh.store.command("CONFIG", "SET", "maxmemory", 1)
+        await sweep_after(mesh, hours=2)
+        with pytest.raises(ServerFull):
+            await turn_off(mesh.store, mesh.keys)
+        assert (await form_of(mesh, "a"), await mesh.run("a").history()) == ("compressed", before["a"])

@@ -86,9 +86,9 @@ def test_no_script_builds_a_command_name_dynamically() -> None:
 @pytest.mark.full
 def test_permission_table_has_every_command_that_python_code_calls(users: Users) -> None:
     # LATENCY and ROLE are column heads, ASKING the name of a constant, READONLY a refusal; CLUSTER is for clusters,
-    # and WAIT for those who ask for a level of durability.
+    # and WAIT for those who ask for a level of durability. RESET needs no permission, and DBSIZE follows it.
     known = {name.decode().upper() for name in users.client.execute_command("COMMAND LIST")} - {
-        *("AUTH", "LATENCY", "ROLE", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF")
+        *("AUTH", "LATENCY", "ROLE", "ASKING", "READONLY", "CLUSTER", "WAIT", "WAITAOF", "RESET", "DBSIZE")
     }
     called: dict[str, str] = {}
     for path in sorted(PACKAGE.rglob("*.py")):
