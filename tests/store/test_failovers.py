@@ -198,6 +198,10 @@ async def test_agent_uses_all_its_slots_for_other_shards_while_a_claim_waits_on_
         started.append(id)
         await finish.wait()
 
+    def is_in_a_read(shard) -> bool:
+        """`reading` is already true while the reader still opens its connection."""
+        return any(waiter.owner is shard for waiter in shard.reader._served or ())
+
     async def enqueue(shard: int) -> list[Task[None]]:
         return [await mesh.enqueue("work", {"id": id}, id=id) for id in map(mesh.keys.new_id, (shard, shard))]
 
@@ -209,7 +213,7 @@ async def test_agent_uses_all_its_slots_for_other_shards_while_a_claim_waits_on_
             async with Mesh.connect(url, namespace=namespace, patience=None) as own, testing.working(own, agent):
                 claimer = agent.serving.parts.tasks
                 try:
-                    await eventually(lambda: all(shard.reading for shard in claimer.shards))
+                    await eventually(lambda: all(map(is_in_a_read, claimer.shards)))
                     # The connection that carries the next claim is cut, and no new one can be opened.
                     line.tear(own.store.script("task_claim").digest)
                     line.redirect(int(CLOSED.rpartition(":")[2]))
