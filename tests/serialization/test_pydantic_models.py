@@ -139,7 +139,7 @@ SECRET = Login(user="ada", password=pydantic.SecretStr("hunter2"))
 @pytest.mark.parametrize(
     ("value", "says"),
     [
-        (SECRET, "password is a secret and would be serialized as asterisks; .*@field_serializer"),
+        (SECRET, "password is a secret and would be serialized as asterisks; .*Encrypted"),
         (pydantic.SecretStr("hunter2"), r"serialized as asterisks; .*\.get_secret_value"),
         (pydantic.SecretBytes(b"hunter2"), "serialized as asterisks"),
         (Bag(of=[SECRET]), "password is a secret and would be serialized as asterisks"),
