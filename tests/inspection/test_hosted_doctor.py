@@ -112,3 +112,11 @@ async def test_an_observer_learns_that_the_default_user_has_no_password(hosted, 
     users.client.close()
     found = await findings(url)
     assert ("access" in found and str(server.port) in found["access"].text) == noted
+
+
+async def test_the_default_user_is_unknown_if_the_server_lacks_reset(hosted, monkeypatch) -> None:
+    send = Store.command
+    monkeypatch.setattr(
+        Store, "command", lambda store, name, *args, **more: send(store, name.replace("RESET", "NONE"), *args, **more)
+    )
+    assert (await findings(hosted().url))["access"].text.startswith("unknown")

@@ -297,17 +297,21 @@ async def _default_user(store: Store, server: Address | None, info: dict[str, st
     if info.get("tcp_port") == "0":
         return []
     link = store.link("doctor")
-    link.server = server
+    link.server, connected_at = server, None
     try:
         await store.command("RESET", link=link, patient=False)
         connected_at = link.since
         await store.command("DBSIZE", link=link, patient=False)
-    except MeshError:
-        return []
+    except MeshError as error:
+        if connected_at is not None and isinstance(error, ConfigError):
+            return []  # The server asks for a password, or the default user has no permissions.
+        connected_at = None
     finally:
         await store.drop(link)
+    # A new connection would have logged in again.
     if link.since != connected_at:
-        return []  # The new connection has logged in again.
+        text = f"unknown: the default user of {store.server_name(server)} could not be checked"
+        return [Finding("access", "note", text, "check that it has a password, or is turned off")]
     text = (
         f"the default user of {store.server_name(server)} has no password, so anyone who can reach the port has access"
     )
