@@ -18,7 +18,7 @@ from streammesh._version import VERSION
 
 #: The tests in these folders measure time, so they run in one process.
 TIMED = {"chaos", "scenarios", "store"}
-#: The suites and the folders of slow tests that are split, so that no lane takes over 40 minutes on two cores.
+#: The suites and the folders of slow tests that are split. Split any lane that takes over 40 minutes.
 PARTS = {"newest": 3, "variants": 2, "chaos": 2, "store": 3}
 #: The tests in these folders run or package other parts of the checkout.
 RUN_OTHER_TESTS = {"docs", "ops", "releases", "support"}

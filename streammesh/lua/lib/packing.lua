@@ -11,7 +11,7 @@ local function until_packing(id, ttl, now)
 end
 
 -- Sets the next visit of index_sweep to an existing run, and returns whether the caller should pack its journal now.
--- Such a run is offered again at doubling intervals, until run_pack is told that it is done.
+-- Such a run is offered again at doubling intervals, until the `done` action of run_pack.
 local function offer_for_packing(id, ttl, now)
   local wait, next_in = until_packing(id, ttl, now), ttl < 0 and 3600000 or ttl + 1
   if wait then next_in = math.min(next_in, wait > 0 and wait or math.max(-wait, 60000)) end
