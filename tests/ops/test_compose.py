@@ -407,7 +407,8 @@ def test_the_gateway_can_be_scaled_and_listens_on_loopback_only(gateway: dict[st
     assert not port.get("published")
     assert "container_name" not in gateway
     assert "loopback" in gateway["networks"]
-    assert "mcp,a2a]" in (ROOT / "ops" / "Dockerfile").read_text()
+    extras = re.search(r"pip install '\.\[([\w,]+)\]'", (ROOT / "ops" / "Dockerfile").read_text())[1]
+    assert {"mcp", "a2a"} <= set(extras.split(","))
 
 
 @pytest.mark.full
