@@ -13,6 +13,7 @@ from streammesh.errors import MeshError, NonDeterminism
 from streammesh.runs.replay import replay, replay_every_prefix
 from streammesh.runs.workflow import Workflow
 from tests.support.eventually import eventually
+from tests.support.library import waits_for
 
 pytestmark = pytest.mark.anyio
 
@@ -78,16 +79,6 @@ def shop(customer: Any, name: str = "shop") -> Agent:
 async def until(run: Any, state: str) -> None:
     async def there() -> bool:
         return str((await run.head()).state) == state
-
-    await eventually(there, timeout=20)
-
-
-async def waits_for(run: Any, signal: str) -> None:
-    """Until the run is parked, and waits for that signal."""
-
-    async def there() -> bool:
-        head = await run.head()
-        return (str(head.state), head.fields.get("waits")) == ("parked", f'["{signal}"]')
 
     await eventually(there, timeout=20)
 

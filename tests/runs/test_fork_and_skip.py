@@ -15,7 +15,7 @@ from streammesh.testing import MeshClock
 from streammesh.testing.replay import assert_replays
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
-from tests.support.library import library, reaches, whats
+from tests.support.library import library, reaches, waits_for, whats
 from tests.support.run_ids import made
 from tests.support.serving import Serve
 
@@ -84,9 +84,9 @@ async def test_fork_of_an_unfinished_run_starts_its_own_copies_of_the_pending_ch
 
     await serve(agent)
     run = await mesh.start("parent", id="origin")
-    await reaches(run, "parked")
+    await waits_for(run, "go")
     fork = await run.fork("double.1", id="copy")
-    await reaches(fork, "parked")
+    await waits_for(fork, "go")
     opened = (await fork.head()).open
     assert {value.rpartition(" ")[0].partition(" 1")[0] for value in opened.values()} == {"child copy:kid", "timer"}
     assert "reissued" in await whats(fork)
@@ -113,7 +113,7 @@ async def test_stuck_run_can_be_forked_at_the_changed_step(mesh: Mesh, serve: Se
 
     await serve(before)
     run = await mesh.start("sum")
-    await reaches(run, "parked")
+    await waits_for(run, "go")
     before.stop()
     await eventually(lambda: _nobody(mesh))
     await serve(after)

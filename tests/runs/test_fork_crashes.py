@@ -12,6 +12,7 @@ import pytest
 from streammesh import Mesh
 from tests.runs.crash_workflow import make_agent
 from tests.support.eventually import eventually
+from tests.support.library import whats
 from tests.support.run_ids import made
 
 pytestmark = pytest.mark.anyio
@@ -29,7 +30,7 @@ async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
         agent = make_agent(url, namespace)
         serving = asyncio.create_task(agent.serve(mesh))
         run = await mesh.start("wide", id="r")
-        await eventually(lambda: _is(mesh, "r", "parked"), timeout=30)
+        await eventually(lambda: _parked_after_doubling(run))
         agent.stop()
         await serving
         fork = await run.fork("double.1", id="f")
@@ -38,7 +39,7 @@ async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
         try:
             assert await asyncio.wait_for(victim.wait(), 30) == -9
             heir = await asyncio.create_subprocess_exec(*words, "never", "0", cwd=ROOT, stderr=subprocess.DEVNULL)
-            await eventually(lambda: _is(mesh, "f", "parked"), timeout=30)
+            await eventually(lambda: _parked_after_doubling(fork))
             journal = await fork.history()
             assert [record["paths"] for record in journal if record["what"] == "reissued"] == [["0:nobody.0"]]
             assert (await fork.head()).open == {"0:nobody.0": f"task {await made(mesh, 'f', '0:nobody.0')}"}
@@ -54,5 +55,6 @@ async def test_fork_enqueues_its_pending_task_once_even_if_its_agent_is_killed(
                     await process.wait()
 
 
-async def _is(mesh: Mesh, id: str, state: str) -> bool:
-    return (await mesh.run(id).head()).state == state
+async def _parked_after_doubling(run):
+    # The run may also park during each of its two calls.
+    return (await whats(run)).count("done") == 2 and (await run.head()).state == "parked"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
+
 from streammesh import Agent, RunHandle
 from tests.support.eventually import eventually
 
-__all__ = ["library", "reaches", "whats"]
+__all__ = ["library", "reaches", "waits_for", "whats"]
 
 
 def library() -> Agent:
@@ -35,3 +37,13 @@ async def reaches(run: RunHandle, state: str) -> None:
         return (await run.head()).state == state
 
     await eventually(in_state, what=f"{run.id} is {state}")
+
+
+async def waits_for(run: RunHandle, signal: str) -> None:
+    """Wait until the run is parked at ``signal``. A run also parks during a slow call."""
+
+    async def parked_there() -> bool:
+        head = await run.head()
+        return head.state == "parked" and signal in json.loads(head.fields.get("waits") or "[]")
+
+    await eventually(parked_there, what=f"{run.id} waits for {signal}")
