@@ -125,7 +125,8 @@ def _downtime_across_a_renewal(sql, shop, url, processes, wait_for):
     with Mesh.connect(url) as mesh:
         for member in members:
             shop.send("start", "membership", id=member)
-        wait_for(lambda: len(mesh.runs("parked", workflow="membership")) == len(members))
+        # The agents start now, which can outlast a short patience.
+        wait_for(lambda: len(mesh.runs("parked", workflow="membership")) == len(members), 120)
         # From here on, the clock runs. The signals reach parked runs, so that all periods start together.
         for member in members:
             mesh.run(member).signal("period", PERIOD_S)
