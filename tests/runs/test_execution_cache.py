@@ -83,6 +83,8 @@ class Fleet:
             claimer = agent.serving.parts.runs
             claimer.slots.resize(256 if other == name else 0)
             claimer.wake()
+        # A claim that is already in flight could still take the run.
+        await eventually(lambda: not any(agent.serving.parts.runs.slots.reserved for agent in self.agents.values()))
         await action
         await eventually(self.is_idle, timeout=60)
 
