@@ -84,9 +84,9 @@ async def test_fork_of_an_unfinished_run_starts_its_own_copies_of_the_pending_ch
 
     await serve(agent)
     run = await mesh.start("parent", id="origin")
-    await waits_for(run, "go")
+    await waits_for(run, "go", "never")
     fork = await run.fork("double.1", id="copy")
-    await waits_for(fork, "go")
+    await waits_for(fork, "go", "never")
     opened = (await fork.head()).open
     assert {value.rpartition(" ")[0].partition(" 1")[0] for value in opened.values()} == {"child copy:kid", "timer"}
     assert "reissued" in await whats(fork)

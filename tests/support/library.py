@@ -39,11 +39,11 @@ async def reaches(run: RunHandle, state: str) -> None:
     await eventually(in_state, what=f"{run.id} is {state}")
 
 
-async def waits_for(run: RunHandle, signal: str) -> None:
-    """Wait until the run is parked at ``signal``. A run also parks during a slow call."""
+async def waits_for(run: RunHandle, *signals: str) -> None:
+    """Wait until the run is parked at exactly these ``signals``. A run also parks during a slow call."""
 
     async def parked_there() -> bool:
         head = await run.head()
-        return head.state == "parked" and signal in json.loads(head.fields.get("waits") or "[]")
+        return head.state == "parked" and sorted(json.loads(head.fields.get("waits") or "[]")) == sorted(signals)
 
-    await eventually(parked_there, what=f"{run.id} waits for {signal}")
+    await eventually(parked_there, what=f"{run.id} waits for {signals}")

@@ -232,8 +232,8 @@ def test_a_run_is_started_signalled_and_its_result_waited_for(mesh: sync.Mesh) -
     assert not mesh.start("ask-twice", {"n": 2}, id="the-run").created
     with pytest.raises(errors.RunConflict):
         mesh.start("ask-twice", {"n": 2}, id="the-run", on_conflict="fail")
-    assert eventually_sync(run.status) == {"doubled": 4}
-    eventually_sync(lambda: run.head().state == "parked")
+    eventually_sync(lambda: run.status() and run.head().state == "parked")
+    assert run.status() == {"doubled": 4}
     assert run.update("doubled", id="asked", timeout=10) == 4
     assert (run.pause(by="me"), run.pause()) == ("ok", "unchanged paused")
     assert (run.signal("more", 1, id="once"), run.signal("more", 1, id="once")) == ("ok", "duplicate")
