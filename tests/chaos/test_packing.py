@@ -90,9 +90,6 @@ class Users:
             originals = sorted(id for id in self.histories if "-f" not in id and f"-{round}-" not in id)
             forked, replaced, erased = self.rng.sample(originals, 3)
             await asyncio.gather(self.fork(forked), self.replace(replaced), self.prune())
-            # An erasure may take the forks of a run along.
-            for id in [id for id in self.histories if id.startswith(f"{erased}-f")]:
-                await self.erase(id)
             await self.erase(erased)
 
 
