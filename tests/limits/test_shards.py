@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
-from streammesh.errors import StepFailed, TaskCancelled, TaskDead
+from streammesh import Agent, Mesh, Reject, Run
+from streammesh.errors import StepFailed, StoreUnavailable, TaskCancelled, TaskDead, TaskFailed
 from streammesh.inspection.task_explain import TaskExplainer
+from streammesh.tasks import limited_capabilities
 from streammesh.testing import working
 from tests.support.eventually import eventually
 
@@ -41,6 +42,8 @@ class Asker:
             await asyncio.sleep(0.002)
             await self.go_on.wait()
             self.running -= 1
+            if n == 404:
+                raise Reject("no such number")
             if n < 0:
                 raise ValueError("less than nothing")
             return n
@@ -89,7 +92,7 @@ async def test_strictly_ordered_tasks_start_in_enqueue_order_across_shards(mesh:
 
 async def test_limited_task_failure_reaches_the_caller_and_leaves_one_dead_letter(mesh: Mesh) -> None:
     asker = Asker()
-    id = next(f"t{n}" for n in range(99) if mesh.keys.shard_of(f"t{n}"))
+    id = on_another_shard(mesh)
     async with working(mesh, asker.agent), asyncio.timeout(20):
         assert "less than nothing" in await (await mesh.start("doubt", id="doubt-1")).result()
         task = await mesh.enqueue("ask", n=-2, id=id)
@@ -131,3 +134,59 @@ async def test_task_waiting_for_a_limit_stored_on_another_shard_can_be_explained
 
         await eventually(gone)
     assert last not in asker.begun
+
+
+def on_another_shard(mesh: Mesh) -> str:
+    return next(f"t{n}" for n in range(99) if mesh.keys.shard_of(f"t{n}"))
+
+
+async def test_forwarded_task_keeps_its_priority_and_its_rejection(mesh: Mesh) -> None:
+    async with working(mesh, Asker().agent):
+        task = await mesh.enqueue("ask", n=404, id=on_another_shard(mesh), priority="high")
+        with pytest.raises(TaskFailed, match="no such number"):
+            await task.result(30)
+    assert (await mesh.task(mesh.keys.work_of(task.id)).record()).fields["priority"] == "high"
+
+
+async def test_cancelling_the_proxy_cancels_the_forwarded_task(mesh: Mesh) -> None:
+    asker = Asker()
+    asker.go_on.clear()
+    async with working(mesh, asker.agent):
+        task = await mesh.enqueue("ask", n=1, id=on_another_shard(mesh))
+        await eventually(lambda: asker.begun)
+        await mesh.task(mesh.keys.work_of(task.id)).cancel()
+        with pytest.raises(TaskCancelled):
+            await task.result(30)
+
+
+async def unavailable(*args, **options):
+    raise StoreUnavailable("the first shard is down")
+
+
+@pytest.mark.parametrize("method", ["has", "forward"])
+async def test_forwarding_is_repeated_after_an_outage_of_the_first_shard(mesh: Mesh, monkeypatch, method) -> None:
+    monkeypatch.setattr(limited_capabilities, "CACHE_TTL_S", 0)
+    asker, owner = Asker(), type(mesh.queue.limited if method == "has" else mesh.queue)
+    task, real = await mesh.enqueue("ask", n=1, id=on_another_shard(mesh)), getattr(owner, method)
+
+    async def once(*args):
+        monkeypatch.setattr(owner, method, real)
+        await unavailable()
+
+    monkeypatch.setattr(owner, method, once)
+    async with working(mesh, asker.agent):
+        assert await task.result(30) == 1
+    assert (asker.begun, getattr(owner, method)) == ([1], real)
+    assert await mesh.task(mesh.keys.work_of(task.id)).result(30) == 1
+
+
+async def test_known_limits_outlast_an_outage_and_unknown_ones_are_not_guessed(mesh: Mesh, monkeypatch) -> None:
+    monkeypatch.setattr(limited_capabilities, "CACHE_TTL_S", 0)
+    has = mesh.queue.limited.has
+    async with working(mesh, Asker().agent):
+        assert (await has("ask"), await has("free")) == (True, False)
+    with monkeypatch.context() as outage:
+        outage.setattr(type(mesh.store), "command", unavailable)
+        assert (await has("ask"), await has("free")) == (True, False)
+        with pytest.raises(StoreUnavailable):
+            await has("unknown")

@@ -312,3 +312,11 @@ async def test_encrypted_chunks_may_be_combined_into_a_plain_result(mesh, serve)
 
     await serve(own)
     assert await mesh.call("issue") == 1
+
+
+@pytest.mark.parametrize(("variable", "message"), [(VARIABLE, "both .* are set"), (FILE_VARIABLE, "cannot be read")])
+def test_a_key_in_the_wrong_variable_is_refused_without_being_shown(monkeypatch, variable, message):
+    monkeypatch.setenv(variable, OLD)
+    with pytest.raises(ConfigError, match=message) as caught:
+        Encrypted.of(SECRET)
+    assert OLD not in shown(caught)

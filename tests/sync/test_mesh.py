@@ -19,7 +19,7 @@ from queue import Empty, SimpleQueue
 
 import pytest
 
-from streammesh import Agent, Message, Reject, Run, TaskContext, TaskState, errors, sync
+from streammesh import Agent, Bid, CallForBids, Message, Reject, Run, TaskContext, TaskState, errors, sync
 from streammesh import Auction as AsyncAuction
 from streammesh import Mesh as AsyncMesh
 from streammesh import RunHandle as AsyncRunHandle
@@ -106,6 +106,15 @@ def _librarian() -> Agent:
     async def decide(run: Run) -> str:
         return str(await run.ask("Yes?", options=["yes", "no"], to="finance"))
 
+    @agent.bids("double")
+    async def bid(call: CallForBids) -> Bid:
+        return Bid(eta=1)
+
+    @agent.workflow("count-aloud")
+    async def count_aloud(run: Run, n: int) -> int:
+        run.emit(n)
+        return await run.call("double", n=n)
+
     @agent.on("ask")
     async def ask(message: Message) -> object:
         return {"heard": message.payload}
@@ -131,6 +140,7 @@ def test_a_task_is_enqueued_and_its_result_waited_for(mesh: sync.Mesh) -> None:
     assert (task.id, task.created, repr(task)) == ("the-answer", True, "Task('the-answer')")
     assert task.result(timeout=10) == 42
     assert task.record().state == TaskState.SUCCEEDED
+    assert [record.state for record in task.watch()] == [TaskState.SUCCEEDED]
     assert mesh.task("the-answer").result(timeout=10) == 42
     assert not mesh.enqueue("double", {"n": 21}, id="the-answer").created
     assert mesh.call("double", {"n": 5}, timeout=10) == 10
@@ -247,6 +257,46 @@ def test_a_run_is_started_signalled_and_its_result_waited_for(mesh: sync.Mesh) -
         mesh.run("no-such-run").head()
 
 
+def test_a_run_is_skipped_streamed_and_forked(mesh: sync.Mesh) -> None:
+    mesh.pause("double")
+    run = mesh.start("count-aloud", n=2)
+    [path] = eventually_sync(lambda: [record["path"] for record in run.history() if record["what"] == "call"])
+    assert (run.skip(path, 7), run.result(30)) == ("ok", 7)
+    assert [chunk.value for chunk in run.stream()] == [2]
+    mesh.resume("double")
+    fork = run.fork(path, "the-fork", {"n": 5})
+    assert (fork.id, fork.result(30)) == ("the-fork", 10)
+
+
+def test_a_declined_question_fails_its_run_and_a_retry_asks_again(mesh: sync.Mesh) -> None:
+    run = mesh.start("decide")
+    [question] = eventually_sync(mesh.inbox.questions)
+    assert mesh.inbox.count() == 1
+    mesh.inbox.decline(question)
+    with pytest.raises(errors.RunFailed, match="was declined"):
+        run.result(30)
+    assert run.retry() == "ok"
+    mesh.inbox.answer(*eventually_sync(mesh.inbox.questions), "yes")
+    assert run.result(30) == "yes"
+
+
+def test_a_schedule_is_read_paused_run_and_removed(mesh: sync.Mesh) -> None:
+    schedule = mesh.schedule("leap-day", cron="0 0 29 2 *", task="double", input={"n": 4})
+    assert (schedule.name, schedule.verdict, repr(schedule)) == ("leap-day", "created", "Schedule('leap-day')")
+    assert [(time.month, time.day) for time in schedule.next(2)] == [(2, 29)] * 2
+    assert (schedule.pause(), schedule.record().state, schedule.resume()) == ("ok", "paused", "ok")
+    assert mesh.task(schedule.run_now()).result(30) == 8
+    assert (schedule.remove(), schedule.remove()) == (True, False)
+
+
+def test_an_auction_is_opened_and_inspected(mesh: sync.Mesh) -> None:
+    auction = mesh.auction("double", n=4, id="lot-1", window=30)
+    assert (auction.id, auction.created, repr(auction)) == ("lot-1", True, "Auction('lot-1')")
+    assert auction.result(60) == 8
+    assert auction.cancel() == f"closed {auction.record().state}"
+    assert "librarian" in str(auction.audit())
+
+
 def test_dead_letters_are_listed_replayed_and_removed(mesh: sync.Mesh) -> None:
     task = mesh.enqueue("break", id="broken")
     with pytest.raises(errors.TaskDead, match="RuntimeError: broken"):
@@ -254,6 +304,8 @@ def test_dead_letters_are_listed_replayed_and_removed(mesh: sync.Mesh) -> None:
     assert mesh.dead.counts() == {"break": 1}
     (letter,) = mesh.dead.letters("break", error="RuntimeError")
     assert list(mesh.dead.letters("break", error="ValueError")) == []
+    assert mesh.dead.newest(5, "break")[:2] == ([letter], 0)
+    assert (mesh.dead.letter("broken"), mesh.dead.payload(letter)) == (letter, "{}")
     assert mesh.dead.replay(letter) == "ok broken"
     eventually_sync(lambda: mesh.dead.counts() == {"break": 1})
     (again,) = mesh.dead.letters()
