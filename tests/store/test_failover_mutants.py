@@ -64,8 +64,8 @@ async def test_failover_tests_fail_if_calls_stay_with_the_old_primary(
 async def test_failover_tests_fail_if_all_servers_share_a_connection(
     own: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    link = ServerLinks._link
-    monkeypatch.setattr(ServerLinks, "_link", lambda self, _: link(self, ("PING",)))
+    to = ServerLinks.to
+    monkeypatch.setattr(ServerLinks, "to", lambda self, _: to(self, None))
     with pytest.raises(AssertionError, match="served <= "):
         await test_failovers.test_no_served_shard_waits_for_a_call_to_a_frozen_server(
             own, namespace, monkeypatch, False
@@ -121,7 +121,7 @@ async def test_slot_migration_test_fails_if_the_client_follows_cluster_ask_redir
 
     monkeypatch.setattr(Link, "call", followed)
     with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*StoreUnavailable"):
-        await test_topology.test_stalled_slot_migration_is_named_in_the_error(own, namespace)
+        await test_topology.test_the_advice_for_a_stalled_slot_migration_loses_no_run(own, namespace)
 
 
 async def test_failover_tests_detect_a_connection_kept_to_a_demoted_primary(
