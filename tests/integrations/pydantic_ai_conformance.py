@@ -8,7 +8,6 @@ from typing import Any
 
 import pydantic_ai
 import pytest
-from pydantic_ai.durable_exec import conformance
 from pydantic_ai.durable_exec.conformance import DurableEngineSuite, EngineRun
 
 from streammesh import Agent, Mesh, Run, RunHandle
@@ -29,8 +28,6 @@ class Engine:
         self.outputs: dict[str, str | BaseException] = {}
 
     async def workflow(self, run: Run, agent: int, prompt: str) -> None:
-        # One case keeps an event of workflow code in this global, and resets it only for the replay that it expects.
-        conformance._first_unit_returned.clear()
         try:
             self.outputs[run.id] = (await self.agents[agent].run(prompt)).output
         except Exception as error:
