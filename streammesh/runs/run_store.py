@@ -671,8 +671,9 @@ class Journal:
                 if packed := await read_packed(self._store, self._keys, id):
                     yield packed.texts[at:length]
                     return
-                if await self._length(id) > at:
-                    continue
+                if await self._length(id) <= at:
+                    return
+                continue
             at += PAGE_RECORDS
             texts, large, size = list[str](), list[tuple[int, str]](), 0
             for number, text in enumerate(page, 1):

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import pytest
 
-from streammesh.errors import ConfigError, StoreUnavailable
+from streammesh.errors import ConfigError, RunNotFound, StoreUnavailable
 from streammesh.runs.packing.switch import turn_off, turn_on
 from streammesh.testing import MeshClock
 from tests.chaos.storage_fleet import acknowledged, staged, strike
@@ -75,7 +75,11 @@ class Users:
     async def read(self, id):
         expected = self.histories[id]
         self.seen[await form_of(self.mesh, id)] += 1
-        same = await self.mesh.run(id).history() == expected
+        try:
+            same = await self.mesh.run(id).history() == expected
+        except RunNotFound:
+            same = False
+        # The run may have been erased or replaced meanwhile.
         assert same or self.histories.get(id) is not expected, id
 
     async def keep_reading(self):

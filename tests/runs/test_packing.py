@@ -5,11 +5,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import subprocess
+from contextlib import suppress
 
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import InvalidPayload, LargeValueMissing, ServerFull, StorageNotConfigured, StorageUnavailable
+from streammesh.errors import (
+    InvalidPayload,
+    LargeValueMissing,
+    RunNotFound,
+    ServerFull,
+    StorageNotConfigured,
+    StorageUnavailable,
+)
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.runs.run_history import RunHistory
@@ -146,6 +154,33 @@ async def test_a_journal_may_be_packed_and_unpacked_between_any_two_commands_of_
             switches, numbers = {packs_at: turn_on, unpacks_at: turn_off}, itertools.count()
             texts = await reader.journal.stream("a", consume) if streams else (await reader.journal.copy("a")).texts
             assert texts == expected, (packs_at, unpacks_at)
+
+
+@pytest.mark.parametrize("streams", [False, True])
+async def test_a_run_that_is_erased_during_a_read_is_whole_or_not_found(mesh, monkeypatch, streams):
+    async def consume(run):
+        return [text async for text in run.texts]
+
+    async def interrupted(*words, link=None, **options):
+        if link is None and next(countdown) == 0:
+            await mesh.erase(runs=[id])
+        return await send(*words, link=link, **options)
+
+    ids, found = [f"r{n}" for n in range(10)], []
+    await finish(mesh, **{id: {} for id in ids})
+    await sweep_after(mesh, hours=2)
+    async with Mesh.connect(mesh.url, namespace=mesh.namespace) as reader:
+        send = reader.store.command
+        monkeypatch.setattr(reader.store, "command", interrupted)
+        for commands, id in enumerate(ids):
+            assert await form_of(mesh, id) == "compressed"
+            expected, countdown = (await mesh.journal.copy(id)).texts, itertools.count(commands, -1)
+            with suppress(RunNotFound):
+                texts = await reader.journal.stream(id, consume) if streams else (await reader.journal.copy(id)).texts
+                assert texts == expected, commands
+                found.append(id)
+    assert ids[0] not in found
+    assert ids[-1] in found
 
 
 @pytest.mark.parametrize("change", ["replace", "erase", "off"])
