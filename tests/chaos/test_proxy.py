@@ -88,4 +88,4 @@ def test_fault_schedule_is_reproducible_and_includes_agent_kills_and_server_kill
     assert len(faults) == 40
     assert kinds["agent_kill"] >= 12
     assert kinds["server_kill"] >= 4
-    assert set(kinds) == set(KINDS)
+    assert set(kinds) == set(KINDS) - {"power_cut"}, "a power cut happens only on request"

@@ -194,7 +194,7 @@ def test_fast_path_and_general_path_give_the_same_replies_and_keys_for_random_op
         ("task[2] == agent and task[3] == '1'", "task[3] == '1'"),
         ("call('PEXPIRE', key, retention_ms)\n      if #value > 100 then hold_value('task', id, value) end", ""),
         ("if task[4] then tell_watchers(id, task[4], 'running') end", ""),
-        ("delivery[2] == agent and try(", "try("),
+        ("delivery[2] == agent and 4 *", "4 *"),
         ("if has_limits(s) then return {given = given, stream = s} end", ""),
         ("read_new(s, begun.room)", ""),
         ("try('EXISTS', key) == 0 and ", ""),
