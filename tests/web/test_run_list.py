@@ -29,9 +29,9 @@ def billing() -> Agent:
 @pytest.mark.leaves_work
 async def test_list_counts_states_and_shows_keys_and_wait_reasons(mesh: Mesh, browser: Browser) -> None:
     agent = billing()
-    await mesh.start("invoice", {"paid": True}, id="paid", key="globex")
+    await mesh.start("invoice", {"paid": True}, id="globex:paid", key="globex")
     await run_until_idle(mesh, agent)
-    for id in ("first", "second"):
+    for id in ("acme:first", "acme:second"):
         await mesh.start("invoice", {}, id=id, key="acme")
     await mesh.start("report", pages=30, id="wide")
     await mesh.start("report", pages=400, id="widest")
