@@ -131,7 +131,8 @@ async def forgotten(own: Server, mesh: Mesh) -> None:
     async with Redis.from_url(own.url, decode_responses=True) as redis:
         cards = [key async for key in redis.scan_iter(f"{prefix}agent:*")]
         offers = [key async for key in redis.scan_iter(f"{prefix}cap:*:agents")]
-        assert await redis.delete(f"{prefix}agents", *cards, *offers) == 1 + AGENTS + 1
+        # The agents offer their capability, and the queue of their message handler.
+        assert await redis.delete(f"{prefix}agents", *cards, *offers) == 1 + AGENTS + 2
 
 
 async def cut(own: Server, _mesh: Mesh) -> None:

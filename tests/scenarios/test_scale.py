@@ -49,6 +49,8 @@ async def test_two_hundred_agents_discover_each_other_and_send_few_commands_whil
                 # Scripts call none of these but XREADGROUP, which makes the figure too large rather than too small.
                 return sum(stats.get(name, 0) for name in ("evalsha", "eval", "xread", "xreadgroup", "xlen", "client"))
 
+            # The first scan of a mesh hurries through all keys, including those that earlier tests have left.
+            await eventually(lambda: mesh.store.command("HGET", mesh.keys.index_progress(0), "verified"), timeout=120)
             before, began = await calls(mesh), time.monotonic()
             await eventually(lambda: time.monotonic() - began >= 10, timeout=15, what="ten idle seconds")
             after, took = await calls(mesh), time.monotonic() - began
