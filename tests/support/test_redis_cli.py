@@ -35,12 +35,12 @@ SETUP = (
 
 
 def documented_read_commands() -> list[list[str]]:
-    """The arguments of each read-only redis-cli command in the docs."""
+    """The arguments of each read-only redis-cli command in the docs, without its socket."""
     pages = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
     found = [block for page in pages for block in markdown.blocks(page.read_text(encoding="utf-8"))]
     typed = [line for block in found if block.kind in ("sh", "console") for line in block.lines()]
     commands = [line.words[1:] for line in typed if line.command.startswith("redis-cli ")]
-    return [words for words in commands if "XADD" not in words]
+    return [words[2:] if words[0] == "-s" else words for words in commands if "XADD" not in words]
 
 
 def connection_options(server: Server) -> list[str]:
