@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -9,6 +10,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh, Task, TaskContext, TaskState
+from streammesh.agent.claiming import claimer
 from streammesh.errors import InvalidPayload, PayloadConflict, TaskDead, TaskExpired
 from streammesh.testing import MeshClock
 from streammesh.testing.until_idle import run_until_idle
@@ -197,8 +199,9 @@ async def test_high_priority_goes_first(mesh: Mesh) -> None:
 
 
 @pytest.mark.everywhere
-async def test_low_priority_never_starves(mesh: Mesh) -> None:
+async def test_low_priority_never_starves(mesh: Mesh, monkeypatch) -> None:
     """One turn in ten is its own, however much else waits."""
+    monkeypatch.setattr(claimer, "SHARD_TURN_S", 0)
     agent, order = Agent("librarian", slots=1), []
 
     @agent.capability("serve")
@@ -211,6 +214,24 @@ async def test_low_priority_never_starves(mesh: Mesh) -> None:
     assert order.index("low") < 20 * mesh.keys.shards
     if mesh.keys.shards == 1:  # of several shards, one may happen to hold few of the others
         assert order[-1] == "high"
+
+
+@pytest.mark.parametrize("mesh", [3], indirect=True)
+@pytest.mark.parametrize(("slots", "yields"), [(1, 0), (1, 1), (1, 5), (4, 0), (4, 2)])
+async def test_a_backlog_in_one_shard_does_not_starve_the_others(mesh: Mesh, monkeypatch, slots, yields) -> None:
+    monkeypatch.setattr(claimer, "SHARD_TURN_S", 0)
+    agent, order, shards = Agent("librarian", slots=slots), [], range(mesh.keys.shards)
+
+    @agent.capability("serve")
+    async def serve(shard: int) -> None:
+        for _ in range(yields):
+            await asyncio.sleep(0)
+        order.append(shard)
+
+    for shard in shards:
+        await mesh.enqueue_many("serve", [{"shard": shard}] * 100, ids=[mesh.keys.new_id(shard) for _ in range(100)])
+    await run_until_idle(mesh, agent)
+    assert {*order[50:100]} == {*shards}
 
 
 async def test_task_can_be_directed_to_one_agent(mesh: Mesh, serve: Serve) -> None:
