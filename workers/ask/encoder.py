@@ -25,5 +25,5 @@ class Encoder:
     def encode(self, text: str) -> np.ndarray:
         ids = np.array([self.tokenizer.encode(text).ids], np.int64)
         inputs = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": np.zeros_like(ids)}
-        vector = self.session.run(None, inputs)[0][0].mean(axis=0)
+        vector = np.asarray(self.session.run(None, inputs)[0])[0].mean(axis=0)
         return np.asarray(vector / np.linalg.norm(vector), np.float32)
