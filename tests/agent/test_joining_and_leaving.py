@@ -66,12 +66,13 @@ async def test_burst_agent_exits_when_the_queue_is_empty(mesh: Mesh) -> None:
 async def test_pause_holds_queued_tasks_and_lets_running_tasks_finish(mesh: Mesh, serve: Serve) -> None:
     begun: list[int] = []
     go_on = asyncio.Event()
-    await serve(clerk(begun, go_on))
+    await serve(agent := clerk(begun, go_on))
     running = await mesh.enqueue("file", n=1)
     await eventually(lambda: begun == [1])
     assert await mesh.pause("file")
     assert not await mesh.pause("file")
     await eventually(lambda: _paused(mesh))
+    await eventually(lambda: "file" in agent.serving.parts.offered.pauses._paused)
     waiting = await mesh.enqueue("file", n=2)
     go_on.set()
     assert await running.result(30) == 1

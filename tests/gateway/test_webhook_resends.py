@@ -18,6 +18,7 @@ from tests.releases.release_code import PREVIOUS_RELEASE
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.library import reaches
+from tests.support.serving import pause
 
 DAY = 86400
 HOOKS = {"on_event:stripe": SECRET}
@@ -73,8 +74,7 @@ async def send(http, id="evt_1", scheme="stripe", **details):
 @only_tasks
 async def test_an_event_waits_for_longer_than_other_calls(billing, gateways, mesh, monkeypatch):
     monkeypatch.setattr(calls, "TASK_DEADLINE_S", 0.01)
-    for name in ("on_event", "prepare"):
-        await mesh.pause(name)
+    await pause(mesh, billing.agent, "on_event", "prepare")
     http = gateways.client(await gateways.serve(hooks=HOOKS, expose=["prepare"]))
     id = await send(http)
     assert (await http.post("/v1/start/prepare?wait=30", json={"event": {}})).json()["error"] == "expired"
@@ -115,8 +115,7 @@ async def test_concurrent_resends_retry_a_failed_event_once_with_the_same_key(bi
 async def test_a_resend_leaves_a_rejected_or_cancelled_event_alone(billing, gateways, mesh):
     http, billing.error = gateways.client(await gateways.serve(hooks=HOOKS)), Reject("not ours")
     await billing.reaches(await send(http, "rejected"), "failed")
-    for name in ("on_event", "book"):
-        await mesh.pause(name)
+    await pause(mesh, billing.agent, "on_event", "book")
     await gateways.last.calls.records.cancel(id := await send(http, "cancelled"), "ada")
     await billing.reaches(id, "cancelled")
     assert [await billing.state(await send(http, id)) for id in ("rejected", "cancelled")] == ["failed", "cancelled"]
@@ -128,7 +127,7 @@ async def test_a_resend_retries_an_event_that_expired_by_an_earlier_releases_dea
     records = gateways.last.calls.records
     submit = records.submit
     records.submit = lambda *args, **options: submit(*args, **options | {"deadline": 0.01, "cause": ""})
-    await mesh.pause("on_event")
+    await pause(mesh, billing.agent, "on_event")
     await billing.reaches(await send(http), "expired")
     records.submit = submit
     await mesh.resume("on_event")

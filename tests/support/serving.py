@@ -54,6 +54,13 @@ async def at_work(mesh: Mesh, *agents: Agent) -> AsyncIterator[None]:
         yield
 
 
+async def pause(mesh: Mesh, agent: Agent, *capabilities: str) -> None:
+    """Pause capabilities, and let the agent know at once. `Mesh.pause` returns before the news arrives."""
+    for capability in capabilities:
+        await mesh.pause(capability)
+    await agent.serving.parts.offered.pauses.refresh()
+
+
 async def evict(mesh: Mesh, name: str) -> None:
     """Declare the killed agents with this name dead, instead of waiting for their leases to expire."""
     for peer in await mesh.agents():

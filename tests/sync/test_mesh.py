@@ -113,7 +113,7 @@ def _librarian() -> Agent:
     @agent.workflow("count-aloud")
     async def count_aloud(run: Run, n: int) -> int:
         run.emit(n)
-        return await run.call("double", n=n)
+        return await run.call("double" if n > 2 else "unserved", n=n)
 
     @agent.on("ask")
     async def ask(message: Message) -> object:
@@ -258,12 +258,10 @@ def test_a_run_is_started_signalled_and_its_result_waited_for(mesh: sync.Mesh) -
 
 
 def test_a_run_is_skipped_streamed_and_forked(mesh: sync.Mesh) -> None:
-    mesh.pause("double")
     run = mesh.start("count-aloud", n=2)
     [path] = eventually_sync(lambda: [record["path"] for record in run.history() if record["what"] == "call"])
     assert (run.skip(path, 7), run.result(30)) == ("ok", 7)
     assert [chunk.value for chunk in run.stream()] == [2]
-    mesh.resume("double")
     fork = run.fork(path, "the-fork", {"n": 5})
     assert (fork.id, fork.result(30)) == ("the-fork", 10)
 
