@@ -412,3 +412,23 @@ async def test_corrupt_ownership_file_makes_the_storage_unavailable_until_it_is_
     await assert_unavailable(mesh, "is damaged")
     await mesh.store.external.ownership.adopt()
     assert await mesh.store.external.get("values/a") == b"a"
+
+
+async def test_the_late_marker_of_an_interrupted_process_does_not_lock_the_mesh_out(connect, url, monkeypatch):
+    stopped, other = (await connect(url)).store.external, (await connect(url)).store.external
+    storage, writes = stopped.ownership._storage, []
+
+    async def slow_put(*args):
+        writes.append(args)
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as slow_disk:
+        slow_disk.setattr(storage, "put", slow_put)
+        first = asyncio.create_task(stopped.put("runs/a", b"a"))
+        await eventually(lambda: writes)
+        first.cancel()
+        await asyncio.wait([first])
+    await other.put("runs/b", b"b")
+    # Cancelling does not stop a write that a thread or a server has begun.
+    await storage.put(*writes[0])
+    assert await other.get("runs/b") == b"b"

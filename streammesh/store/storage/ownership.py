@@ -12,6 +12,7 @@ server process that owns the storage. Another server becomes the owner without a
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
 from enum import IntEnum
 
@@ -143,9 +144,13 @@ class StorageOwnership:
             await asyncio.sleep(0.2)
             return
         try:
-            if "id" not in await self._state() and await self.marker() is None:
-                await self._storage.put(MARKER, Marker.new(token, server).encode())
-                await self.note("id", token, keep=True)
+            # An interrupted write can arrive after the next one, so all writes to one location use one identity.
+            await self.note("seed", token, keep=True)
+            if "id" not in (state := await self._state()) and await self.marker() is None:
+                identity = hashlib.sha256(repr((state.get("seed", token), self._storage.where)).encode())
+                marker = Marker.new(identity.hexdigest()[:32], server)
+                await self._storage.put(MARKER, marker.encode())
+                await self.note("id", marker.mesh, keep=True)
         finally:
             await self._store.command("DEL", lock, patient=False)
 
