@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -201,7 +202,7 @@ async def test_high_priority_goes_first(mesh: Mesh) -> None:
 @pytest.mark.everywhere
 async def test_low_priority_never_starves(mesh: Mesh, monkeypatch) -> None:
     """One turn in ten is its own, however much else waits."""
-    monkeypatch.setattr(claimer, "SHARD_TURN_S", 0)
+    monkeypatch.setattr(claimer, "TIME_SLICE_S", 0)
     agent, order = Agent("librarian", slots=1), []
 
     @agent.capability("serve")
@@ -219,7 +220,7 @@ async def test_low_priority_never_starves(mesh: Mesh, monkeypatch) -> None:
 @pytest.mark.parametrize("mesh", [3], indirect=True)
 @pytest.mark.parametrize(("slots", "yields"), [(1, 0), (1, 1), (1, 5), (4, 0), (4, 2)])
 async def test_a_backlog_in_one_shard_does_not_starve_the_others(mesh: Mesh, monkeypatch, slots, yields) -> None:
-    monkeypatch.setattr(claimer, "SHARD_TURN_S", 0)
+    monkeypatch.setattr(claimer, "TIME_SLICE_S", 0)
     agent, order, shards = Agent("librarian", slots=slots), [], range(mesh.keys.shards)
 
     @agent.capability("serve")
@@ -232,6 +233,22 @@ async def test_a_backlog_in_one_shard_does_not_starve_the_others(mesh: Mesh, mon
         await mesh.enqueue_many("serve", [{"shard": shard}] * 100, ids=[mesh.keys.new_id(shard) for _ in range(100)])
     await run_until_idle(mesh, agent)
     assert {*order[50:100]} == {*shards}
+
+
+@pytest.mark.parametrize("mesh", [2], indirect=True)
+async def test_the_time_slice_of_a_busy_shard_ends(mesh: Mesh) -> None:
+    agent, order = Agent("librarian", slots=1), []
+
+    @agent.capability("serve")
+    async def serve(shard: int) -> None:
+        order.append(shard)
+        # Blocks without yielding, as a quick handler does, so that a slice has room for 20 tasks at most.
+        threading.Event().wait(claimer.TIME_SLICE_S / 20)
+
+    for shard in (0, 1):
+        await mesh.enqueue_many("serve", [{"shard": shard}] * 100, ids=[mesh.keys.new_id(shard) for _ in range(100)])
+    await run_until_idle(mesh, agent)
+    assert {*order[30:90]} == {0, 1}
 
 
 async def test_task_can_be_directed_to_one_agent(mesh: Mesh, serve: Serve) -> None:
