@@ -57,7 +57,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:started:~archive:taken  ZSET    unarchived run that an agent has leased before -> ms at which it was queued
     {mesh}:started:~archive:cleanups ZSET  archived object that could not be deleted -> ms of the next attempt
     {mesh}:started:~archive:excluded HASH  workflow with `archive=False` -> ms at which an agent last declared that
-    {mesh}:started:~storage        HASH    the identity in the storage's marker, an error count, each agent's error
+    {mesh}:started:~storage        HASH    the marker's identity and its seed, an error count, each agent's error
     {mesh}:started:~storage:lock   STRING  held by the process that writes the storage's first marker; TTL
     {mesh}:started:~outboxes       HASH    the counts and errors that the relays of each SQL outbox last reported
     {mesh}:outbox:position:<id>    STRING  the last row that the relays of one SQL database have sent to this shard
