@@ -437,8 +437,18 @@ class AgentRuntime:
             """Return the claimers whose slots have all been held by abandoned code for longer than the grace period."""
             return [claimer for claimer in parts.claimers if (claimer.slots.lost_for or 0.0) > self._declared.grace]
 
+        def claimed() -> int:
+            return sum(claimer.settler.claimed for claimer in parts.claimers)
+
+        async def busy() -> bool:
+            if any(claimer.settler.held or not claimer.settler.idle.is_set() for claimer in parts.claimers):
+                return True
+            # Work that runs during the search may add to a stream that was already found empty.
+            before = claimed()
+            return await self._find_waiting({*parts.claimers} - {*lost()}) or claimed() != before
+
         async def done() -> None:
-            while not all(event.is_set() for event in idle) or await self._find_waiting({*parts.claimers} - {*lost()}):
+            while await busy():
                 for event in idle:
                     await event.wait()
                 await asyncio.sleep(0.01)
@@ -467,7 +477,8 @@ class AgentRuntime:
         found = await self._mesh.store.commands(asked)
         # An error reply means that the stream no longer exists.
         pairs = [(length, held) for length, held in zip(found[::2], found[1::2], strict=True) if isinstance(held, list)]
-        return any(length > held[0] for length, held in pairs)
+        # A blocking read makes an entry pending before the agent learns of it.
+        return any(length > held[0] or self.parts.id in dict(held[3] or ()) for length, held in pairs)
 
     # -- operator commands
 

@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from streammesh import Agent, Bid, CallForBids, Mesh, Message, TaskContext, TaskState
+from streammesh import Agent, Bid, CallForBids, Mesh, Message, Run, TaskContext, TaskState
+from streammesh.agent.claiming.claimer import ShardClaimer
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -61,6 +62,29 @@ async def test_burst_agent_exits_when_the_queue_is_empty(mesh: Mesh) -> None:
     await clerk(begun).serve(mesh, burst=True)
     assert sorted(begun) == list(range(50))
     assert await mesh.agents() == []
+
+
+async def test_burst_agent_waits_for_entries_that_it_has_read_and_not_claimed(mesh: Mesh, monkeypatch) -> None:
+    agent, read = clerk(), ShardClaimer._read
+
+    @agent.workflow("archive")
+    async def archive(run: Run) -> list[int]:
+        return [await run.call("file", n=n) for n in range(2)]
+
+    async def parked() -> bool:
+        return (await run.head()).state != "running"
+
+    async def slow_reply(claimer: ShardClaimer) -> bool:
+        found = await read(claimer)
+        if claimer.backlog:
+            await eventually(parked)
+            await asyncio.wait([burst], timeout=0.2)
+        return found
+
+    monkeypatch.setattr(ShardClaimer, "_read", slow_reply)
+    run = await mesh.start("archive")
+    await (burst := asyncio.create_task(agent.serve(mesh, burst=True)))
+    assert (await run.head()).state == "succeeded"
 
 
 async def test_pause_holds_queued_tasks_and_lets_running_tasks_finish(mesh: Mesh, serve: Serve) -> None:
