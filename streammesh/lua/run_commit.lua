@@ -367,6 +367,13 @@ local function apply_effect(id, key, effect_at, flow)
   return arg + count
 end
 
+-- Returns whether another claim of the same attempt made the last commit. If Redis loses a claim, the agent can claim
+-- the run again while a commit is still on its way. The tokens of one claim differ only in their last nine digits.
+local function is_of_other_claim(last_commit, attempt, commit)
+  local last_attempt, token = string.match(last_commit or '', '^(%d+)%.(.*)$')
+  return last_attempt == attempt and string.sub(token, 1, -10) ~= string.sub(commit, 1, -10)
+end
+
 -- Commits the next item. Returns its reply, or nil and an error that aborts the script.
 local function commit_item()
   local attempt, commit, seen, next_state, retention_ms, records, effects, id =
@@ -408,8 +415,9 @@ local function commit_item()
       count_run(id, runs_of(workflow, version), nil, 'stuck', now)
       event('run.stuck', 'run', id, 'workflow', workflow, 'msg', why, 'at', at)
       reply = {'fenced'}
-    elseif not last or string.sub(last, -#last_suffix) ~= last_suffix then
-      -- Redis crashed and lost the end of the journal. Replay the run from the records that survived.
+    elseif not last or string.sub(last, -#last_suffix) ~= last_suffix
+      or #tail > 0 and is_of_other_claim(last_commit, attempt, commit) then
+      -- Redis has lost the end of the journal, or a claim. Replay the run from the records that survived.
       ack_and_delete(runs_of(workflow, version), {entry})
       wake(id, workflow, version, now)
       event('run.rolled_back', 'run', id, 'workflow', workflow, 'agent', agent, 'at', at)

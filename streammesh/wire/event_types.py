@@ -49,7 +49,7 @@ EVENTS = {
     "run.misfit": "an agent's workflow code does not match a run's journal; other agents will try",
     "run.mended": "lost state of a run was repaired",
     "run.reclaimed": "a run's agent died, and another agent resumed the run",
-    "run.rolled_back": "Redis lost the end of a journal, and the run resumed from the last remaining record",
+    "run.rolled_back": "Redis lost a run's claim or last records, and the run resumed from the remaining journal",
     "run.signal_skipped": "a workflow skipped a signal whose payload failed validation",
     "run.signals_full": "a run has too many unread signals and rejects new ones",
     "schedule.created": "a schedule was created",

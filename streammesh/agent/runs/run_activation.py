@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from functools import partial
@@ -22,7 +21,7 @@ from streammesh.agent.runs.execution_cache import ParkedExecution
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_loader import UNBUDGETED_BYTES, JournalLoader
 from streammesh.agent.runs.local_steps import LocalSteps
-from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects
+from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, record_suffix
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
@@ -102,8 +101,6 @@ class RunActivation:
         self._announcements: deque[tuple[int, str | None]] = deque()
         self._loader = JournalLoader(services, claim, self._id)
         self._use(self._new_execution())
-        # Start at a random number: after data loss, another execution may have the same attempt number.
-        self._commit_number = random.getrandbits(40)
         self._warned_of_length = False
         self._unchecked_commands = min(WARN_COMMANDS, MAX_COMMANDS)
         #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
@@ -401,8 +398,7 @@ class RunActivation:
                 self._wakeup.set()
                 break
             outbox.records = []
-            self._commit_number += 1
-            number, effects = self._commit_number, execution.signals.news()
+            number, effects = next(claim.commit_numbers), execution.signals.news()
             commit = Commit(
                 self._id,
                 claim.attempt,
@@ -538,11 +534,10 @@ class RunActivation:
         notes = head_effects(execution, then, alone=bool(effects) and not (records or part), suspected=suspected)
         if self._loader.cache_result and then != "continue":
             notes.append(Effect("wake_up", "", (self._loader.cache_result,)))
-        self._commit_number += 1
         commit = Commit(
             self._id,
             self._claim.attempt,
-            self._commit_number,
+            next(self._claim.commit_numbers),
             execution.cursor.seen,
             self._loader.last_suffix,
             then,
@@ -655,7 +650,7 @@ class RunActivation:
         commit = Commit(
             self._id,
             self._claim.attempt,
-            self._commit_number + 1,
+            next(self._claim.commit_numbers),
             execution.cursor.seen,
             self._loader.last_suffix,
             "stuck",
@@ -689,6 +684,10 @@ class RunActivation:
                 if text is None:
                     break
                 texts.append(text)
+            elif count == execution.cursor.seen and text and record_suffix(text) != self._loader.last_suffix:
+                # Redis has lost the last record and reused its place. Feeding more would hide that from the commit.
+                self._announcements[0] = count + 1, None
+                break
             self._announcements.popleft()
         await self._loader.feed(texts)
         return bool(texts)
