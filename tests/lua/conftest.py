@@ -125,7 +125,9 @@ def leaked_keys(shard: Shard) -> list[str]:
     replies = pipe.execute(raise_on_error=False)
     broken = []
     for key, kind, ttl, state in zip(found, replies[::3], replies[1::3], replies[2::3], strict=True):
-        word, ends = key.removeprefix(shard.prefix), ttl > 0
+        if ttl == -2:
+            continue  # The key has expired since the scan.
+        word, ends = key.removeprefix(shard.prefix), ttl >= 0
         listed = [(type, ttl) for name, type, ttl in _listed() if name.match(word)]
         if kind.upper() not in [type for type, _ in listed]:
             broken.append(f"{word} is a {kind}, which is not listed")
