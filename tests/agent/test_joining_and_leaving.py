@@ -9,6 +9,7 @@ import pytest
 
 from streammesh import Agent, Bid, CallForBids, Mesh, Message, Run, TaskContext, TaskState
 from streammesh.agent.claiming.claimer import ShardClaimer
+from streammesh.agent.lifecycle import AgentRuntime
 from streammesh.testing.until_idle import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -85,6 +86,20 @@ async def test_burst_agent_waits_for_entries_that_it_has_read_and_not_claimed(me
     run = await mesh.start("archive")
     await (burst := asyncio.create_task(agent.serve(mesh, burst=True)))
     assert (await run.head()).state == "succeeded"
+
+
+async def test_burst_agent_searches_again_if_work_ran_during_its_search(mesh: Mesh, monkeypatch) -> None:
+    find, found = AgentRuntime._find_waiting, []
+
+    async def slow_reply(runtime: AgentRuntime, claimers) -> bool:
+        found.append(await find(runtime, claimers))
+        if len(found) == 1:
+            await mesh.call("file", n=1)
+        return found[-1]
+
+    monkeypatch.setattr(AgentRuntime, "_find_waiting", slow_reply)
+    await clerk().serve(mesh, burst=True)
+    assert found == [False, False]
 
 
 async def test_pause_holds_queued_tasks_and_lets_running_tasks_finish(mesh: Mesh, serve: Serve) -> None:
