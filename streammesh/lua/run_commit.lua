@@ -6,12 +6,12 @@
 -- Uses gateway_calls, run_statistics, run_limits, deferred_releases, continue_as_new
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
---      the header, the suffix of the last seen record, the value of the next state (for park: the awaited signal names
+--      the header, the suffixes of the last records, the value of the next state (for park: the awaited signal names
 --      as JSON, or ''; for again: '<workflow> <version>', or ''), the records (JSON), then for each effect: type, path,
 --      number of arguments, the arguments. For again, the records from the `start` record on are the next journal.
 --      The header joins these with spaces: attempt, commit token (unique within the attempt), seen (number of journal
---      records already read), next state (continue | park | succeeded | failed | cancelled | stuck | again),
---      retention ms, number of records, number of effects, run ID
+--      records already read), number of suffixes, next state (continue | park | succeeded | failed | cancelled |
+--      stuck | again), retention ms, number of records, number of effects, run ID
 --      Effect types and their arguments:
 --        task     index into KEYS, capability, task ID, payload, when, then field/value pairs. The first pair may be
 --          `unique` or `debounce`, as in task_deduplicate.
@@ -374,12 +374,22 @@ local function is_of_other_claim(last_commit, attempt, commit)
   return last_attempt == attempt and string.sub(token, 1, -10) ~= string.sub(commit, 1, -10)
 end
 
+-- Returns the records after the first `seen`, and the joined suffixes of the `checked` records before them.
+local function read_tail(id, seen, checked)
+  local found, tail, suffixes = read_journal(id, seen - checked, '-1'), {}, {}
+  if not found then return nil end
+  for j, record in ipairs(found) do
+    if j <= checked then suffixes[j] = string.sub(record, -40) else tail[j - checked] = record end
+  end
+  return tail, table.concat(suffixes)
+end
+
 -- Commits the next item. Returns its reply, or nil and an error that aborts the script.
 local function commit_item()
-  local attempt, commit, seen, next_state, retention_ms, records, effects, id =
-    string.match(ARGV[i], '^(%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (.*)$')
+  local attempt, commit, seen, checked, next_state, retention_ms, records, effects, id =
+    string.match(ARGV[i], '^(%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (%S+) (.*)$')
   seen, records, effects = tonumber(seen), tonumber(records), tonumber(effects)
-  local last_suffix, value, first_record_at, last_record_at = ARGV[i + 1], ARGV[i + 2], i + 3, i + 2 + records
+  local suffixes, value, first_record_at, last_record_at = ARGV[i + 1], ARGV[i + 2], i + 3, i + 2 + records
   local effect_at = skip_item(records, effects)
   -- Check before writing. If the call is repeated, earlier items are recognized by their commit tokens.
   local type_error = timers and check_types('due', 'zset')
@@ -406,8 +416,7 @@ local function commit_item()
   else
     if releasing then redis.call('HDEL', key, 'releasing') end
     RELEASES.deferred = false
-    local tail = read_journal(id, seen - 1, '-1')
-    local last = tail and table.remove(tail, 1)
+    local tail, stored_suffixes = read_tail(id, seen, tonumber(checked))
     if not tail then
       local why = "the run's journal key has the wrong type"
       ack_and_delete(runs_of(workflow, version), {entry})
@@ -415,8 +424,7 @@ local function commit_item()
       count_run(id, runs_of(workflow, version), nil, 'stuck', now)
       event('run.stuck', 'run', id, 'workflow', workflow, 'msg', why, 'at', at)
       reply = {'fenced'}
-    elseif not last or string.sub(last, -#last_suffix) ~= last_suffix
-      or #tail > 0 and is_of_other_claim(last_commit, attempt, commit) then
+    elseif stored_suffixes ~= suffixes or #tail > 0 and is_of_other_claim(last_commit, attempt, commit) then
       -- Redis has lost the end of the journal, or a claim. Replay the run from the records that survived.
       ack_and_delete(runs_of(workflow, version), {entry})
       wake(id, workflow, version, now)

@@ -84,15 +84,15 @@ class JournalChanged(Exception):
 class Commit:
     """The new records and effects of an execution, which are written atomically.
 
-    ``last`` is the end of the last record that the execution has read. ``then`` is the next action or state (continue,
-    park, succeeded, failed, cancelled, stuck or again), and ``value`` is its argument.
+    ``last`` has the ends of the last records that the execution has read. ``then`` is the next action or state
+    (continue, park, succeeded, failed, cancelled, stuck or again), and ``value`` is its argument.
     """
 
     id: str
     attempt: int
     number: int
     seen: int
-    last: bytes
+    last: Sequence[bytes]
     then: str
     value: str | bytes
     records: Sequence[bytes]
@@ -791,12 +791,12 @@ class Journal:
             index: dict[str, int] = {}
             args: list[Any] = [agent, len(commits)]
             for commit in commits:
-                # One argument instead of eight, because the client and Redis both pay for each one.
+                # One argument instead of nine, because the client and Redis both pay for each one.
                 header = (
-                    f"{commit.attempt} {commit.number} {commit.seen} {commit.then} {int(commit.retention * 1000)} "
-                    f"{len(commit.records)} {len(commit.effects)} {commit.id}"
+                    f"{commit.attempt} {commit.number} {commit.seen} {len(commit.last)} {commit.then} "
+                    f"{int(commit.retention * 1000)} {len(commit.records)} {len(commit.effects)} {commit.id}"
                 )
-                args += (header, commit.last, commit.value, *commit.records)
+                args += (header, b"".join(commit.last), commit.value, *commit.records)
                 for effect in commit.effects:
                     rest = effect.args
                     if effect.verb == "task":

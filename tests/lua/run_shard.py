@@ -110,6 +110,7 @@ class Runs:
                 one.attempt or one.of.attempt,
                 one.number,
                 seen,
+                1,
                 one.then,
                 KEEP,
                 len(one.records),

@@ -114,7 +114,7 @@ async def test_journal_write_from_the_wrong_agent_or_an_earlier_attempt_is_rejec
                 Effect("status", "", ('{"by":"a ghost"}',)),
             ]
             last = texts[-1].encode()[-RECORD_SUFFIX_BYTES:]
-            commit = Commit("r", attempt, 424242, len(texts), last, then, value, [step], effects)
+            commit = Commit("r", attempt, 424242, len(texts), [last], then, value, [step], effects)
             assert await mesh.journal.commit(agent, commit) == ["fenced"]
             assert (await run.head()).fields == head
             assert await mesh.store.command("LRANGE", mesh.keys.journal("r"), 0, -1) == texts

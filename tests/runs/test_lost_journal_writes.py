@@ -42,7 +42,8 @@ async def test_a_late_commit_of_a_lost_claim_is_not_repeated(mesh: Mesh, monkeyp
 
 
 @pytest.mark.parametrize("lost", [1, 2])
-async def test_signals_in_the_places_of_lost_records_are_read(mesh: Mesh, lost) -> None:
+@pytest.mark.parametrize("size", [1, 10_000], ids=["announced", "too-long-to-announce"])
+async def test_signals_in_the_places_of_lost_records_are_read(mesh: Mesh, lost, size) -> None:
     agent, began, go_on = Agent("shop"), asyncio.Event(), asyncio.Event()
 
     async def quick() -> None: ...
@@ -52,7 +53,7 @@ async def test_signals_in_the_places_of_lost_records_are_read(mesh: Mesh, lost) 
         await go_on.wait()
 
     @agent.workflow("order")
-    async def order(run: Run) -> int:
+    async def order(run: Run) -> str:
         for _ in range(lost):
             await run.step(quick)
         await run.step(slow)
@@ -64,8 +65,35 @@ async def test_signals_in_the_places_of_lost_records_are_read(mesh: Mesh, lost) 
         announced = []
         mesh.replies.watch("run o", announced.append)
         await mesh.store.command("LTRIM", mesh.keys.journal("o"), 0, 0)
-        for number in range(lost + 1):
-            await run.signal("item", number)
+        for number in range(lost):
+            await run.signal("item", str(number) * size)
+        await run.signal("item", "last")
         await eventually(lambda: len(announced) > lost)
         go_on.set()
-        assert await run.result(30) == 0
+        assert await run.result(30) == "0" * size
+
+
+async def test_a_lost_signal_between_announced_ones_is_replaced(mesh: Mesh) -> None:
+    agent, began, go_on = Agent("shop"), asyncio.Event(), asyncio.Event()
+
+    async def slow() -> None:
+        began.set()
+        await go_on.wait()
+
+    @agent.workflow("order")
+    async def order(run: Run) -> list[str]:
+        await run.step(slow)
+        return [await run.signal("item") for _ in range(3)]
+
+    async with gated(mesh, agent, go_on):
+        run = await mesh.start("order", id="o")
+        await began.wait()
+        announced = []
+        mesh.replies.watch("run o", announced.append)
+        for item in ("first", "lost", "second", "third"):
+            await run.signal("item", item)
+            if item == "lost":
+                await mesh.store.command("RPOP", mesh.keys.journal("o"))
+        await eventually(lambda: len(announced) >= 4)
+        go_on.set()
+        assert await run.result(30) == ["first", "second", "third"]

@@ -49,8 +49,11 @@ class JournalLoader:
         self._mesh = services.mesh
         self._claim = claim
         self._id = id
-        #: The end of the last record that the execution has seen, and of the last record as of the claim.
-        self.last_suffix = self.suffix_at_claim = b""
+        #: The ends of the records that the next commit checks: the last one that a claim or commit has found in the
+        #: journal, and those announced since. Redis may have lost and replaced any of them between two announcements.
+        self.suffixes = [b""]
+        #: The end of the last record as of the claim.
+        self.suffix_at_claim = b""
         self._journal_bytes = 0
         #: The bytes reserved for a long journal, and the size of announced records that have not been read.
         self._reserved_bytes = self.announced_bytes = 0
@@ -116,8 +119,9 @@ class JournalLoader:
             replay = execution.replaying(records, input_is_utf8)
         if not last:
             raise MeshError(f"run {self._id} has no journal: it was deleted, or Redis lost data")
-        self.last_suffix = self.suffix_at_claim = record_suffix(last)
-        found = None if claim.final else self._services.mismatches.find(self._id, self.last_suffix)
+        self.suffix_at_claim = record_suffix(last)
+        self.suffixes = [self.suffix_at_claim]
+        found = None if claim.final else self._services.mismatches.find(self._id, self.suffix_at_claim)
         if found is not None:
             return found
         if records:
@@ -133,7 +137,7 @@ class JournalLoader:
             if records:
                 await self._reserve_for_values(texts)
                 await self._fetch_large_values(records)
-            self.last_suffix = record_suffix(texts[-1])
+            self.suffixes += map(record_suffix, texts)
             self._journal_bytes += parsed_size(texts)
             await self._services.loop_budget.work(self._execution.telling(records or texts))
 
@@ -147,9 +151,11 @@ class JournalLoader:
                 self._execution.cursor.seen += len(records)
                 raise
         if records:
-            self.last_suffix = record_suffix(commit.records[-1])
+            self.suffixes = [record_suffix(commit.records[-1])]
             self._journal_bytes += parsed_size(commit.records)
             await self._services.loop_budget.work(self._execution.committing(records))
+        else:
+            self.suffixes = self.suffixes[-1:]
 
     # -- the run cache
 
@@ -158,7 +164,7 @@ class JournalLoader:
         execution, cache = self._execution, self._services.cache
         if cache.covers(execution) and self._inherited and not self._large_values:
             token = secrets.token_hex(8)
-            parked = ParkedExecution(execution, token, self._journal_bytes, self.last_suffix, self._inherited)
+            parked = ParkedExecution(execution, token, self._journal_bytes, self.suffixes[-1], self._inherited)
             if cache.accepts(parked):
                 return parked, [Effect("cached", "", (token, self._former_token))]
         return None, ()
@@ -195,7 +201,8 @@ class JournalLoader:
                 await self._services.loop_budget.work(execution.catching_up([*map(read_record, texts)]))
                 self._former_token, self.parked_waits, self._claim.journal = parked.token, waits, []
                 self._journal_bytes = parked.journal_bytes + parsed_size(texts)
-                self.last_suffix = self.suffix_at_claim = record_suffix(texts[-1]) if texts else parked.last_suffix
+                self.suffix_at_claim = record_suffix(texts[-1]) if texts else parked.last_suffix
+                self.suffixes = [self.suffix_at_claim]
                 return True
         switch(None)
         return False

@@ -21,7 +21,7 @@ from streammesh.agent.runs.execution_cache import ParkedExecution
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_loader import UNBUDGETED_BYTES, JournalLoader
 from streammesh.agent.runs.local_steps import LocalSteps
-from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, record_suffix
+from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
@@ -404,7 +404,7 @@ class RunActivation:
                 claim.attempt,
                 number,
                 cursor.seen,
-                loader.last_suffix,
+                loader.suffixes,
                 "continue",
                 "",
                 (text,),
@@ -539,7 +539,7 @@ class RunActivation:
             self._claim.attempt,
             next(self._claim.commit_numbers),
             execution.cursor.seen,
-            self._loader.last_suffix,
+            self._loader.suffixes,
             then,
             value,
             encoded,
@@ -558,7 +558,7 @@ class RunActivation:
         if status == "more":
             # Nothing was written. Send these records and effects again after the missed notifications.
             execution.outbox.put_back(records, effects)
-            await self._loader.feed(tail)
+            await self._loader.feed_committed(commit, [], tail)
             return status, True
         consumed = execution.cursor.consumed
         if then in ("continue", "park"):
@@ -652,7 +652,7 @@ class RunActivation:
             self._claim.attempt,
             next(self._claim.commit_numbers),
             execution.cursor.seen,
-            self._loader.last_suffix,
+            self._loader.suffixes,
             "stuck",
             reason,
             [],
@@ -684,10 +684,6 @@ class RunActivation:
                 if text is None:
                     break
                 texts.append(text)
-            elif count == execution.cursor.seen and text and record_suffix(text) != self._loader.last_suffix:
-                # Redis has lost the last record and reused its place. Feeding more would hide that from the commit.
-                self._announcements[0] = count + 1, None
-                break
             self._announcements.popleft()
         await self._loader.feed(texts)
         return bool(texts)

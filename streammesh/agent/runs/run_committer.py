@@ -26,7 +26,7 @@ from streammesh.store.storage.checked_references import uploading_again
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import truncated
 
-#: A record ends with its time, so this many trailing bytes identify it.
+#: A record ends with its time, so this many trailing bytes identify it. `run_commit.lua` has the same number.
 RECORD_SUFFIX_BYTES = 40
 #: The size limit of a commit. Carried signals, chunks and update replies cannot be split across commits.
 MAX_COMMIT_BYTES = 64 * 1024 * 1024
@@ -35,7 +35,7 @@ _log = logging.getLogger("streammesh.agent")
 
 
 def record_suffix(record: str | bytes) -> bytes:
-    """Return the bytes by which a commit identifies the last record that it has seen."""
+    """Return the bytes by which a commit identifies a record that it has seen."""
     return (record.encode(errors="surrogateescape") if isinstance(record, str) else record)[-RECORD_SUFFIX_BYTES:]
 
 
@@ -158,6 +158,6 @@ class RunCommitter:
             if commit.then == "succeeded":
                 unread.update(record["name"] for record in map(read_record, tail) if record["what"] == "signal")
                 notes += [unread_effect(unread)] if unread else ()
-            seen, last = commit.seen + len(tail), record_suffix(tail[-1])
+            seen, last = commit.seen + len(tail), [record_suffix(tail[-1])]
             commit = replace(commit, number=commit.number + 1, seen=seen, last=last, effects=[*effects, *notes])
             status, tail = await self.send(claim, commit)
