@@ -19,7 +19,8 @@ from redis import Redis
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import WorkflowRunaway
-from streammesh.runs.engine.cpython.event_loop import driving
+from streammesh.runs.engine.cpython.event_loop import RunLoop, driving, on_garbage_collection
+from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE
 from streammesh.runs.engine.cpython.watchdog import Watchdog
 from tests.runs.shapes import Function, Shape
 from tests.runs.world import World, execute
@@ -157,6 +158,20 @@ def test_endless_workflow_code_raises_workflow_runaway_with_its_line(
 
 
 @pytest.mark.full
+def test_the_collector_callback_runs_only_uninterruptible_code() -> None:
+    called = set()
+    gc.collect()
+    asyncio._set_running_loop(RunLoop("r", print))
+    sys.setprofile(lambda frame, event, _: event == "call" and called.add(frame.f_code))
+    try:
+        on_garbage_collection("start", {})
+        on_garbage_collection("stop", {})
+    finally:
+        sys.setprofile(None)
+        asyncio._set_running_loop(None)
+    assert {on_garbage_collection.__code__} <= called <= UNINTERRUPTIBLE
+
+
 def test_interrupting_a_workflow_during_garbage_collection_leaves_asyncio_usable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

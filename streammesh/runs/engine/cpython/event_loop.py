@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, MutableMapping
 from functools import partial
-from types import CoroutineType
+from types import CoroutineType, FunctionType
 from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 from zlib import crc32
@@ -614,4 +614,7 @@ def on_garbage_collection(phase: str, info: object) -> None:
 
 
 UNINTERRUPTIBLE.update(function.__code__ for function in (on_garbage_collection, _swap_task, RunLoop.within))
+if isinstance(asyncio.current_task, FunctionType):
+    # Those functions call this one, which is Python code before 3.12.
+    UNINTERRUPTIBLE.add(asyncio.current_task.__code__)
 forbid_methods(RunLoop)
