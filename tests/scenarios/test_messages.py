@@ -127,6 +127,7 @@ async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, s
 
     @front.on("late")
     async def late(message: Message) -> Any:
+        seen.append(message)
         await asyncio.sleep(max(0.0, (message.deadline or 0) / 1000 - time.time()) + 0.01)
         return await message.mesh.request("answer", to="back", timeout=100)
 
@@ -141,9 +142,16 @@ async def test_nested_request_inherits_the_deadline_of_its_handler(mesh: Mesh, s
     assert (answer_.source, answer_.correlation, answer_.causation) == (one, ask_.id, ask_.id)
     assert (ask_.hops, answer_.hops, ask_.path, answer_.path) == (0, 1, (), (one,))
     assert two not in answer_.path
-    with pytest.raises(RequestTimeout):
-        await mesh.request("late", to=one, timeout=0.2)
-    assert await eventually(lambda: refused(mesh)) == {"deadline": 1}
+    seen.clear()
+    # A request that expires before its claim never reaches the handler.
+    while not seen:
+        with pytest.raises(RequestTimeout):
+            await mesh.request("late", to=one, timeout=0.2)
+
+    async def each_was_refused() -> bool:
+        return await refused(mesh) == {"deadline": len(seen)}
+
+    await eventually(each_was_refused)
 
 
 # -- chains that run away: each ends at its limit, with one event
