@@ -172,6 +172,7 @@ def test_the_collector_callback_runs_only_uninterruptible_code() -> None:
     assert {on_garbage_collection.__code__} <= called <= UNINTERRUPTIBLE
 
 
+@pytest.mark.full
 def test_interrupting_a_workflow_during_garbage_collection_leaves_asyncio_usable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

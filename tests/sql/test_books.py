@@ -53,7 +53,7 @@ def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1200)
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize("durability", ["", "replicas:2"])
 def test_books_of_release_0_5_are_wrong(tmp_path, seed, durability):
     options = "--purchases=200", "--faults=5", "--patience=15", f"--durability={durability}", f"--logs={tmp_path}"
