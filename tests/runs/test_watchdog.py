@@ -7,10 +7,12 @@ import contextlib
 import gc
 import logging
 import re
+import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -155,6 +157,23 @@ def test_endless_workflow_code_raises_workflow_runaway_with_its_line(
         assert asyncio._get_running_loop() is None
         gc.collect()
         assert sum(range(100_000)) == 4999950000
+
+
+PROFILED_AFTER_A_RUNAWAY = """
+import cProfile
+from tests.runs.test_watchdog import Shape, WorkflowRunaway, World, execute, pytest, spins, watched
+
+with watched(), pytest.raises(WorkflowRunaway):
+    execute(spins, World(Shape("spins", spins)).journal)
+print(cProfile.Profile().runcall(lambda: "profiled"))
+"""
+
+
+@pytest.mark.full
+def test_a_profiler_works_after_a_workflow_was_interrupted() -> None:
+    # In a child process, because the failure is a loop that no signal handler can end.
+    command = [sys.executable, "-c", PROFILED_AFTER_A_RUNAWAY]
+    assert subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True, timeout=50) == "profiled\n"
 
 
 @pytest.mark.full

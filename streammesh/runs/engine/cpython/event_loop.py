@@ -27,7 +27,7 @@ from streammesh.runs.engine.code_location import is_ours, maker, place
 from streammesh.runs.engine.cpython.asyncio_tasks import RunFuture, RunTask, Scope
 from streammesh.runs.engine.cpython.coroutine_drop import drop
 from streammesh.runs.engine.cpython.refused_calls import forbid_methods, refuse, refuse_outside
-from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, take_back
+from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, raise_pending
 from streammesh.runs.engine.sections import current_section
 from streammesh.runtime.protected_tasks import unlist
 from streammesh.wire.rewording import error_message
@@ -236,14 +236,14 @@ class RunLoop(asyncio.AbstractEventLoop):
             try:
                 result = work()
             finally:
-                # No interrupt is sent after this point. One that is pending is taken back.
+                # No interrupt is sent after this point. One that is pending is caught below.
                 if before is None:
                     del driving[thread]
                 else:
                     driving[thread] = before
                 if self.overdue:
                     with _interrupting:
-                        take_back(thread)
+                        raise_pending()
         except Overdue:
             pass
         finally:

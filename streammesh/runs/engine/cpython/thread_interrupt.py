@@ -34,11 +34,11 @@ def raise_overdue(thread: int) -> None:
         signal.pthread_kill(thread, WAKE)
 
 
-def take_back(thread: int) -> None:
-    """Discard an exception that was raised in ``thread`` and has not been delivered yet."""
-    import ctypes
+def raise_pending() -> None:
+    """Raise the exception that is pending in this thread, if any. Python does so when it enters a function.
 
-    _python().PyThreadState_SetAsyncExc(thread, ctypes.py_object())
+    Clearing the exception instead would leave a flag set on Python 3.11, on which tracers and profilers loop forever.
+    """
 
 
 @cache
