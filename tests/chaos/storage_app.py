@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from hashlib import sha256
+from unittest.mock import patch
 
 from streammesh import Agent, Run
 
@@ -44,4 +45,6 @@ def expected_book(text: str, preface: str) -> str:
 
 
 if __name__ == "__main__":
-    agent.run(sys.argv[1], namespace=sys.argv[2])
+    # A task that waits for the storage can meet all six kills of the test, and must not count as their cause.
+    with patch("streammesh.agent.claiming.claimer.POISON", 7):
+        agent.run(sys.argv[1], namespace=sys.argv[2])
