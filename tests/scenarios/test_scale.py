@@ -51,6 +51,13 @@ async def test_two_hundred_agents_discover_each_other_and_send_few_commands_whil
 
             # The first scan of a mesh hurries through all keys, including those that earlier tests have left.
             await eventually(lambda: mesh.store.command("HGET", mesh.keys.index_progress(0), "verified"), timeout=120)
+
+            async def gossip_converged() -> bool:
+                roots = [agent.fields.get("root") for agent in await mesh.agents()]
+                return len(roots) == AGENTS and all(roots) and len(set(roots)) == 1
+
+            # New agents are not idle until they have exchanged their cards.
+            await eventually(gossip_converged, timeout=120)
             before, began = await calls(mesh), time.monotonic()
             await eventually(lambda: time.monotonic() - began >= 10, timeout=15, what="ten idle seconds")
             after, took = await calls(mesh), time.monotonic() - began
@@ -70,8 +77,11 @@ async def test_two_hundred_agents_discover_each_other_and_send_few_commands_whil
             assert reads.call_count <= 10, "peers() does not use its cache"
             assert idle <= 5.0
             assert after.get("keys") == before.get("keys")
+            # Each periodic permission check sends one SCAN and one ZINCRBY, which idle agents do not use otherwise.
+            probes = after["zincrby"] - before["zincrby"]
+            assert probes <= AGENTS
             # The index sweep and the run audit each scan at most one page per second, for any number of agents.
-            assert after.get("scan", 0) - before.get("scan", 0) <= 2 * (took + 1)
+            assert after.get("scan", 0) - before.get("scan", 0) - probes <= 2 * (took + 1)
         finally:
             for process in processes:
                 process.kill()
