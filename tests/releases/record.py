@@ -91,12 +91,12 @@ class Recorder:
             self.python(HERE / writer, url, *arguments)
             return self.as_json(self.snapshot(url))
 
-    def keys(self) -> bytes:
-        """A mesh, and the digests and idempotency keys with which the release itself then finished its work."""
+    def finished_mesh(self, app: str) -> bytes:
+        """A mesh, and the results, digests and keys with which the release itself then finished its work."""
         with self.server() as url:
-            self.python(HERE / "keys_app.py", "start", url)
+            self.python(HERE / app, "start", url)
             recording = self.snapshot(url)
-            recording["finished"] = json.loads(self.python(HERE / "keys_app.py", "finish", url))
+            recording["finished"] = json.loads(self.python(HERE / app, "finish", url))
         return gzip.compress(self.as_json(recording), mtime=0)
 
     def derived(self) -> bytes:
@@ -139,7 +139,8 @@ class Recorder:
             HERE / "meshes" / f"{self.commit}-{SHARDS}.json": lambda: self.mesh("stored_writer.py", SHARDS),
             HERE / "llm_runs" / f"{self.commit}.json": lambda: self.mesh("llm_runs_writer.py"),
             HERE / "archives" / f"{self.commit}.json.gz": self.archive,
-            HERE / "keys" / f"{self.commit}.json.gz": self.keys,
+            HERE / "keys" / f"{self.commit}.json.gz": lambda: self.finished_mesh("keys_app.py"),
+            HERE / "features" / f"{self.commit}.json.gz": lambda: self.finished_mesh("features_app.py"),
             HERE / "derived" / f"{self.commit}.json": self.derived,
             HERE / "tables" / f"{self.commit}-sqlite.json": self.sqlite_tables,
             HERE / "tables" / f"{self.commit}-postgres.json": self.postgres_tables,

@@ -18,7 +18,7 @@ ROOT = HERE.parents[1]
 #: Tests share one copy of each release, so that Python compiles it once.
 RELEASES = ROOT / ".environments" / "releases"
 #: The only release whose agents and clients can share a live mesh with the current code.
-PREVIOUS_RELEASE = "c2447581"
+PREVIOUS_RELEASE = "6e322737"
 
 
 def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:

@@ -23,8 +23,8 @@ def write_with_release(commit: str, folder: Path, url: str, *numbers: int) -> No
 
 
 def connect(url: str) -> Any:
-    """A plain client that returns replies unparsed."""
-    client = redis.Redis.from_url(url, decode_responses=True, protocol=2)
+    """A plain client that returns replies unparsed. A packed journal is not valid UTF-8."""
+    client = redis.Redis.from_url(url, decode_responses=True, encoding_errors="surrogateescape", protocol=2)
     client.response_callbacks.clear()
     return client
 

@@ -29,7 +29,7 @@ from streammesh.testing import MeshClock
 from tests.chaos.packing_app import make_agent
 from tests.chaos.storage_faults import FaultyDirectory
 from tests.cli.conftest import Cli
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.acl_users import Users
 from tests.support.driven_archive import Archive
 from tests.support.eventually import eventually
@@ -229,8 +229,8 @@ async def test_packing_waits_for_an_agent_that_may_be_older(mesh, card):
     assert await form_of(mesh, "a") == "compressed"
 
 
-async def test_a_mesh_of_the_previous_release_packs_on_request_and_can_roll_back(url, namespace, tmp_path):
-    environment = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
+async def test_a_mesh_of_0_5_packs_on_request_and_can_roll_back(url, namespace, tmp_path):
+    environment = unpack_release("c2447581", tmp_path / "release")
 
     async def previous(*words):
         line = release_python("-m", "streammesh", "-u", url, "-N", namespace, *words)

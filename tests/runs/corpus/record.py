@@ -30,7 +30,8 @@ class Recorder:
         return await self.mesh.start(workflow, input, id=id or workflow)
 
     async def wait(self, run: Any, *states: str) -> Any:
-        async with asyncio.timeout(30):
+        # A vote without voters waits until its deadline.
+        async with asyncio.timeout(120):
             while (head := await run.head()).state not in states:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return head
