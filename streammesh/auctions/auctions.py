@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -247,9 +248,12 @@ class Auctions:
     # -- Custom scorers
 
     def _scorer(self, id: str, score: Scorer) -> Callable[[Answer], None]:
+        # The reply listener has the context of the client's first caller.
+        context = copy_context()
+
         def on_reply(answer: Answer) -> None:
             if answer.state == "nudge deciding":
-                task = background_task(self._score(id, score))
+                task = context.run(background_task, self._score(id, score))
                 self._scoring.add(task)
                 task.add_done_callback(self._scoring.discard)
             else:

@@ -16,6 +16,7 @@ import typing
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
 from types import NoneType, UnionType
@@ -124,6 +125,8 @@ class BatchSite:
 @dataclasses.dataclass(slots=True, eq=False)
 class _Item(BatchTask):
     result: asyncio.Future[bytes]
+    #: The context variables inside this task's middleware.
+    variables: Context = dataclasses.field(default_factory=copy_context)
 
 
 _Task = TypeVar("_Task", bound=BatchTask)
@@ -319,9 +322,10 @@ class _Gatherer:
         while self._due and self._running < self._batch.at_once:
             group = self._due.popleft()
             self._close(group)
-            if group.open:
+            if items := group.open:
                 self._running += 1
-                group.work = unlisted(self._work(group))
+                # The caller may be another batch, whose middleware has ended.
+                group.work = items[0].variables.run(unlisted, self._work(group))
 
     async def _work(self, group: _Group) -> None:
         # A batch serves many traces, so work that it enqueues starts a new trace.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import ContextVar
 from typing import Any
 
 import pytest
@@ -50,6 +51,20 @@ async def test_initiator_can_supply_a_scoring_function(mesh: Mesh, serve: Serve,
         "summarize", text="a", window=30, confirm=30, score=lambda bids: several(-(one.cost or 0) for one in bids)
     )
     assert await auction.result(timeout=10) == "cheap: a"
+
+
+async def test_scorer_runs_in_the_context_of_its_own_caller(mesh, serve):
+    tenant, seen = ContextVar("tenant"), {}
+    await serve(summarizer("only", eta=1))
+    for name in ("acme", "initech"):
+
+        def score(bids, name=name):
+            seen[name] = tenant.get(None)
+            return [1]
+
+        tenant.set(name)
+        await (await mesh.auction("summarize", text="a", window=30, confirm=30, score=score)).result(timeout=30)
+    assert seen == {"acme": "acme", "initech": "initech"}
 
 
 async def test_failing_scorer_does_not_block_the_auction(mesh: Mesh, serve: Serve) -> None:

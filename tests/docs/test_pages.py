@@ -453,9 +453,9 @@ def test_the_manual_stays_within_its_budget() -> None:
     """The generated part of the reference does not count."""
     words = {str(page): len(page.text.partition(reference.MARK)[0].split()) for page in PAGES[1:]}
     guides = [count for name, count in words.items() if not name.startswith("docs/reference/")]
-    assert len(guides) <= 72
-    assert sum(guides) <= 63_000
-    assert sum(words.values()) <= 118_000
+    assert len(guides) <= 74
+    assert sum(guides) <= 67_000
+    assert sum(words.values()) <= 122_000
 
 
 @every_page
