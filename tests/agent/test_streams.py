@@ -10,6 +10,9 @@ import pytest
 
 from streammesh import Agent
 from streammesh.agent.claiming.claim_order import PRIORITY_ROTATION, WEIGHTS
+from streammesh.agent.claiming.claimed_entry import Claim
+from streammesh.agent.claiming.claimer import MAX_CLAIM_ENTRIES
+from streammesh.agent.claiming.slots import QUICK_STREAK, Slots
 from streammesh.agent.claiming.streams import RunStreams, TaskStreams
 from streammesh.testing import run_until_idle, working
 from streammesh.wire.keys import Keys
@@ -18,9 +21,9 @@ from tests.support.eventually import eventually
 KEYS, NAMES = Keys("mesh"), [f"c{number}" for number in range(120)]
 
 
-def claim(lanes, waiting, free, held=()):
+def claim(lanes, waiting, free, held=(), quick=frozenset()):
     """Take entries as `task_claim` does, and return the stream of each."""
-    taken, (count, _) = [], lanes.order(0).plan(dict(Counter(held)), free, [])
+    taken, (count, _) = [], lanes.order(0).plan(dict(Counter(held)), free, [], quick)
     for stream in lanes.peek(0).streams:
         got = min(count - len(taken), waiting[stream])
         waiting[stream] -= got
@@ -50,6 +53,67 @@ def test_busy_queues_hold_similar_numbers_of_slots(kind, case):
     slots = chance.choice([8, 32, 100])
     for average in average_slots(lanes, durations, slots).values():
         assert average >= slots / len(busy) * (0.95 if len(busy) <= 2 else 0.5)
+
+
+@pytest.mark.parametrize("slots", [1, 2, 3, 4, 8, 32, 128, 256])
+@pytest.mark.parametrize("priorities", [["normal"], [*WEIGHTS]], ids=["one-priority", "three-priorities"])
+@pytest.mark.parametrize("types", ["q", "s", "qqqqq", "sssss", "qs", "qqqss"])
+def test_claim_policy(slots, priorities, types):
+    """Each letter is a type with endless backlogs. A quick task takes one tick, and a slow task 10 to 20."""
+    lanes, chance = TaskStreams(KEYS, "reader.1", NAMES[: len(types)]), random.Random(slots)
+    for lane in priorities:
+        lanes.add(0, lane)
+    queues = {KEYS.tasks(NAMES[at], lane): (lane, speed) for lane in priorities for at, speed in enumerate(types)}
+    quick = {stream for stream, (_, speed) in queues.items() if speed == "q"}
+    waiting, running, used, started, sizes = Counter(dict.fromkeys(queues, 10**9)), [], Counter(), Counter(), set()
+    for tick in range(ticks := max(300, 6000 // slots)):
+        running = [(stream, end) for stream, end in running if end > tick]
+        while len(running) < slots:
+            taken = claim(lanes, waiting, slots - len(running), [stream for stream, _ in running], quick)
+            running += [(stream, tick + (1 if stream in quick else chance.randint(10, 20))) for stream in taken]
+            started.update(taken)
+            sizes.add(len(taken))
+        used.update(stream for stream, _ in running)
+    if "s" not in types:
+        assert sizes == {slots}, "quick types need no more round trips than one type"
+    tolerance = 0.11 if slots < 4 and len({*types}) > 1 else 0.08
+    for lane in priorities:
+        own = [stream for stream in queues if queues[stream][0] == lane]
+        share = sum(used[stream] for stream in own) / (slots * ticks)
+        assert share == pytest.approx(WEIGHTS[lane] / sum(map(WEIGHTS.get, priorities)), abs=tolerance), lane
+        # With fewer slots than queues, a queue may get its share of the starts instead of the slot time.
+        measures = [used] if share * slots >= len(own) else [used, started]
+        for stream in own:
+            assert max(measure[stream] / sum(map(measure.get, own)) for measure in measures) >= 0.4 / len(own), stream
+
+
+async def test_a_stream_is_quick_after_a_streak_and_until_one_slow_attempt():
+    slots = Slots(1)
+
+    async def attempt(seconds):
+        slots.begin(held := Claim(0, "emails", "1-0", "id", 1, "", {}), asyncio.sleep(0), print)
+        await held.work
+        held.began -= seconds
+        slots.ended(held)
+        return "emails" in slots.quick
+
+    for _ in range(2):
+        assert [await attempt(-60) for _ in range(QUICK_STREAK)] == [False] * (QUICK_STREAK - 1) + [True]
+        assert not await attempt(60)
+
+
+async def test_a_backlog_of_quick_types_is_claimed_in_whole_batches_while_the_last_batch_runs(mesh, monkeypatch):
+    monkeypatch.setattr("streammesh.agent.claiming.slots.QUICK_S", 600)
+    agent, claimed_meanwhile = Agent("shop", slots=2 * MAX_CLAIM_ENTRIES), Counter()
+
+    async def note() -> None:
+        claimed_meanwhile[agent.serving.parts.tasks.slots.reserved] += 1
+
+    for name in NAMES[:3]:
+        agent.capability(name)(note)
+        await mesh.enqueue_many(name, [{}] * 1000)
+    await agent.serve(mesh, burst=True)
+    assert claimed_meanwhile[MAX_CLAIM_ENTRIES] > 1500, claimed_meanwhile
 
 
 def test_a_lone_queue_gets_all_free_slots_in_one_claim():

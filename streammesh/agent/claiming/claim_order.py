@@ -2,7 +2,7 @@
 
 A free slot goes to the priority that holds the fewest slots for its weight, and there to the queue that holds the
 fewest. Ties rotate, so that nothing starves even with one slot. A claim takes what it can from each stream in turn, so
-it is kept small enough to leave the next busy queue its share.
+it is kept small enough to leave the next busy queue its share. If all busy queues are quick, they take turns instead.
 
 Long tasks can use up a priority's share. Its queues without a slot then keep their turn ahead of lower priorities.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -88,10 +89,13 @@ class ClaimOrder:
             order = self._orders[self._ranges] = ReadOrder.of([*self._first, *map(self._sources.__getitem__, streams)])
         return order
 
-    def plan(self, held: Mapping[str, int], free: int, read: Sequence[tuple[str, str]]) -> tuple[int, str]:
+    def plan(
+        self, held: Mapping[str, int], free: int, read: Sequence[tuple[str, str]], quick: AbstractSet[str] = frozenset()
+    ) -> tuple[int, str]:
         """Sort the streams by the slots ``held``. ``read`` are the (stream, entry) pairs that wait for a claim.
 
         Returns how many of the ``free`` slots to claim, and the stream that will get them if several are busy.
+        ``quick`` streams free their slots so soon that exact shares would only cost round trips.
         """
         for stream, _ in read:
             self._busy.add(stream)
@@ -104,9 +108,11 @@ class ClaimOrder:
                 if own[-len(holders) :] != holders:
                     own[:], self._orders = [stream for stream in own if stream not in held] + holders, {}
         if len(self._lanes) > 1:
-            self._lane_order = tuple(sorted(_TURNS[self._turn], key=lambda lane: by_lane.get(lane, 0) / WEIGHTS[lane]))
+            turn = _TURNS[self._turn]
+            # Outside its turn, a priority counts as holding at least one slot. Otherwise each would always keep one.
+            self._lane_order = tuple(sorted(turn, key=lambda lane: by_lane.get(lane, lane != turn[0]) / WEIGHTS[lane]))
             self._ranges = tuple(self._split_lanes(without_slot))
-        return self._share(held, by_lane, free) if len(self._busy) > 1 else (free, "")
+        return self._share(held, by_lane, free) if len(self._busy) > 1 and not self._busy <= quick else (free, "")
 
     def _split_lanes(self, without_slot: Mapping[str, int]) -> Iterator[_Range]:
         turn, starts = _TURNS[self._turn], dict[str, int]()
@@ -142,7 +148,8 @@ class ClaimOrder:
                 # The claim went past the earlier streams, so they are empty now.
                 streams = self.peek().streams
                 self._busy.difference_update(streams[: streams.index(last)])
-        if source and (own := self._lanes[source.lane])[-1] != last:
+        # A claim that was not filled has left nobody waiting, and a new order would have to be built and encoded.
+        if filled and source and (own := self._lanes[source.lane])[-1] != last:
             own.remove(last)
             own.append(last)
             self._orders = {}

@@ -11,6 +11,9 @@ from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
 from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
 
+#: A stream is quick once this many attempts in a row have each held their slot for less than `QUICK_S`.
+QUICK_S, QUICK_STREAK = 0.05, 32
+
 
 class Slots:
     """A pool of ``count`` slots. A slot is occupied from the claim until the attempt's code exits.
@@ -25,6 +28,9 @@ class Slots:
         self.reserved = 0
         #: The slots in use, by stream.
         self.held: dict[str, int] = {}
+        #: The quick streams, and for the others the number of quick attempts in a row.
+        self.quick: set[str] = set()
+        self._streaks: dict[str, int] = {}
         #: Attempts that have ended but whose code still runs and occupies a slot.
         self.behind: set[Claim] = set()
         self._last_abandoned_at = 0.0
@@ -102,7 +108,7 @@ class Slots:
         """Start the work for a claim. See `Claim` for the callbacks."""
         claim.on_give_up = on_give_up
         claim.on_stop = on_stop or claim.on_stop
-        claim.work = unlisted(work)
+        claim.work, claim.began = unlisted(work), time.monotonic()
         self.held[claim.stream] = self.held.get(claim.stream, 0) + 1
 
     def stop(self, claim: Claim, reason: StopReason) -> None:
@@ -134,6 +140,13 @@ class Slots:
         self.release()
         if count := self.held.pop(claim.stream) - 1:
             self.held[claim.stream] = count
+        if time.monotonic() - claim.began > QUICK_S:
+            self._streaks[claim.stream] = 0
+            self.quick.discard(claim.stream)
+        elif claim.stream not in self.quick:
+            self._streaks[claim.stream] = streak = self._streaks.get(claim.stream, 0) + 1
+            if streak >= QUICK_STREAK:
+                self.quick.add(claim.stream)
         self.behind.discard(claim)
         claim.drop_callbacks()
         if self.on_ended is not None:
