@@ -2,6 +2,7 @@
 
     ops/bench/run                          every group, 5 interleaved rounds, a table on stdout
     ops/bench/run throughput latency       only these groups
+    ops/bench/run --against COMMIT         the main workloads in wall time, as ratios to a release
     ops/bench/run everyday --against main  default options and plain functions, with ratios to another commit
     ops/bench/run --json figures.json      also write JSON, with the value of every round
     ops/bench/run --slow                   include the groups that take minutes (a million tasks)

@@ -34,6 +34,7 @@ from ops.bench import (
     outbox,
     parked_runs,
     peers,
+    release,
     roles,
     room,
     runs,
@@ -52,6 +53,7 @@ __all__ = ["GROUPS", "main"]
 GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "throughput": drain.measure,
     "everyday": everyday.measure,
+    "release": release.measure,
     "enqueue": call_latency.enqueueing,
     "latency": call_latency.latency,
     "steady": call_latency.steady,
@@ -85,7 +87,9 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "flat": room.flat,
     "console": console.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "sizing"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release"])
+#: The groups that can also measure another commit.
+COMPARING = {"release": release.measure, "everyday": everyday.measure, "calls": peers.calls}
 
 
 def spin() -> float:
@@ -105,10 +109,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--rounds",
         type=int,
         metavar="N",
-        help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday)",
+        help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; {FULL.release_rounds} for release)",
     )
     parser.add_argument(
-        "--against", default="", metavar="COMMIT", help="also measure everyday and calls on this commit"
+        "--against",
+        default="",
+        metavar="COMMIT",
+        help="also measure this commit, in the groups release (the default), everyday and calls",
     )
     parser.add_argument(
         "--install-peers", metavar="PYTHON", help="first install the peers group's task queues with this interpreter"
@@ -125,16 +132,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"invalid --rounds {chosen.rounds}: expected 1 or more")
     size = TINY if chosen.tiny else FULL
     if chosen.rounds is not None:
-        size = dataclasses.replace(size, rounds=chosen.rounds, everyday_rounds=chosen.rounds)
-    names = chosen.groups or [group for group in GROUPS if chosen.slow or group not in SLOW]
-    if chosen.against and not {"everyday", "calls"} & {*names}:
-        parser.error("--against applies only to the everyday group and to calls; add one of them to the groups")
+        size = dataclasses.replace(
+            size, rounds=chosen.rounds, everyday_rounds=chosen.rounds, release_rounds=chosen.rounds
+        )
+    usual = [group for group in GROUPS if chosen.slow or group not in SLOW]
+    names = chosen.groups or (["release"] if chosen.against else usual)
+    if chosen.against and not COMPARING.keys() & names:
+        parser.error("--against applies only to the everyday, release and calls groups; add one of them to the groups")
     if chosen.against and not has_commit(chosen.against):
         parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
     if chosen.install_peers and not shutil.which(chosen.install_peers):
         parser.error(f"--install-peers {chosen.install_peers!r} is not a program; give a Python interpreter")
-    groups = GROUPS | {"everyday": partial(everyday.measure, against=chosen.against)}
-    groups["calls"] = partial(peers.calls, against=chosen.against)
+    groups = GROUPS | {name: partial(measure, against=chosen.against) for name, measure in COMPARING.items()}
     setup = machine.describe()
     began = time.monotonic()
 
@@ -148,8 +157,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         spins.append(spin())
         figures[name] = groups[name](size, say)
     print(f"CPU: {setup['cpu']}; Python {setup['python']}; {setup['server']}")
-    if chosen.against and "everyday" in names:
-        print(f"everyday: each ratio is this tree divided by {chosen.against}, as the median over the rounds")
+    if chosen.against and (compared := [name for name in names if name in ("release", "everyday")]):
+        print(
+            f"{', '.join(compared)}: each ratio is this tree divided by {chosen.against}, as the median over the rounds"
+        )
     print(table(figures))
     if chosen.json:
         about = {

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from ops.bench.commits import unpack
+from ops.bench.commits import check_imported, environment_for, unpack
 from ops.bench.figures import Figure
 from ops.bench.process import ROOT, Server
 from ops.bench.workload_size import Size
@@ -42,8 +42,7 @@ def _round(tree: Path, size: Size) -> list[tuple[str, str, float]]:
     """Run every workload once, with a new server and the package in ``tree``."""
     with Server() as server:
         script = shutil.copy(Path(__file__).with_name("everyday_app.py"), server.folder)
-        env = {name: value for name, value in os.environ.items() if not name.startswith("STREAMMESH_")}
-        env |= {"PYTHONPATH": str(tree), "STREAMMESH_REDIS_URL": server.url}
+        env = environment_for(tree) | {"STREAMMESH_REDIS_URL": server.url}
         sizes = json.dumps({"tasks": size.everyday_tasks, "turns": size.chat_turns, "steps": size.recorded_steps})
         python = [sys.executable, "-P", script]
         agents = [
@@ -58,6 +57,5 @@ def _round(tree: Path, size: Size) -> list[tuple[str, str, float]]:
                 with suppress(ProcessLookupError):
                     os.killpg(agent.pid, signal.SIGKILL)
                 agent.wait()
-    if Path(report["package"]).resolve().parents[1] != tree.resolve():
-        raise RuntimeError(f"the workloads imported {report['package']} instead of the package in {tree}")
+    check_imported(report["package"], tree)
     return list(report["figures"])

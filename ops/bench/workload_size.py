@@ -68,6 +68,7 @@ class Size:
     keys: int = 50
     tasks_per_key: int = 200
     everyday_rounds: int = 3
+    release_rounds: int = 7
     everyday_tasks: int = 10_000
     chat_turns: int = 500
     recorded_steps: int = 1_000
@@ -124,6 +125,7 @@ TINY = Size(
     keys=3,
     tasks_per_key=10,
     everyday_rounds=1,
+    release_rounds=1,
     everyday_tasks=100,
     chat_turns=5,
     recorded_steps=10,

@@ -51,6 +51,15 @@ def test_against_option_benchmarks_another_commit_and_reports_the_machine(
     assert all(report[key] in output for key in ("cpu", "python", "server"))
 
 
+def test_against_option_alone_holds_each_release_workload_to_the_other_commit(tmp_path):
+    if not has_commit("HEAD"):
+        pytest.skip("this is not a Git checkout")
+    code = main(["--tiny", "--against", "HEAD", "--json", str(path := tmp_path / "figures.json")])
+    ((group, figures),) = json.loads(path.read_text())["figures"].items()
+    assert (group, {figure["target"] for figure in figures}) == ("release", {">= 0.9 x HEAD"})
+    assert code == any(figure["ratio"] < 0.9 for figure in figures)
+
+
 @pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
 def test_against_option_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
