@@ -9,11 +9,20 @@ This is not a consensus protocol. Each change is one script, and Redis puts the 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Unpack
 
-from streammesh.errors import BallotRefused, InvalidVote, NoVoters, VoteConflict, VoteError, VoteNotFound
+from streammesh.errors import (
+    BallotRefused,
+    InvalidVote,
+    NoVoters,
+    StoreUnavailable,
+    VoteConflict,
+    VoteError,
+    VoteNotFound,
+)
 from streammesh.registry.agent_info import queues_of
 from streammesh.registry.registry import Registry
 from streammesh.serialization import codec
@@ -185,6 +194,7 @@ class Votes:
         try:
             text, remaining_s = await self._open(id, fields) if fields is not None else ("", 0.0)
             while not text:
+                closes = time.monotonic() + remaining_s
                 if remaining_s > 0:
                     # Wait an extra millisecond so that the deadline has also passed on the Redis clock.
                     await asyncio.wait((future,), timeout=min(remaining_s + 0.001, MAX_POLL_INTERVAL_S))
@@ -192,7 +202,12 @@ class Votes:
                         text = future.result().value or ""
                         future = future if text else self._replies.expect(name)
                 if not text:
-                    text, remaining_s = await self._poll(id)
+                    try:
+                        text, remaining_s = await self._poll(id)
+                    except StoreUnavailable:
+                        # The vote continues after the outage.
+                        if (remaining_s := closes - time.monotonic()) <= 0:
+                            raise
             result: dict[str, Any] = codec.decode_record(text, "decision")
             return result
         finally:
