@@ -22,7 +22,7 @@
 --        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
 --        stop     'task <id>'. Like drop, but the run is notified when the task ends.
 --        child    run ID, workflow, version, input, close policy, 'detached' or '', input digest or '', number of
---          pairs, those pairs, default bounds. The pairs are `cause` and `by_paths` (see `start_run`), the headers,
+--          pairs, those pairs, default bounds. The pairs are `cause` and `call_ids` (see `start_run`), the headers,
 --          and `key` or else `foreign_key` if the key belongs to another shard.
 --        new_input no arguments. The next `child` effect replaces the input of a child that a retry has reopened.
 --        status   JSON
@@ -151,7 +151,7 @@ local function give_new_input(id, arg, now)
     return false
   end
   for j = headers_at + 1, headers_at + 2 * tonumber(ARGV[headers_at]), 2 do
-    if ARGV[j] ~= 'cause' and ARGV[j] ~= 'by_paths' then redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
+    if ARGV[j] ~= 'cause' and ARGV[j] ~= 'call_ids' then redis.call('HSET', key, ARGV[j], ARGV[j + 1]) end
   end
   index_run(child, now)
   return true

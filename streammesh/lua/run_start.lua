@@ -6,7 +6,7 @@
 --      (attach | fail | replace | again), number of initial signal records, those records (JSON), number of pairs, then
 --      field/value pairs for the head: waiters, parent, path, close, 'signal <token>' (marks a start with signals),
 --      the input digest (if the caller chose the ID), key, and the flow fields correlation, causation, hops, via,
---      traceparent, by and bounds. The pairs `cause` and `by_paths` (see `start_run`) and `link` (see `follow_link`)
+--      traceparent, by and bounds. The pairs `cause` and `call_ids` (see `start_run`) and `link` (see `follow_link`)
 --      are not stored.
 -- Returns one status per item: 'ok' | 'attached <state>' | 'late <state>' (the run has ended, so the signals were not
 --      delivered) | 'conflict <state>' | 'other workflow <name>', 'other version <number>' or 'other input <state>'

@@ -19,7 +19,7 @@ import asyncio
 import math
 import random
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -28,7 +28,7 @@ from typing import Any, Literal, NamedTuple, NoReturn, ParamSpec, TypeVar, Unpac
 
 from streammesh.auctions.bid import LONGEST_ID, OPTIONS, terms_of
 from streammesh.declarations.declaration_checks import check_options, check_uncalled
-from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many
+from streammesh.declarations.declared import Callee, auctioned_payload, given, given_many, ignored_arguments
 from streammesh.declarations.signature import Arguments, asked_shape, returned_by_call
 from streammesh.errors import ConfigError, HistoryFull, InvalidPayload, InvalidVote, StepFailed, TooFewAnswers
 from streammesh.runs.agent_lookup import AgentLookup, found_no_agent, may_wait
@@ -183,11 +183,12 @@ class Run:
         Cancelling the wait cancels the task, unless the task is ``unique`` or debounced and may have other callers.
         """
         if isinstance(capability, str):
-            return await self._call(capability, *args, **fields)
+            return await self._call(capability, (), *args, **fields)
         call = given("capability", capability, args, fields, RUN_CALL_OPTIONS)
-        return fitted(self._commands, call.built, await self._call(call.name, call.payload, **call.options))
+        result = await self._call(call.name, ignored_arguments(capability), call.payload, **call.options)
+        return fitted(self._commands, call.built, result)
 
-    async def _call(self, capability: str, /, *args: Any, **fields: Any) -> Any:
+    async def _call(self, capability: str, ignored: Container[str], /, *args: Any, **fields: Any) -> Any:
         call = self._calls.checked(capability, *args, **fields)
         capability, values, body, priority, to, options, headers, affinity = call
         commands = self._commands
@@ -223,7 +224,7 @@ class Run:
             if to := await commands.outcome(f"{path}/affinity"):
                 options += target_pairs(Chosen(to))
         record = input_digest.given(body, values, plain)
-        commands.identify(path, "call", capability, record, digest)
+        commands.identify(path, "call", capability, record, digest, identifying=_without(ignored, digest))
         del plain, digest  # The wait may be long.
         task = record.get("task") or self._child_id(path, retry=record.get("retry", 0))
         effect = None
@@ -289,7 +290,7 @@ class Run:
 
         async def call_one(item: Mapping[str, Any]) -> Any:
             async with semaphore or nullcontext():
-                result = await self._call(name, item, **options)
+                result = await self._call(name, ignored_arguments(capability), item, **options)
                 return result if built is None else fitted(self._commands, built, result)
 
         tasks = [asyncio.ensure_future(call_one(item)) for item in checked]
@@ -351,7 +352,10 @@ class Run:
         # Leave room for the task ID, which is derived from the auction ID.
         id = self._child_id(path, LONGEST_ID, self._retries)
         record: Record = {"bidders": eligible, **digested(body)}
-        commands.identify(path, "auction", capability, record, partial(payload_digest, body, to=named))
+        digest = partial(payload_digest, body, to=named)
+        commands.identify(
+            path, "auction", capability, record, digest, identifying=_without(ignored_arguments(callee), digest)
+        )
         if "identity" in record:
             terms["identity"] = record["identity"]
         elif "first" in record:
@@ -899,9 +903,9 @@ class Run:
         if not (start.life and "args" in call):
             return ()
         if cursor.call_ids:
-            return "cause", cursor.call_ids.cause_of(child, call)
+            return "cause", cursor.call_ids.cause_of(child, call), "call_ids", f"{cursor.call_ids.version:d}"
         cause = f"{start.life} {start.generation} {call.get('retry', 0)} {path} {main_part(call)}"
-        return "cause", cause, "by_paths", "1"
+        return "cause", cause, "call_ids", "0"
 
     def _is_foreign(self, path: str, key: str) -> bool:
         """Return whether a child's key is in another shard. The journal decides, as a replay may have other shards."""
@@ -1035,6 +1039,14 @@ class Run:
         return child_id(
             self.id, path, self._commands.cursor.start.life, self._commands.cursor.start.generation, longest, retry
         )
+
+
+def _without(ignored: Container[str], digest: partial[Digest]) -> Callable[[], Digest] | None:
+    """Return a `payload_digest` like ``digest`` that omits the ``ignored`` arguments, or None if there are none."""
+    if not ignored:
+        return None
+    kept = {name: value for name, value in digest.args[0].items() if name not in ignored}
+    return partial(payload_digest, kept, **digest.keywords)
 
 
 def _header_dict(pairs: tuple[str, ...]) -> dict[str, str]:

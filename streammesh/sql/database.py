@@ -148,7 +148,8 @@ class Database:
         - ``name``: Identifies the function within a task or step. The default is its ``__qualname__``. It does not
           change the name of a step.
         - ``ignore``: The parameters that may differ between attempts, such as a timestamp, or that are not JSON. If
-          the function is the handler or step itself, all are ignored.
+          the function is the handler or step itself, all are ignored. If a workflow calls the function as a task,
+          the named ones do not change that task's idempotency key.
 
         A call raises `ConfigError` in workflow code, in a batch handler and inside another transaction function. So
         does a call after a successful call in the same attempt, or after a commit with other arguments in an earlier

@@ -129,8 +129,7 @@ async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
     options = dict(message.options)
     version = options.pop("version", 1)
     pairs = start_pairs(**options) | {"cause": message.origin} | ({"link": link} if link else {})
-    if not message.by_arguments:
-        pairs["by_paths"] = "1"
+    pairs["call_ids"] = str(message.by_arguments)
     id = mesh.journal.id_for_key(message.id, pairs.get("key"))
     created, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
     if not confirmed:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from streammesh.errors import InvalidPayload, MeshError
+from streammesh.runs.engine.call_ids import CALL_IDS_VERSION
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
@@ -47,8 +48,8 @@ class OutboxMessage:
     origin: str = field(default_factory=new_id)
     #: If Redis has lost the row: the Unix time at which it was first sent. See `SentStatements.resend`.
     first_sent: int = 0
-    #: Set for a start since release 0.6. The run of an earlier row must get its earlier keys. See `call_ids`.
-    by_arguments: bool = False
+    #: For a start: the version of `call_ids`. The run of an earlier release's row must get its earlier keys.
+    by_arguments: int = 0
 
     @property
     def run(self) -> str:
@@ -79,7 +80,9 @@ class OutboxMessage:
         payload = _as_json(codec.fields_of(payload), "payload" if is_task else "input of the run")
         # No span can be open unless the application has imported OpenTelemetry.
         trace = export_trace() if "opentelemetry.trace" in sys.modules else {}
-        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace, by_arguments=not is_task)
+        return OutboxMessage(
+            id or new_id(), verb, name, payload, checked, trace, by_arguments=0 if is_task else CALL_IDS_VERSION
+        )
 
     @staticmethod
     def for_signal(run: str, name: str, payload: Any, id: str) -> OutboxMessage:
@@ -117,7 +120,7 @@ class OutboxMessage:
                 known_id(options["run"], "run id")
                 sent_headers(dict(options.get("headers", {})))
             id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
-            first_sent, by_arguments = int(stored.get("first_sent", 0)), bool(stored.get("by_arguments"))
+            first_sent, by_arguments = int(stored.get("first_sent", 0)), int(stored.get("by_arguments", 0))
             return OutboxMessage(
                 id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent, by_arguments
             )

@@ -122,6 +122,8 @@ def exactly_once(
 
     wrapper: Any = functools.wraps(function)(asynchronous if inspect.iscoroutinefunction(function) else blocking)
     wrapper.__signature__ = signature
+    # A run leaves these arguments out of the task's ID. Decorators that use `functools.wraps` copy the attribute.
+    wrapper.__streammesh_ignored__ = ignored
     return wrapper  # type: ignore[no-any-return]
 
 

@@ -179,7 +179,7 @@ async def test_erase_finds_what_an_expired_run_with_a_cause_has_left(mesh, monke
 @pytest.mark.parametrize("row", ["earlier", "new"])
 async def test_the_previous_release_derives_the_same_keys_for_its_runs_and_for_recorded_calls(mesh, url, tmp_path, row):
     if row == "earlier":
-        await start(mesh, "row 1", "subscription", by_paths="1")
+        await start(mesh, "row 1", "subscription", call_ids="0")
     else:
         # The agent of the previous release has to resume the child and send its tasks again.
         await start(mesh, "row 1", "together")

@@ -61,7 +61,7 @@ end
 -- existing ID, unless the pair 'made' shows that this same request created the run. `digest` identifies the input if
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
 -- `path`, on which its limits depend. The run's life follows from the `cause` in `origin` or in the pairs, if any.
--- The pair `by_paths` marks a cause from before release 0.6, whose tasks and children keep their IDs (see call_ids.py).
+-- The pair `call_ids` is the version of call_ids.py under which the cause arose, so that the run keeps its keys.
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive',
@@ -123,10 +123,11 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local at = iso(now)
   redis.call('HSET', key, 'state', 'queued', 'capability', workflow, 'version', version, 'started_at', at)
   local cause = origin and origin.cause or pair_of('cause', pairs_at)
+  local call_ids = pair_of('call_ids', pairs_at) or '2'
   local life = life_of(former, now, cause and table.concat({id, workflow, cause}, ' '))
   append_journal(id, '{"what":"start","life":"' .. life .. '",' ..
     (generation and '"generation":' .. generation .. ',' or '') .. '"workflow":"' .. workflow .. '","version":' ..
-    version .. ',"typed":true,' .. (pair_of('by_paths', pairs_at) and '' or '"by_arguments":true,') ..
+    version .. ',"typed":true,' .. (call_ids == '0' and '' or '"by_arguments":' .. call_ids .. ',') ..
     '"input":' .. input .. headers_member(pairs_at) .. ',"at":"' .. at .. '"}')
   for j = records_at, records_at + records - 1 do
     append_journal(id, string.sub(ARGV[j], 1, -2) .. ',"at":"' .. at .. '"}')
@@ -144,7 +145,7 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       elseif name == 'key' then
         limit_key = value
       end
-      if name ~= 'cause' and name ~= 'by_paths' and name ~= 'link' then
+      if name ~= 'cause' and name ~= 'call_ids' and name ~= 'link' then
         head[#head + 1], head[#head + 2] = name, value
       end
     end

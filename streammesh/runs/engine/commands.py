@@ -119,11 +119,19 @@ class Commands:
         return cursor.fork is not None or path not in cursor.known or bool(cursor.retry and cursor.retry.may_send(path))
 
     def identify(
-        self, path: str, what: Kind, name: str, fields: Record, digest: Callable[[], Digest], once: bool = False
+        self,
+        path: str,
+        what: Kind,
+        name: str,
+        fields: Record,
+        digest: Callable[[], Digest],
+        once: bool = False,
+        identifying: Callable[[], Digest] | None = None,
     ) -> None:
         """Add to the record ``fields`` what a retry needs to recognize the command. Call it before `issue`.
 
-        That includes the ID of a task or child, unless it follows from the path. Raises NonDeterminism.
+        That includes the ID of a task or child, unless it follows from the path. ``identifying`` is as in
+        `CallIds.assign`. Raises NonDeterminism.
         """
         if self.lifecycle.over:
             return
@@ -156,7 +164,7 @@ class Commands:
                 )
         if cursor.call_ids and what != "step":
             repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
-            cursor.call_ids.assign(what, name, fields, repeated)
+            cursor.call_ids.assign(what, name, fields, repeated, identifying)
 
     def _was_passed(self) -> bool:
         """Return whether an earlier execution went past this point without the command that is now issued."""

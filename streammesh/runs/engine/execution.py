@@ -156,7 +156,7 @@ class Execution:
         # A parent's retry may replace everything from the input on. See `replace_input` in the scripts.
         first |= {"generation": start.generation + 1, "workflow": workflow, "version": version, "typed": True}
         if self.cursor.call_ids:
-            first["by_arguments"] = True
+            first["by_arguments"] = self.cursor.call_ids.version
         first["input"] = input
         if self.cursor.headers:
             first["headers"] = dict(self.cursor.headers)

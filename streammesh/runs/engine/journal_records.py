@@ -56,7 +56,7 @@ class StartRecord(Header, total=False):
     #: Present if the journal records validation errors. Journals of the first release do not.
     typed: bool
     #: Present if the IDs of tasks and children follow from their arguments. See `call_ids`.
-    by_arguments: bool
+    by_arguments: int
     #: For a fork: its origin, the original's seed, and the times to which the clock jumps after some notifications.
     fork: ForkOrigin
     seed: str

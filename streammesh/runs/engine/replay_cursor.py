@@ -124,7 +124,7 @@ class ReplayCursor:
             seed, first["workflow"], first["version"], life, first.get("generation", 0), "typed" in first
         )
         if "by_arguments" in first:
-            self.call_ids = CallIds(self.id, life, self.start.generation)
+            self.call_ids = CallIds(self.id, life, self.start.generation, first["by_arguments"])
             self.call_ids.read(records)
         self.fork = ForkHistory(records) if "fork" in first else None
         # The journal does not show how the original run continued from the event at which the fork starts.

@@ -19,6 +19,7 @@ from datetime import datetime
 from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
+from streammesh.runs.engine.call_ids import CALL_IDS_VERSION
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.input_digest import fingerprint
 from streammesh.runs.engine.journal_records import COMMANDS, FENCES, Record, is_told, of_kind, only, sent_again
@@ -81,7 +82,7 @@ def opening(
     first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life")))
     if input is not None:
         first["input"] = input
-    first["by_arguments"] = True
+    first["by_arguments"] = CALL_IDS_VERSION
     life = records[0].get("life", "")
     first["seed"] = records[0].get("seed", f"{of}~{life}" if life else of)
     first["fork"] = {"of": of, "from": path, "records": len(indexes) + 1, "life": life}
