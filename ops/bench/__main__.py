@@ -109,7 +109,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--rounds",
         type=int,
         metavar="N",
-        help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; {FULL.release_rounds} for release)",
+        help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; "
+        f"{FULL.release_rounds} for release)",
     )
     parser.add_argument(
         "--against",

@@ -432,6 +432,7 @@ class AgentRuntime:
     async def _until_idle(self, parts: Parts) -> None:
         """Wait until no work is queued, held or unsettled, or until the agent is stopped."""
         idle = [claimer.settler.idle for claimer in parts.claimers]
+        workflows = {workflow.name for workflow in self._declared.workflows.values()}
 
         def lost() -> list[Claimer]:
             """Return the claimers whose slots have all been held by abandoned code for longer than the grace period."""
@@ -445,6 +446,10 @@ class AgentRuntime:
                 return True
             # Work that runs during the search may add to a stream that was already found empty.
             before = claimed()
+            if workflows and await self._mesh.timers.any_overdue(workflows, parts.clock.now()):
+                # The timer may wait up to a minute for an outbox.
+                await asyncio.sleep(0.1)
+                return True
             return await self._find_waiting({*parts.claimers} - {*lost()}) or claimed() != before
 
         async def done() -> None:

@@ -2,7 +2,7 @@
 -- Fires due items: queues delayed tasks, expires tasks and runs at their deadline, and fires run timers. Returns the
 -- items that the caller must handle.
 -- Uses deadlines, list_updates, journal, questions, replies, limits, tasks, statistics, runs, debounce_order
--- Uses run_limits, failure_tasks, outbox_watermarks
+-- Uses run_limits, failure_tasks, outbox_watermarks, held_timeouts
 -- KEYS 1 prefix of the shard
 -- ARGV 1 maximum number of items  2 lookahead in ms (0 except in tests). Schedules and deadlines never fire early: a
 --      schedule would repeat endlessly, and a deadline would precede its work.  3 optional: 'run' if the timers of runs
@@ -24,7 +24,7 @@ local keeps_runs = ARGV[3] == 'run'
 local skipped = horizon == now and finite(soft('HGET', TAG .. 'sweep', 'held')) or 0
 local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', text(skipped),
   keeps_runs and '-1' or ARGV[1])
-local held, watermark = 0, horizon > now and math.huge or nil
+local held, known_waits, watermark = 0, {}, horizon > now and math.huge or nil
 -- Run timers are removed from `due` in one batch at the end. Firing a timer twice has no effect.
 local fired, others, timers = 0, {}, {}
 -- A queued task has its payload in its entry too. The limit lets the next call notice that the server has become full.
@@ -73,7 +73,8 @@ local function fire(member)
     if keeps_runs and (finite(redis.call('ZSCORE', due, member)) or 0) > now then return false, true end
     watermark = watermark or wait_for_outboxes(now)
     -- On a later page, a timer could overtake an earlier one.
-    if skipped > 0 or watermark < now and (finite(redis.call('ZSCORE', due, member)) or 0) > watermark then
+    local too_early = skipped > 0 or watermark < now and (finite(redis.call('ZSCORE', due, member)) or 0) > watermark
+    if too_early and hold_timer(run, path, known_waits, now) then
       held = held + 1
       return false, true
     end

@@ -7,8 +7,9 @@
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      the header, the suffixes of the last records, the value of the next state (for park: the awaited signal names
---      as JSON, or ''; for again: '<workflow> <version>', or ''), the records (JSON), then for each effect: type, path,
---      number of arguments, the arguments. For again, the records from the `start` record on are the next journal.
+--      as JSON, or ''; for again: '<workflow> <version>', or ''; for continue: 'working' or 'waiting' to update the
+--      field `working`, or ''), the records (JSON), then for each effect: type, path, number of arguments, the
+--      arguments. For again, the records from the `start` record on are the next journal.
 --      The header joins these with spaces: attempt, commit token (unique within the attempt), seen (number of journal
 --      records already read), number of suffixes, next state (continue | park | succeeded | failed | cancelled |
 --      stuck | again), retention ms, number of records, number of effects, run ID
@@ -16,7 +17,8 @@
 --        task     index into KEYS, capability, task ID, payload, when, then field/value pairs. The first pair may be
 --          `unique` or `debounce`, as in task_deduplicate.
 --        timer    due time in epoch ms by the run's clock (the time of its last event), then ms from now. The second
---          value takes precedence, and is '' for a timer with an absolute due time.
+--          value takes precedence, and is '' for a timer with an absolute due time. A timeout has a third value
+--          (see lib/held_timeouts.lua).
 --        vote     vote ID, then pairs as in vote_open
 --        wait     what the run waits for
 --        drop     target ('task <id>' | 'timer' | 'child <id>' | 'vote <id>' | 'ask' | 'wait')
@@ -223,7 +225,8 @@ local function apply_effect(id, key, effect_at, flow)
   elseif effect_type == 'timer' then
     local left = tonumber(ARGV[arg + 1])
     local due = left and now + left or tonumber(ARGV[arg])
-    redis.call('HSET', key, 'open ' .. path, 'timer ' .. text(due) .. (left and ' ' .. text(left) or ''))
+    redis.call('HSET', key, 'open ' .. path, 'timer ' .. text(due) .. (left and ' ' .. text(left) or '') ..
+      (count > 2 and ' timeout ' .. ARGV[arg + 2] or ''))
     -- Timers due in the same ms must fire in creation order, not name order. The score has 4,096 steps per ms.
     soft('ZADD', TAG .. 'due', string.format('%.4f', due - 1 + math.min(timers_set, 4095) / 4096),
       'run ' .. id .. ' ' .. path)
@@ -398,7 +401,7 @@ local function commit_item()
   local key = TAG .. 'run:' .. id
   local journal = TAG .. 'journal:' .. id
   local run = soft('HMGET', key, 'state', 'agent', 'attempt', 'commit', 'committed_at', 'entry', 'capability',
-    'version', 'paused', 'wedged', 'deaths', 'reread', 'releasing') or {}
+    'version', 'paused', 'wedged', 'deaths', 'reread', 'releasing', 'held', 'working') or {}
   local state, owner, current_attempt, last_commit, committed_at = run[1], run[2], run[3], run[4], run[5]
   local entry, workflow, version = run[6], run[7], run[8]
   local paused, wedged, deaths, stored_reread, releasing = run[9], run[10], run[11], run[12], run[13]
@@ -416,6 +419,11 @@ local function commit_item()
   else
     if releasing then redis.call('HDEL', key, 'releasing') end
     RELEASES.deferred = false
+    local held_paths, working = run[14], run[15]
+    for j = first_record_at, held_paths and last_record_at or 0 do
+      local step = string.match(ARGV[j], '^{"what": ?"step", ?"path": ?"([^"]+)"')
+      if step then fire_held_timeouts(id, held_paths, step, now) end
+    end
     local tail, stored_suffixes = read_tail(id, seen, tonumber(checked))
     if not tail then
       local why = "the run's journal key has the wrong type"
@@ -500,6 +508,10 @@ local function commit_item()
         else
           finish_run(id, next_state, value, retention_ms, now)
         end
+      elseif value == 'working' and working ~= attempt then
+        redis.call('HSET', key, 'working', attempt)
+      elseif value == 'waiting' and working then
+        redis.call('HDEL', key, 'working')
       end
       if RELEASES.holders then release_holders(now) end
       local status = RELEASES.deferred and 'deferred' or 'ok'

@@ -1,7 +1,7 @@
 #!lua
 -- Delivers a signal or a cancellation request to a run, and wakes the run.
 -- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
--- Uses journal, runs, outbox_links
+-- Uses journal, runs, outbox_links, held_timeouts
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
 --      6 journal length at which signals are rejected  7 update ID, if the signal carries an update
@@ -66,6 +66,7 @@ if ARGV[2] == 'signal' then
       local earlier = string.match(record, ',"at":"([^"]+)"}$', -40)
       if earlier and earlier > at then at = earlier end
     end
+    note_delayed_signal(ARGV[1], now)
   end
   tell_late_timers(ARGV[1], now, written, at)
   tell_run(ARGV[1], '', '{"what":"signal","name":' .. cjson.encode(ARGV[3]) .. ',"payload":' .. ARGV[4] .. sent ..

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 
 from streammesh.errors import ServerFull
 from streammesh.store.headroom import Pressure
+from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -49,6 +51,28 @@ class Timers:
             count, wait, *others = await self._store.run("due_fire", [prefix], [*args, room], when_full="write")
             wait = wait if wait == "" or usage.pressure == Pressure.LOW else max(int(wait), PAUSE_WHEN_FULL_MS)
         return Fired(int(count), int(wait) / 1000 if wait != "" else None, tuple(others))
+
+    async def lagging_outboxes(self, shard: int, now: float) -> dict[str, int]:
+        """Return the outboxes that timers wait for, each with the epoch ms after which they do.
+
+        This mirrors lua/lib/outbox_watermarks.lua.
+        """
+        lagging = {}
+        for name, stored in fields_of(await self._store.look("HGETALL", self._keys.outbox_watermarks(shard))).items():
+            time, stale_ms, left_ms, *_ = map(whole, stored.split())
+            if left_ms and now > time + stale_ms:
+                lagging[name] = time
+        return lagging
+
+    async def any_overdue(self, workflows: Container[str], now: float) -> bool:
+        """Return whether a run of these workflows has a timer that was due by the epoch ms ``now``."""
+        for shard in range(self._keys.shards):
+            members = await self._store.look("ZRANGE", self._keys.due(shard), "-inf", now, "BYSCORE", "LIMIT", 0, 1000)
+            runs = {member.split()[1] for member in members or () if member.startswith("run ")}
+            names = await self._store.commands([("HGET", self._keys.run(run), "capability") for run in runs])
+            if any(name in workflows for name in names):
+                return True
+        return False
 
     async def resume(self, id: str) -> None:
         """Make the forwarded task ``id`` due now, because its work in the first shard has finished."""

@@ -190,7 +190,7 @@ class OutboxRelay:
             self._saw_rows |= bool(rows) or changed
             # Timers need not wait for the rows that a full Redis refuses.
             if not changed and only_signals == self._full:
-                await self._watermark.publish(chain, rows, read_at)
+                await self._watermark.publish(tx, chain, rows, read_at, only_signals=only_signals)
             finished = {} if changed or not rows else await self._send_and_record(tx, chain, rows)
             if chain:
                 await self._checks.finish(tx, chain)
@@ -200,6 +200,7 @@ class OutboxRelay:
                 self._log_error(row, outcome)
         await self._checks.committed()
         if changed:
+            self._watermark.forget_search()
             self._report_at = min(self._report_at, time.monotonic() + POLL_S)
         await self._finish_sending()
         return bool(rows) or changed

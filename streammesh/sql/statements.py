@@ -131,6 +131,9 @@ class Statements:
         waiting = "seq, message, created_at", "streammesh_outbox"
         self.read_batch = self.batch(*waiting, "error IS NULL")
         self.read_signals = self.batch(*waiting, f"error IS NULL AND seq > :after AND {self.sent.is_signal}")
+        self.oldest_signal = (
+            f"SELECT min(created_at) FROM streammesh_outbox WHERE error IS NULL AND {self.sent.is_signal}"
+        )
         self.count_rows = (
             f"SELECT count(*) - count(error), {now} - min(CASE WHEN error IS NULL THEN created_at END), "
             f"count(error), count(CASE WHEN {self._undeliverable} THEN 1 END) FROM streammesh_outbox"

@@ -416,6 +416,9 @@ class Keys:
     def outbox_recorded(self, id: str) -> str:
         return f"{self.prefix()}outbox:recorded:{id}"
 
+    def outbox_watermarks(self, shard: int) -> str:
+        return f"{self.prefix(shard)}outbox:watermarks"
+
     def outbox_resent(self, run: str) -> str:
         return f"{self.prefix(self.shard_of(run))}outbox:resent:{run}"
 

@@ -141,7 +141,7 @@ async def test_timers_wait_for_a_bounded_time(sql, mesh, agent, monkeypatch, fau
     await parked(sql, mesh, agent, "first", "second")
     await outage(mesh, {"first": 60, "second": -86400})
     assert await fire(mesh) == 0, "the hour of downtime has used up the wait"
-    await sql.send(task("stuck"))
+    await sql.send(signal("stuck", None))
     sql.query("UPDATE streammesh_outbox SET created_at = created_at - 600")
     if "dead" in fault:
         sql.query("DROP TABLE streammesh_outbox")

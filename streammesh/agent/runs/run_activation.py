@@ -524,6 +524,9 @@ class RunActivation:
         written = records
         if part := bool(execution.outbox.records or execution.outbox.effects):
             then, value = "continue", ""
+        if then == "continue" and execution.commands.timers:
+            # See lua/lib/held_timeouts.lua.
+            value = "working" if execution.commands.pending and not execution.signals.count() else "waiting"
         if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
         if then == "again":
@@ -582,7 +585,7 @@ class RunActivation:
         times = [effect.args for effect in effects if effect.verb == "timer"]
         if times:
             now = self._services.clock.now()
-            left = min(due - now if span == "" else span for due, span in times)
+            left = min(due - now if span == "" else span for due, span, *_ in times)
             self._services.wakeup.within(max(0.0, left / 1000))
 
     def _next_state(self) -> tuple[str, Any]:

@@ -20,6 +20,7 @@ from streammesh.registry.registry import Registry
 from streammesh.runs.engine.journal_records import AGENT_LOOKUP, COMMANDS, of_kind
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.runs.record import RunRecord
+from streammesh.scheduling.timers import Timers
 from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.store import Store
 from streammesh.voting.record import role_tasks
@@ -97,6 +98,7 @@ class RunExplainer:
             case _:
                 word, text = await self._parked(run, now)
         if not head.state.final:
+            text += await self._held_note(run, now)
             text += _cancellation_note(run, word, now)
         text += _skipped_note(run)
         if unstarted := head.fields.get("unstarted"):
@@ -104,6 +106,21 @@ class RunExplainer:
         if mismatch := head.fields.get("mismatch"):
             text += f"; the run continued after a mismatch: {mismatch}"
         return RunCause(head.id, head.fields["state"], word, text)
+
+    async def _held_note(self, run: RunSteps, now: int) -> str:
+        """Name a timer that is due, but waits for an outbox."""
+        overdue = [
+            (step.due, step.path) for step in run.steps if step.due and step.due < now and step.path in run.head.open
+        ]
+        if not overdue:
+            return ""
+        due, path = max(overdue)
+        lagging = await Timers(self._store, self._keys).lagging_outboxes(self._keys.shard_of(run.head.id), now)
+        names = ", ".join(sorted(name for name, time in lagging.items() if time < due))
+        return names and (
+            f"; {path} is held, because the outbox {names} may still have an earlier signal; check its relay with "
+            "`streammesh doctor`"
+        )
 
     async def _running(self, run: RunSteps, now: int) -> tuple[str, str]:
         holder = run.head.fields.get("agent", "")

@@ -96,7 +96,7 @@ local function continue_as_new(id, first, last, target, archived, readers, now)
   if archived then archive_generation(id, head, next_name, now) end
   redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)
   for j = first, last do append_journal(id, ARGV[j]) end
-  redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested', 'unread')
+  redis.call('HDEL', key, 'signals_bytes', 'signals_full', 'rested', 'unread', 'held')
   redis.call('HINCRBY', key, 'generation', 1)
   -- New steps reuse the paths of earlier steps and number their chunks from 0 again.
   if redis.call('EXISTS', TAG .. 'chunks:run ' .. id) == 1 then

@@ -1,5 +1,5 @@
 -- Run journals, wake-ups and notifications.
--- Uses large_values, streams, list_updates, late_outcomes
+-- Uses large_values, streams, list_updates, late_outcomes, held_timeouts
 
 -- Returns the key of the wake-up stream for a workflow version.
 local function runs_of(workflow, version)
@@ -127,13 +127,16 @@ end
 local function tell_run(id, path, record, now, target, caller)
   local key = TAG .. 'run:' .. id
   local run = soft('HMGET', key, 'state', 'capability', 'version', 'client', 'open ' .. path, 'begins', 'agent',
-    'paused', 'waits_for')
+    'paused', 'waits_for', 'held')
   local state = run and run[1]
   if not state or state == 'succeeded' then return 'closed' end
   local closed = state == 'failed' or state == 'cancelled'
   if closed or target and run[5] ~= target or path ~= '' and not run[5] then
     if target then keep_late_outcome(id, path, target, record) end
     return closed and 'closed' or 'duplicate'
+  end
+  if run[10] and run[5] and not string.find(run[5], '^timer ') and fire_held_timeouts(id, run[10], path, now) then
+    return tell_run(id, path, record, now, target)
   end
   local count = append_journal(id, record)
   -- The write failed, so the command stays open.
@@ -173,6 +176,16 @@ end
 -- Records that the timer at `path` fired. Returns the result of `tell_run`.
 local function tell_timer(id, path, now, at)
   return tell_run(id, path, '{"what":"fired","of":"' .. path .. '","at":"' .. (at or iso(now)) .. '"}', now)
+end
+
+-- Fires the held timeouts that the result of the command at `path` has missed. Returns whether there were any.
+local function fire_held_timeouts(id, paths, path, now)
+  local missed = take_enclosing_timeouts(id, paths, path, now)
+  for _, timer in ipairs(missed) do
+    tell_timer(id, timer, now)
+    redis.call('ZREM', TAG .. 'due', 'run ' .. id .. ' ' .. timer)
+  end
+  return #missed > 0
 end
 
 -- Fires a run's overdue timers, earliest first, so that they precede the next record. This is only needed if a timer is

@@ -45,6 +45,11 @@ from streammesh.wire.error_text import error_text
 _NOTHING_SHARED = frozenset[int]()
 
 
+def _only_sleeps(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether a sleep is a task by itself, which makes it the timeout of an `asyncio.wait`."""
+    return getattr(task and task.get_coro(), "__qualname__", "") in ("sleep", "Run.sleep", "Run.sleep_until")
+
+
 class Commands:
     """The commands of one execution.
 
@@ -542,7 +547,8 @@ class Commands:
         duration = "" if kind == "until" else max(0, due - int(self.loop.now * 1000))
         # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
         fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
-        self.issue("timer", "timer", fields, Effect("timer", path, (due, duration)), path)
+        timeout = (self.loop.scope.children,) if kind == "timeout" or _only_sleeps(asyncio.current_task()) else ()
+        self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)
 
     def _cancel_timer(self, handle: asyncio.TimerHandle) -> None:
         path = self._timer_paths.pop(id(handle), None)

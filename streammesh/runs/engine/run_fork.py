@@ -153,7 +153,7 @@ class ForkHistory:
                 for path, effect in self._open.items():
                     if effect.verb == "timer" and effect.args[1] != "":
                         left = max(0, effect.args[0] - int(now * 1000))
-                        self._open[path] = replace(effect, args=(int(at * 1000) + left, left))
+                        self._open[path] = replace(effect, args=(int(at * 1000) + left, left, *effect.args[2:]))
                 now = at
         return now
 
