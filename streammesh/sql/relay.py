@@ -28,6 +28,7 @@ from streammesh.sql.other_outboxes import unread_schemas
 from streammesh.sql.passing_signals import signals_to_open_runs
 from streammesh.sql.relay_checks import REDIS_S, RelayChecks
 from streammesh.sql.relay_connection import RelayConnection, Transaction
+from streammesh.sql.replica_wait import ReplicaWait
 from streammesh.sql.sent_rows import SentRows
 from streammesh.sql.sent_statements import Sent
 from streammesh.sql.statements import CLEANUP_ROWS, Statements
@@ -68,6 +69,7 @@ class OutboxRelay:
         self._sent = SentRows(mesh, statements)
         self._checks = RelayChecks(mesh, statements, self._sent, name)
         self._watermark = Watermark(mesh, statements, name, self._checks.interval, REDIS_S)
+        self._replicas = ReplicaWait(mesh)
         #: Whether Redis has refused the oldest rows because it is full.
         self._full = False
         #: The last batch, and its rows whose outcome is not committed yet. While Redis has them, this relay does not
@@ -105,6 +107,7 @@ class OutboxRelay:
                 for unfinished in tasks:
                     unfinished.cancel()
                 await asyncio.gather(*tasks, return_exceptions=True)
+                await self._replicas.close()
                 await self._connection.aclose()
 
     async def _backlog(self) -> str:
@@ -221,6 +224,9 @@ class OutboxRelay:
             await self._start_sending(tx, chain, rows[:1] if self._stalled else rows)
         finished = dict(self._outcomes)
         self._stalled = not finished
+        if chain and self._mesh.store.confirmations.writes_ahead:
+            of_runs = (finished.get(row) for row, message in self._batch.messages.items() if message.run)
+            await self._replicas.check(chain, [outcome for outcome in of_runs if isinstance(outcome, Sent)])
         await tx.together(*self._recording(chain, finished))
         return finished
 

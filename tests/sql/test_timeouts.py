@@ -178,7 +178,8 @@ async def test_signals_to_open_runs_pass_the_rows_that_a_full_redis_refuses(sql,
 
 
 @pytest.mark.parametrize("options", ["", "&unconfirmed=wait"])
-async def test_a_missing_replica_does_not_stop_kept_rows(sql, mesh, options):
+async def test_a_missing_replica_does_not_stop_kept_rows(sql, mesh, options, monkeypatch):
+    monkeypatch.setattr("streammesh.sql.replica_wait.FAILOVER_S", 1.5)
     await sql.send(task("one"), start("run"), signal("run", 0), task("two"))
     async with (
         Mesh.connect(f"{mesh.url}?durability=replica{options}", namespace=mesh.namespace, patience=None) as strict,
