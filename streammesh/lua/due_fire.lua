@@ -21,7 +21,7 @@ local due = TAG .. 'due'
 local horizon = now + tonumber(ARGV[2])
 local keeps_runs = ARGV[3] == 'run'
 -- Timers that stay must not hide the items behind them. While timers wait for an outbox, the calls page through them.
-local skipped = horizon == now and finite(soft('HGET', TAG .. 'sweep', 'held')) or 0
+local skipped = horizon == now and finite(soft('HGET', TAG .. 'sweep', 'timer_page')) or 0
 local members = redis.call('ZRANGEBYSCORE', due, '-inf', text(horizon), 'LIMIT', text(skipped),
   keeps_runs and '-1' or ARGV[1])
 local held, known_waits, watermark = 0, {}, horizon > now and math.huge or nil
@@ -147,5 +147,9 @@ end
 for from = 1, #timers, 1000 do redis.call('ZREM', due, unpack(timers, from, math.min(from + 999, #timers))) end
 if held + skipped == 0 then return {fired, until_due(now), unpack(others)} end
 local more = #members == tonumber(ARGV[1])
-if more then soft('HSET', TAG .. 'sweep', 'held', text(skipped + held)) else soft('HDEL', TAG .. 'sweep', 'held') end
+if more then
+  soft('HSET', TAG .. 'sweep', 'timer_page', text(skipped + held))
+else
+  soft('HDEL', TAG .. 'sweep', 'timer_page')
+end
 return {fired, more and '10' or '100', unpack(others)}

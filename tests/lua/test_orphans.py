@@ -194,3 +194,9 @@ def test_agent_crash_is_not_counted_against_a_task_that_is_waiting_to_run_in_iso
         assert taken.deaths == deaths
     assert shard.run("task_try_alone", "dan.4", "a", before.attempt, "now") == "fenced"
     assert shard.record("a")["tried"] == "0"
+
+
+def test_firing_timers_keeps_the_note_of_a_mass_outage(shard):
+    shard.redis.hset(shard.key("sweep"), "held", since := str(shard.now()))
+    shard.new("a", when="1")
+    assert (shard.fire()[0], shard.redis.hget(shard.key("sweep"), "held")) == (1, since)
