@@ -173,7 +173,11 @@ class TaskContext:
             value["total"] = total
         if note:
             value["note"] = note
-        self.loop.call_soon_threadsafe(self.report, self, value)
+        if running_loop() is self.loop:
+            # The attempt may end before the loop runs another callback.
+            self.report(self, value)
+        else:
+            self.loop.call_soon_threadsafe(self.report, self, value)
 
     def emit(self, chunk: Any) -> None:
         """Stream a chunk of output to readers of ``task.stream()``. Safe to call from any thread.
