@@ -27,10 +27,12 @@ from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
+from streammesh.runtime.attempt_threads import Submit, submit_counted
 from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.work_key import WorkAttempt, current_work
 
 #: How long cancelled asyncio tasks, and threads at exit, get to finish.
 EXIT_WAIT_S = 1.0
@@ -252,9 +254,15 @@ def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
     original = loop.run_in_executor
 
     def run(executor: Executor | None, function: Any, *args: Any) -> Any:
-        if (use := current_use.get()) is None or not isinstance(executor, ThreadPoolExecutor | None):
+        use, attempt = current_use.get(), current_work.get()
+        if not ((use or attempt) and isinstance(executor, ThreadPoolExecutor | None)):
             return original(executor, function, *args)
-        return use.submit(partial(original, executor), partial(function, *args))
+        submit: Submit = partial(original, executor)
+        if use is not None:
+            submit = partial(submit_counted, use.threads, use.thread_ended, submit)
+        if isinstance(attempt, WorkAttempt):
+            submit = partial(submit_counted, attempt.threads, attempt.threads.discard, submit)
+        return submit(partial(function, *args))
 
     def run_in_executor(executor: Executor | None, function: Any, *args: Any) -> Any:
         try:

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Any
 
 from streammesh.runtime.task_control_exceptions import Retry
 
@@ -149,20 +148,6 @@ class ResourceUse:
             # If the loop is closed, nothing is waiting.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._end)
-
-    def submit(self, run: Callable[[Callable[[], Any]], asyncio.Future[Any]], work: Callable[[], Any]) -> Any:
-        """Pass ``work`` to the executor ``run``, and count its thread."""
-        submitted: list[asyncio.Future[Any]] = []
-
-        def counted() -> Any:
-            self.threads.add(token := object())
-            try:
-                return None if submitted and submitted[0].cancelled() else work()
-            finally:
-                self.thread_ended(token)
-
-        submitted.append(run(counted))
-        return submitted[0]
 
     def _end(self) -> None:
         if not self.threads:

@@ -82,6 +82,12 @@ class WorkAttempt:
         return names
 
     @property
+    def threads(self) -> set[object]:
+        """A token for each running thread that the attempt has started through its event loop."""
+        tokens: set[object] = vars(self).setdefault("_threads", set())
+        return tokens
+
+    @property
     def key(self) -> str:
         """The value of `idempotency_key`."""
         return sha256("\0".join(map(str, self.identity)).encode(errors="surrogatepass")).hexdigest()[:32]

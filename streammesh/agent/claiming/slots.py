@@ -13,6 +13,21 @@ from streammesh.runtime.protected_tasks import cancel_once_started, listed, unli
 
 #: A stream is quick once this many attempts in a row have each held their slot for less than `QUICK_S`.
 QUICK_S, QUICK_STREAK = 0.05, 32
+#: How long stopped code may delay the work that follows it. A run's retry waits 30 seconds for cancelled tasks.
+FOLLOWER_WAIT_S = 25.0
+#: The shortest such wait after a deadline, which can pass just after an attempt has started.
+DEADLINE_WAIT_S = 5.0
+
+
+def seconds_to_stop(claim: Claim) -> float:
+    """Return how long the code of a stopped attempt may continue before it is abandoned."""
+    if not claim.is_awaited:
+        return CANCEL_TIMEOUT_S
+    if claim.stopping == StopReason.CANCEL:
+        return FOLLOWER_WAIT_S
+    # Code that hangs only doubles its time limit.
+    least = DEADLINE_WAIT_S if claim.stopping == StopReason.DEADLINE else CANCEL_TIMEOUT_S
+    return min(FOLLOWER_WAIT_S, max(least, time.monotonic() - claim.began))
 
 
 class Slots:
@@ -112,13 +127,20 @@ class Slots:
         self.held[claim.stream] = self.held.get(claim.stream, 0) + 1
 
     def stop(self, claim: Claim, reason: StopReason) -> None:
-        """Cancel the code of ``claim``, with ``reason`` as the message. The attempt ends soon, even if it continues."""
+        """Cancel the code of ``claim``, with ``reason`` as the message. The attempt ends within `seconds_to_stop`."""
+        if claim.is_awaited and reason in (StopReason.RELEASE, StopReason.LOST):
+            self.give_up(claim)
         if claim.stopping or claim.work is None or claim.work.done():
             return
         claim.stopping = reason
         claim.on_stop()
         cancel_once_started(claim.work, str(reason))
-        asyncio.get_running_loop().call_later(CANCEL_TIMEOUT_S, self.give_up, claim)
+        self.give_up_later(claim, claim.work)
+
+    def give_up_later(self, claim: Claim, work: asyncio.Future[None]) -> None:
+        """Call `give_up` unless ``work`` ends in time."""
+        timer = work.get_loop().call_later(seconds_to_stop(claim), self.give_up, claim)
+        work.add_done_callback(lambda _: timer.cancel())
 
     def give_up(self, claim: Claim) -> bool:
         """Settle a stopped attempt whose code is still running. Return False if that does not apply.

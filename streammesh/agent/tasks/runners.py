@@ -95,18 +95,20 @@ class HandlerCall:
 
     def request_stop(self) -> None:
         """Set the flag that a handler's thread can check, and interrupt its waits for the event loop."""
+        claim, handler = self.claim, self.handler
+        claim.has_follower = bool("run" in claim.fields or claim.proxies_step or handler.limits or handler.on_failure)
         if self.context is not None:
             self.context.cancel_requested = True
             for wait in self.context.waits:
                 wait.cancel()
 
     def abandon_thread(self, thread: asyncio.Future[None]) -> bool:
-        """Stop waiting for the handler's thread, which keeps its slot. Return whether the attempt was settled."""
+        """Handle the cancellation of a call whose thread keeps its slot. Return whether to wait for that thread."""
         if not self.claim.stopping:
             # A timeout in middleware cancelled the call, and that middleware still decides the outcome.
             self.abandoned = thread
             self.request_stop()
-        return self._slots.give_up(self.claim)
+        return self.claim.is_awaited or self._slots.give_up(self.claim)
 
 
 class Runner(ABC):

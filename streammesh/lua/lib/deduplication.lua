@@ -23,8 +23,10 @@ end
 local function holder_of(name, until_started, now)
   local id, kept = string.match(soft('GET', name) or '', '^(%S+) (%d+)$')
   if not id then return nil end
-  local task = soft('HMGET', TAG .. 'task:' .. id, 'state', 'attempt') or {}
+  local task = soft('HMGET', TAG .. 'task:' .. id, 'state', 'attempt', 'cancel', 'deadline') or {}
   local open = task[1] == 'queued' or task[1] == 'delayed' or task[1] == 'running'
+  -- A caller that joined such a task would only get its cancellation or expiry.
+  if open and (task[3] or (finite(task[4]) or math.huge) <= now) then return nil end
   return (open and not (until_started and task[2]) or tonumber(kept) > now) and id or nil
 end
 
