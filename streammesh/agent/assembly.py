@@ -55,6 +55,7 @@ from streammesh.runs.workflow import Workflow
 from streammesh.runtime.recycling import Recycling
 from streammesh.runtime.resource_use import ResourceTurns
 from streammesh.store.link import ServerLinks
+from streammesh.tasks.proxies import Proxies
 
 #: The number of runs that one agent executes concurrently. Parked runs do not count.
 MAX_ACTIVE_RUNS = 256
@@ -347,6 +348,10 @@ def _maintenance(
         await mesh.timers.resume(task)
         wakeup.within(0.0)
 
+    async def check_proxy(task: str) -> None:
+        await Proxies(mesh.store, mesh.keys).check(task)
+        wakeup.within(0.0)
+
     async def continue_bulk(name: str) -> None:
         # Do one step at a time, so that other due work is not delayed.
         if await mesh.bulk.go_on(name):
@@ -361,6 +366,7 @@ def _maintenance(
         "schedule": start_scheduled,
         "auction": bidder.tend,
         "forwarded": resume,
+        "proxy": check_proxy,
         "bulk": continue_bulk,
         "expired": report_expiry,
     }

@@ -9,8 +9,8 @@
 --      must not fire early either  4 on a full server: the bytes that queued tasks may add. Other tasks are postponed,
 --      unless their queue is empty and ARGV 4 is not negative.
 -- Returns {number fired, ms until the next item (or ''), members for the caller...}. Those members stay in `due` and
---      are returned again after two seconds, until the script that handles them removes them. The exception is
---      'expired <note>', which only reports a result of `inherited_expiry`.
+--      are returned again after two seconds, until the script that handles them removes them. The exceptions are
+--      'expired <note>', which only reports a result of `inherited_expiry`, and 'proxy <task>' (see tasks/proxies.py).
 -- Called by scheduling.timers.Timers.fire
 local type_error = check_types('due', 'zset')
 if type_error then return type_error end
@@ -30,12 +30,22 @@ local fired, others, timers = 0, {}, {}
 -- A queued task has its payload in its entry too. The limit lets the next call notice that the server has become full.
 local room, postponed = tonumber(ARGV[4]) or 2097152, 0
 
+-- Has the caller check whether the proxy of the task `id` has stopped. A test that looks ahead leaves that to an agent.
+local function wait_for_proxy(id, member)
+  if horizon == now then
+    redis.call('ZADD', due, text(now + 2000), member)
+    others[#others + 1] = 'proxy ' .. id
+  end
+  return false, true
+end
+
 -- Expires a task at its deadline. A running task is left to its agent, unless its entry has been idle for a minute,
 -- which means that the agent died and no other agent offers the capability.
 local function expire(id, member)
   local key = TAG .. 'task:' .. id
   local got = redis.pcall('HGETALL', key)
   local task = got.err and {} or fields(got)
+  if task.proxy then return wait_for_proxy(id, member) end
   if task.state == 'running' then
     local delivery = redis.pcall('XPENDING', lane_of(task), 'agents', task.entry or '-', task.entry or '-', 1)
     if delivery.err or not delivery[1] or delivery[1][3] < 60000 then
@@ -89,6 +99,8 @@ local function fire(member)
     if task.err then return event('due.set_aside', 'task', id, 'msg', tostring(task.err), 'at', iso(now)) end
     task = fields(task)
     if task.state ~= 'delayed' then return false end
+    if task.cancel and task.proxy then return wait_for_proxy(id, member) end
+    if task.cancel then return cancel_task(id, task.cancel, '3600000', now) end
     if is_unfinished(task.debounce_after) then
       -- The end of that task makes this one due again. The recheck covers tasks that an earlier release ended.
       redis.call('ZADD', due, text(horizon + 5000), member)

@@ -1,7 +1,8 @@
 #!lua flags=allow-oom
 -- Drains the inbox and mailbox of a dead agent. Tasks return to the queues of their capabilities.
 -- Requests get the reply `died`, votes stop waiting for the agent, and other messages become dead letters of `inbox`.
--- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions
+-- Also releases its stranded tasks in other streams.
+-- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, stranded_tasks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 maximum number of entries  3 raw ID prefix of the inbox  4 number of agent deaths that marks a task
 --      as poison  5 number of shards
@@ -79,20 +80,12 @@ local function drain_task(values, entry, too_many_fields)
     return
   end
   redis.call('HDEL', key, 'to', 'chosen')
-  local deaths, poisoned
-  if record.state == 'running' then
-    deaths, poisoned = count_death(id, tonumber(ARGV[4]), idle_time(TAG .. 'inbox:' .. agent, entry), now)
-  end
-  if poisoned then
-    bury_task(id, record, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
-    -- As in task_claim, a late settle from the dead agent must not return 'ok'.
-    redis.call('HDEL', key, 'agent')
-    buried = buried + 1
-    return
-  end
   record.to = nil
-  requeue_task(id, record, now)
-  moved = moved + 1
+  if requeue_orphan(id, record, tonumber(ARGV[4]), idle_time(TAG .. 'inbox:' .. agent, entry), now) then
+    moved = moved + 1
+  else
+    buried = buried + 1
+  end
 end
 
 for _, prefix in ipairs({'mail:', 'inbox:'}) do
@@ -120,5 +113,10 @@ for _, prefix in ipairs({'mail:', 'inbox:'}) do
   end
   if kind == 'stream' then redis.call('DEL', stream) end
 end
-soft('ZREM', TAG .. 'inboxes', agent)
+if release_stranded(agent, tonumber(ARGV[4]), now) then
+  -- A sweep lists the agent again after a lease.
+  soft('ZADD', TAG .. 'inboxes', text(now), agent)
+else
+  soft('ZREM', TAG .. 'inboxes', agent)
+end
 return {'ok', moved, buried, LETTERS}

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from streammesh.registry.agent_info import queues_of
+from streammesh.tasks.proxies import Proxies
 from streammesh.text.printable import logger
 from streammesh.wire.times import iso_now
 
@@ -139,6 +140,8 @@ class MeshClock:
                     kind, _, id = member.partition(" ")
                     if kind == "schedule":
                         await mesh.schedules.fire(id)
+                    elif kind == "proxy":
+                        await Proxies(mesh.store, mesh.keys).check(id)
                     else:
                         for_agents.append(member)
             if for_agents:

@@ -119,6 +119,17 @@ def cancelled_orphan(shard: Shard) -> None:
     shard.cancel("a")
 
 
+def with_proxy(shard: Shard, begin: Callable[[Shard, str], object]) -> None:
+    begin(shard, "a")
+    shard.run("task_note_proxy", "a", "work~a", "cat.3")
+
+
+def proxy_stopped(shard: Shard) -> None:
+    with_proxy(shard, Shard.new)
+    shard.cancel("a")
+    shard.redis.hdel(shard.key("task:a"), "proxy")
+
+
 def letter_without_record(shard: Shard) -> None:
     run_of(shard, dead)
     shard.redis.delete(shard.key("task:a"))
@@ -231,6 +242,13 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("running", "expired", "task_claim"): (late_orphan, take_over_late),
     ("running", "expired", "due_fire"): (late_orphan, lambda shard: shard.fire(ahead=2000)),
     ("running", "cancelled", "task_claim"): (cancelled_orphan, take_over),
+    ("running", "cancelled", "inbox_drain"): (cancelled_orphan, lambda shard: shard.drain("ann.1")),
+    ("queued", "delayed", "task_cancel"): (lambda shard: with_proxy(shard, Shard.new), lambda shard: shard.cancel("a")),
+    ("running", "delayed", "task_cancel"): (
+        lambda shard: with_proxy(shard, Shard.running),
+        lambda shard: shard.cancel("a"),
+    ),
+    ("delayed", "cancelled", "due_fire"): (proxy_stopped, lambda shard: shard.fire()),
     ("running", "queued", "task_renew"): (claimed_and_unknown, lambda shard: shard.renew()),
     ("running", "queued", "inbox_drain"): (inbox_running, lambda shard: shard.drain("ann.1")),
     ("running", "dead", "inbox_drain"): (inbox_running, drained_with(deaths="5")),
@@ -244,6 +262,14 @@ WALKS: dict[Arrow, tuple[Step, Step]] = {
     ("queued", "cancelled", "bulk_step"): (lambda shard: shard.new("a"), lambda shard: shard.act("cancel", "a")),
     ("delayed", "cancelled", "bulk_step"): (
         lambda shard: shard.new("a", when="1"),
+        lambda shard: shard.act("cancel", "a"),
+    ),
+    ("queued", "delayed", "bulk_step"): (
+        lambda shard: with_proxy(shard, Shard.new),
+        lambda shard: shard.act("cancel", "a"),
+    ),
+    ("running", "delayed", "bulk_step"): (
+        lambda shard: with_proxy(shard, Shard.running),
         lambda shard: shard.act("cancel", "a"),
     ),
     ("running", "running", "bulk_step"): (lambda shard: shard.running("a"), lambda shard: shard.act("cancel", "a")),
@@ -328,7 +354,8 @@ def test_deduplication_key_is_freed_when_its_task_reaches_a_final_state(shard: S
     along(shard)
     open_still = not TaskState(end).final
     assert shard.redis.exists(shard.key("unique:x:it")) == open_still
-    assert shard.deduplicate("next", "finished 0 keep it") == ("unique a" if open_still else "ok")
+    holds_key = open_still and "cancel" not in shard.record("a")
+    assert shard.deduplicate("next", "finished 0 keep it") == ("unique a" if holds_key else "ok")
 
 
 @pytest.mark.parametrize("path", sorted(LUA.glob("*.lua")), ids=lambda path: path.stem)
@@ -361,10 +388,13 @@ def written(text: str) -> set[str]:
     if re.search(r"\bdeduplicate\(", code):
         states |= {"queued", "delayed", "cancelled"}
     if re.search(r"\bcancel_task\(", code):
-        states.add("cancelled")
+        # due_fire cancels no task whose proxy may run.
+        states |= {"cancelled"} if "wait_for_proxy(" in code else {"cancelled", "delayed"}
+    if "release_stranded(" in code:
+        states |= {"cancelled", "queued"}
     if re.search(r"\bbury_task\(", code):
         states.add("dead")
-    return states - ({"queued"} if "adopt(" in code and not re.search(r"(requeue_task|join_line)\(", code) else set())
+    return states - ({"queued"} if "adopt(" in code and not re.search(r"(requeue_\w+|join_line)\(", code) else set())
 
 
 def only_kept(script: str) -> set[str]:

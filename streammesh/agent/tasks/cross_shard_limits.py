@@ -21,6 +21,7 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.serialization.large_reference import reference_in
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
+from streammesh.tasks.proxies import Proxies
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.tasks.results import has_ended
 from streammesh.text.printable import logger
@@ -46,7 +47,9 @@ _log = logger("streammesh.agent")
 class ForwardedTasks:
     """Forwards tasks, and brings their outcomes back."""
 
-    def __init__(self, mesh: Mesh, wakeup: MaintenanceWakeup) -> None:
+    def __init__(self, mesh: Mesh, me: str, wakeup: MaintenanceWakeup) -> None:
+        self._me = me
+        self._proxies = Proxies(mesh.store, mesh.keys)
         self._mesh = mesh
         self._keys = mesh.keys
         self._wakeup = wakeup
@@ -94,7 +97,7 @@ class ForwardedTasks:
                 result = await self._mesh.queue.values.for_agent.moved(work.fields["result"], shard)
                 return Complete(result, keep)
             case TaskState.FAILED:
-                return Rejection(work.error, keep)
+                return Rejection(work.error, keep, work.fields.get("reason", ""))
             case TaskState.CANCELLED:
                 return Cancel(work.error, keep)
             case TaskState.EXPIRED:
@@ -136,18 +139,15 @@ class ForwardedTasks:
             self._wakeup.within(0.0)
 
     async def _check_origin(self, claim: TaskClaim, keep: int) -> Outcome | None:
-        """Cancel a proxy task whose original has already finished. Otherwise give it the original's identity."""
+        """Cancel a proxy task whose original has ended or is cancelled. Otherwise give it the original's identity."""
         origin = claim.fields.get("causation", "")
         if not origin or not claim.id.startswith(self._keys.work_of(origin)):
             return None
-        prefix = self._keys.prefix(self._keys.shard_of(origin))
-        read = "HMGET", self._keys.task(origin), "state", "identity", "enqueued_at", "step"
-        state, *fields = await self._mesh.store.read_outcome(prefix, read, lambda found: found[0] in _ENDED)
-        if state is None or state in _ENDED:
-            return Cancel(f"the original task {origin} has ended", keep)
-        claim.identity, claim.proxies_step = task_identity(origin, *fields), fields[-1] is not None
         # Settling a proxy creates a due item. See lua/lib/replies.lua.
         claim.on_settled = lambda: self._wakeup.within(0.0)
+        if (fields := await self._proxies.note_start(origin, claim.id, self._me)) is None:
+            return Cancel(f"the original task {origin} has ended", keep)
+        claim.identity, claim.proxies_step = task_identity(origin, *fields), bool(fields[-1])
         return None
 
     def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:

@@ -69,7 +69,7 @@ class TaskExecutor:
         self._reporting: set[str] = set()
         self._reports: dict[asyncio.Task[None], str] = {}
         self._chunks = ChunkWriter(mesh, me)
-        self._forwarded = ForwardedTasks(mesh, wakeup) if mesh.keys.shards > 1 else None
+        self._forwarded = ForwardedTasks(mesh, me, wakeup) if mesh.keys.shards > 1 else None
         hooks, tracing, clock = around.thread_hooks, mesh.spans is not None, placement.clock
         processes = ProcessRunner(self.workers, clock, hooks, tracing, self._threads, workers)
         self.routed = RoutedTurns(mesh, me, self._slots)

@@ -142,25 +142,9 @@ local function hand_on(id, task, agent, to, why, now, busy)
   event('task.delegated', 'task', id, 'agent', agent, 'to', to, 'msg', why, 'at', iso(now))
 end
 
--- Cancels a task. A queued or delayed task ends immediately. A running task gets a flag that its agent acts on.
--- Returns 'ok' | 'running <agent>' | 'closed <state>' | 'missing'
-local function cancel_task(id, by, retention_ms, now)
+-- Ends a task that is in no stream or queue any more.
+local function end_as_cancelled(id, task, by, retention_ms, now)
   local key = TAG .. 'task:' .. id
-  local got = redis.pcall('HGETALL', key)
-  local task = got.err and {} or fields(got)
-  if not task.state then return 'missing' end
-  if task.state == 'running' then
-    redis.call('HSET', key, 'cancel', by)
-    -- The next heartbeat would report the flag too, but a message stops the handler sooner.
-    if task.agent then post_mail(task.agent, 'task.cancel', 'cancel:' .. id, '{"task":"' .. id .. '"}', now) end
-    return 'running ' .. (task.agent or '')
-  end
-  if task.state ~= 'queued' and task.state ~= 'delayed' then return 'closed ' .. task.state end
-  if task.state == 'delayed' then
-    soft('ZREM', TAG .. 'due', 'task:' .. id)
-  else
-    dequeue_task(id, task)
-  end
   unwatch_deadline(id, task.deadline)
   left_running(id, task, true, now)
   redis.call('HSET', key, 'state', 'cancelled', 'error', 'cancelled by ' .. by, 'finished_at', iso(now))
@@ -169,5 +153,47 @@ local function cancel_task(id, by, retention_ms, now)
   event('task.cancelled', 'task', id, 'capability', task.capability, 'msg', 'by ' .. by, 'at', iso(now))
   count_tasks(task.capability, {'cancelled', 1}, now)
   notify_waiters(id, task, 'cancelled', 'cancelled by ' .. by, now)
+end
+
+-- The next heartbeat would report a cancellation too, but a message stops the handler sooner. If the agent is dead, the
+-- message makes a sweep check its tasks (see lib/stranded_tasks.lua).
+local function ask_to_stop(agent, id, now)
+  post_mail(agent, 'task.cancel', 'cancel:' .. id, '{"task":"' .. id .. '"}', now)
+end
+
+-- Flags a task whose proxy has started, and leaves its end to `due_fire`. See tasks/proxies.py.
+local function cancel_forwarded(id, task, by, now)
+  local proxy, agent = string.match(task.proxy, '^(%S+) (%S+)$')
+  -- The task is briefly queued or running whenever it checks on its proxy.
+  if task.state ~= 'delayed' then dequeue_task(id, task) end
+  left_running(id, task, false, now)
+  redis.call('HSET', TAG .. 'task:' .. id, 'state', 'delayed', 'cancel', by, 'due', text(now))
+  soft('ZADD', TAG .. 'due', text(now), 'task:' .. id)
+  ask_to_stop(agent, proxy, now)
+  return 'running ' .. agent
+end
+
+-- Cancels a task. A queued or delayed task ends immediately. A running task gets a flag that its agent acts on.
+-- Returns 'ok' | 'running <agent>' | 'closed <state>' | 'missing'
+local function cancel_task(id, by, retention_ms, now)
+  local key = TAG .. 'task:' .. id
+  local got = redis.pcall('HGETALL', key)
+  local task = got.err and {} or fields(got)
+  if not task.state then return 'missing' end
+  if task.state ~= 'queued' and task.state ~= 'delayed' and task.state ~= 'running' then
+    return 'closed ' .. task.state
+  end
+  if task.proxy then return cancel_forwarded(id, task, by, now) end
+  if task.state == 'running' then
+    redis.call('HSET', key, 'cancel', by)
+    if task.agent then ask_to_stop(task.agent, id, now) end
+    return 'running ' .. (task.agent or '')
+  end
+  if task.state == 'delayed' then
+    soft('ZREM', TAG .. 'due', 'task:' .. id)
+  else
+    dequeue_task(id, task)
+  end
+  end_as_cancelled(id, task, by, retention_ms, now)
   return 'ok'
 end

@@ -1,0 +1,52 @@
+-- Releases a dead agent's tasks that no agent takes over, if other work waits for them.
+-- Uses streams, tasks
+
+-- Until a task has been idle for this long, it is left to a takeover.
+local STRANDED_MS = 30000
+
+-- Requeues a task whose agent has died, or dead-letters it as poison. Returns whether it was requeued.
+local function requeue_orphan(id, task, poison_deaths, idle_ms, now)
+  local deaths, poisoned
+  if task.state == 'running' then deaths, poisoned = count_death(id, poison_deaths, idle_ms, now) end
+  if not poisoned then
+    requeue_task(id, task, now)
+    return true
+  end
+  bury_task(id, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
+  -- As in task_claim, a late settle from the dead agent must not return 'ok'.
+  redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
+end
+
+-- Ends the task of a pending entry if it is cancelled, or requeues it if it holds a limit. Any other task stays ahead
+-- of its queue. Returns true if it is too early for that.
+local function release_if_stranded(stream, agent, delivery, poison_deaths, now)
+  local entry, idle_ms = delivery[1], delivery[3]
+  local found = redis.call('XRANGE', stream, entry, entry)[1]
+  local id = found and fields(found[2]).id
+  local state = id and soft('HMGET', TAG .. 'task:' .. id, 'state', 'agent', 'entry', 'cancel', 'slots') or {}
+  if state[1] ~= 'running' or state[2] ~= agent or state[3] ~= entry or not (state[4] or state[5]) then return end
+  if idle_ms < STRANDED_MS then return true end
+  local task = fields(redis.call('HGETALL', TAG .. 'task:' .. id))
+  ack_and_delete(stream, {entry})
+  redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
+  if task.cancel then
+    end_as_cancelled(id, task, task.cancel, '3600000', now)
+  else
+    requeue_orphan(id, task, poison_deaths, idle_ms, now)
+  end
+end
+
+-- Returns whether the agent's tasks need another check later.
+local function release_stranded(agent, poison_deaths, now)
+  local later = false
+  for _, capability in ipairs(soft('SMEMBERS', TAG .. 'caps') or {}) do
+    for _, lane in ipairs({'', ':high', ':low'}) do
+      local stream = TAG .. 'tasks:' .. capability .. lane
+      local exists = redis.call('EXISTS', stream) == 1
+      for _, delivery in ipairs(exists and redis.pcall('XPENDING', stream, 'agents', '-', '+', 20000, agent) or {}) do
+        later = release_if_stranded(stream, agent, delivery, poison_deaths, now) or later
+      end
+    end
+  end
+  return later
+end

@@ -1,0 +1,46 @@
+"""Keeps a forwarded task open while its proxy runs. See agent/tasks/cross_shard_limits.py for the forwarding.
+
+The field ``proxy`` of the task's record says that the proxy may be running. No script can see both shards, so
+`due_fire` asks an agent to check that before it ends a cancelled or overdue task.
+"""
+
+from __future__ import annotations
+
+from streammesh.store.store import Store
+from streammesh.wire.durability import PRIMARY
+from streammesh.wire.keys import Keys
+from streammesh.wire.retention import TASK_RETENTION
+
+
+class Proxies:
+    """Sets and clears the field ``proxy``."""
+
+    def __init__(self, store: Store, keys: Keys) -> None:
+        self._store = store
+        self._keys = keys
+
+    async def note_start(self, id: str, proxy: str, agent: str) -> list[str] | None:
+        """Return the ``identity``, ``enqueued_at`` and ``step`` of the task ``id``, or None if it must not start."""
+        prefix = self._keys.prefix(self._keys.shard_of(id))
+        while True:
+            status, *fields = await self._store.run("task_note_proxy", [prefix], [id, proxy, agent], durability=PRIMARY)
+            if status == "ok":
+                return list(fields)
+            # The task's shard can fail over alone, and lose the cancellation.
+            read = "HMGET", self._keys.task(id), "state", "cancel"
+            state, cancelled_by = await self._store.read_outcome(prefix, read, any)
+            if cancelled_by is not None or state not in ("delayed", "queued", "running"):
+                return None
+
+    async def check(self, id: str) -> None:
+        """Pass a cancellation of the task ``id`` to its proxy, and let the task end unless the proxy still runs."""
+        key = self._keys.task(id)
+        note, by = await self._store.command("HMGET", key, "proxy", "cancel")
+        if note is None:
+            return
+        proxy = note.partition(" ")[0]
+        if by is not None:
+            await self._store.run("task_cancel", [self._keys.prefix()], [int(TASK_RETENTION * 1000), by, proxy])
+        if await self._store.command("HGET", self._keys.task(proxy), "state") != "running":
+            await self._store.command("HDEL", key, "proxy")
+            await self._store.command("ZADD", self._keys.due(self._keys.shard_of(id)), "XX", 0, f"task:{id}")
