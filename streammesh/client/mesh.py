@@ -403,7 +403,8 @@ class Mesh(Services):
           input differs.
         - ``"fail"``: Raise `RunConflict`.
         - ``"replace"``: End the existing run and start a new one. An open run of another workflow is not replaced.
-        - ``"again"``: Start a new run only if the existing run has finished, so that one runs at a time.
+        - ``"again"``: Start a new run only if the existing run has finished, so that one runs at a time. If the run
+          has gone idle and succeeds without reading the ``signals``, they start the next run.
         """
         if isinstance(workflow, str):
             if "key" in fields and (not args or args[0] is None):

@@ -54,7 +54,8 @@ local function stop_run(id, head)
     if is_child and not string.find(name, '~reopened/') then redis.call('HDEL', TAG .. 'run:' .. id, name) end
   end
   ack_and_delete(runs_of(head.capability or '', head.version), {head.entry})
-  finish_run(id, 'cancelled', WHY, '3600000', now)
+  -- The last argument keeps the names of unread signals out of the events.
+  finish_run(id, 'cancelled', WHY, '3600000', now, {})
   soft('ZREM', TAG .. 'due', 'wake ' .. id)
 end
 

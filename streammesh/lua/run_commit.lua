@@ -3,7 +3,7 @@
 -- commit is atomic.
 -- Uses streams, list_updates, journal, questions, runaway_limits, deduplication, votes, auctions, runs, chunks
 -- Uses record_index, reopened_children
--- Uses gateway_calls, run_statistics, run_limits, deferred_releases, continue_as_new
+-- Uses gateway_calls, run_statistics, run_limits, deferred_releases, continue_as_new, unread_signals, next_run
 -- KEYS 1 prefix of the shard  2.. streams of step tasks that the effects name
 -- ARGV 1 agent  2 number of items, then for each item:
 --      the header, the suffixes of the last records, the value of the next state (for park: the awaited signal names
@@ -31,6 +31,8 @@
 --        redis    `after`, the record's digests as JSON members, number of writes, then for each write: argument
 --          count, arguments (see user_redis_writes.py)
 --        unread   signal name -> number of signals that the workflow has not read (JSON)
+--        left     if the run ends: those numbers, and the names whose last wait got no signal (JSON)
+--        interrupted the names of the updates whose handlers were running when the workflow ended (JSON)
 --        rested   the notification count at which the workflow became idle with all its commands recorded, and the
 --          number of signals that it waits for
 --        suspect  no arguments. A local step that may have crashed an agent is still running, so the commit does not
@@ -54,7 +56,7 @@
 -- Returns {status, records appended since `seen`...} per item. The status is 'ok' | 'ok <reason>' (a detached child was
 --      not started) | 'more' (nothing changed: read the new records and commit again) | 'fenced' (nothing changed: this
 --      attempt no longer owns the run) | 'releasing' (nothing changed: call run_release and commit again). 'deferred'
---      replaces 'ok' if run_release has work to do.
+--      replaces 'ok' if run_release has work to do. Each further line of the status is a warning about the run.
 -- Fence: the run must be running, and owned by this agent and attempt. Idempotent: repeating a commit returns 'ok'.
 -- Called by runs.run_store.Journal.commit
 local agent = ARGV[1]
@@ -66,6 +68,8 @@ local i = 3
 local unstarted
 -- The current item's `suspect` and `reread` effects, and the path of its last `new_input` effect.
 local suspect, reread, new_input
+-- The ARGV index of the current item's `left` arguments, and its warnings.
+local left_at, warnings
 -- The run's `emitted` and `waiters` fields, read once per item.
 local emitted
 -- Chunk readers to notify: client -> IDs.
@@ -325,6 +329,12 @@ local function apply_effect(id, key, effect_at, flow)
   elseif effect_type == 'skipped' then
     soft('HSET', count_for_workflow(id, 'skipped_signals', '1'), 'skipped_signal_at', text(now))
     event('run.signal_skipped', 'run', id, 'msg', 'signal ' .. ARGV[arg], 'at', at)
+  elseif effect_type == 'left' then
+    left_at = arg
+  elseif effect_type == 'interrupted' then
+    local message = 'interrupted the handlers of the updates ' .. ARGV[arg] .. ', whose steps may have run'
+    event('run.update_interrupted', 'run', id, 'msg', message, 'at', at)
+    warnings = warnings .. '\n' .. message .. '; await run.updates_done() before the workflow ends'
   elseif effect_type == 'cached' then
     replace_token(key, ARGV[arg], ARGV[arg + 1])
   elseif effect_type == 'wake_up' then
@@ -356,9 +366,9 @@ local function apply_effect(id, key, effect_at, flow)
     end
   elseif effect_type == 'stop' and redis.call('HGET', key, 'open ' .. path) == ARGV[arg] then
     release_command(id, path, ARGV[arg], now)
-    local task = soft('HMGET', TAG .. 'task:' .. string.sub(ARGV[arg], 6), 'state', 'waiters') or {}
-    local task_state, task_waiters = task[1], task[2]
-    if task_state ~= 'running' or string.find(task_waiters or '', 'run=', 1, true) then
+    local task = soft('HMGET', TAG .. 'task:' .. string.sub(ARGV[arg], 6), 'state', 'waiters', 'proxy') or {}
+    local is_stopping, task_waiters = task[1] == 'running' or task[1] == 'delayed' and task[3], task[2]
+    if not is_stopping or string.find(task_waiters or '', 'run=', 1, true) then
       -- The task has ended, or keeps running for other waiters.
       tell_run(id, path, outcome(path, 'cancelled', 'cancelled by its run', at), now)
     end
@@ -385,6 +395,16 @@ local function read_tail(id, seen, checked)
     if j <= checked then suffixes[j] = string.sub(record, -40) else tail[j - checked] = record end
   end
   return tail, table.concat(suffixes)
+end
+
+-- Finishes a run that has unread signals. Each one starts the next run or is reported.
+local function finish_with_signals(id, workflow, state, value, retention_ms)
+  local counts = cjson.decode(ARGV[left_at])
+  local following = state == 'succeeded' and plan_next_run(id, counts, cjson.decode(ARGV[left_at + 1]))
+  local message = report_unread_signals(id, workflow, counts, now)
+  if message then warnings = warnings .. '\n' .. message end
+  finish_run(id, state, value, retention_ms, now, {replaced = following})
+  if following then start_next_run(id, following, value, now) end
 end
 
 -- Commits the next item. Returns its reply, or nil and an error that aborts the script.
@@ -454,7 +474,7 @@ local function commit_item()
       for j = first_record_at, last_appended do append_journal(id, ARGV[j]) end
       local flow = effects > 0 and redis.call('HMGET', key, 'hops', 'bounds', 'traceparent', TRACE_HEADERS[1],
         TRACE_HEADERS[2], 'waiters', 'key')
-      unstarted, emitted, suspect, reread, new_input = nil, nil, nil, nil, nil
+      unstarted, emitted, suspect, reread, new_input, left_at, warnings = nil, nil, nil, nil, nil, nil, ''
       for _ = 1, effects do effect_at = apply_effect(id, key, effect_at, flow) end
       local progressed = records > 0
         or seen + #tail > (tonumber(committed_at) or 0) and (effects > 0 or next_state == 'park')
@@ -505,8 +525,10 @@ local function commit_item()
           event('run.stuck', 'run', id, 'workflow', workflow, 'msg', value, 'at', at)
         elseif next_state == 'again' then
           continue_as_new(id, start_at, last_record_at, value, archived, readers, now)
+        elseif left_at then
+          finish_with_signals(id, workflow, next_state, value, retention_ms)
         else
-          finish_run(id, next_state, value, retention_ms, now)
+          finish_run(id, next_state, value, retention_ms, now, {})
         end
       elseif value == 'working' and working ~= attempt then
         redis.call('HSET', key, 'working', attempt)
@@ -515,7 +537,7 @@ local function commit_item()
       end
       if RELEASES.holders then release_holders(now) end
       local status = RELEASES.deferred and 'deferred' or 'ok'
-      table.insert(tail, 1, unstarted and status .. ' ' .. unstarted or status)
+      table.insert(tail, 1, (unstarted and status .. ' ' .. unstarted or status) .. warnings)
       reply = tail
     end
   end

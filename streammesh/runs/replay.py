@@ -19,6 +19,7 @@ from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.data_loss import DroppedValue, LossCheck
 from streammesh.runs.engine.execution import Execution
+from streammesh.runs.engine.initial_signals import INITIAL_MARK
 from streammesh.runs.engine.journal_records import Record, inherited_count, of_kind
 from streammesh.runs.engine.replay_cursor import NOTHING_COMPARED, IdlePoint
 from streammesh.runs.engine.typed_arguments import ChangedStep
@@ -181,7 +182,9 @@ def replay_every_prefix(
     recorded |= {f"patched/{mark['name']}" for mark in of_kind("patched", journal)}
     # A retry has changed the records before it, so the run never had those prefixes.
     retries = [length for length, record in enumerate(journal, 1) if record["what"] == "retry"]
-    for length in range(max([inherited_count(journal), 1, *retries]), len(journal)):
+    # The start record and its signals are written together.
+    first = 1 + sum(record["payload"] for record in of_kind("patched", journal) if record["path"] == INITIAL_MARK)
+    for length in range(max([inherited_count(journal), first, *retries]), len(journal)):
         last = max((record["after"] for record in journal[:length] if _is_command(record)), default=0)
         if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.

@@ -46,6 +46,7 @@ from streammesh.runs.engine.call_digest import (
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.failure_causes import blame
+from streammesh.runs.engine.initial_signals import awaits_initial_signal
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import MAX_COMMANDS, Kind, Record
 from streammesh.runs.engine.lifecycle import ContinueAsNew
@@ -55,7 +56,7 @@ from streammesh.runs.engine.recorded_errors import with_type
 from streammesh.runs.engine.sections import current_section, open_section
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runs.saga import Saga, open_saga
-from streammesh.runs.updates import answered_by
+from streammesh.runs.updates import answered_by, until_answered
 from streammesh.runs.user_redis_writes import write
 from streammesh.runtime.argument_copies import as_drawn, snapshot
 from streammesh.runtime.protected_tasks import running_loop
@@ -601,9 +602,16 @@ class Run:
         if timeout is not None:
             timeout = option_checks.seconds_left(timeout, "timeout", least=-math.inf, error=InvalidPayload)
         shape = asked_shape(as_type, f"the payload of signal {name!r}") if as_type is not None else None
-        async with asyncio.timeout(commands.wait_length(timeout)) if timeout is not None else nullcontext():
+        length = None if timeout is None else commands.wait_length(timeout)
+        async with nullcontext() if length is None else asyncio.timeout(length) as limit:
             while True:
                 commands.check_inside()
+                if limit and length == 0 and commands.initial_signals and not limit.expired():
+                    if awaits_initial_signal(commands, name):
+                        limit.reschedule(None)
+                    elif limit.when() is None:
+                        # The initial signals were invalid.
+                        limit.reschedule(commands.loop.time())
                 try:
                     payload = await commands.signals.next(name)
                 except asyncio.CancelledError as cancelled:
@@ -659,6 +667,14 @@ class Run:
         raises, the caller gets the error and the run continues. Raises ConfigError.
         """
         return answered_by(self._commands, name)
+
+    async def updates_done(self) -> None:
+        """Wait until no update handler is running or has an update to handle.
+
+        Await it directly before you return or call `continue_as_new`, which interrupt running handlers. Raises
+        ConfigError inside an update handler.
+        """
+        await until_answered(self._commands)
 
     # -- votes and scatter-gather
 
@@ -1012,7 +1028,7 @@ class Run:
         """Open a saga: ``async with run.saga() as saga``.
 
         If an exception leaves the block, the compensations registered with `Saga.undo` run in reverse order. They start
-        after the block's cancelled tasks have ended, and a cancellation waits until they finish. If a compensation
+        after the block's cancelled work has ended, and a cancellation waits until they finish. If a compensation
         fails, the others still run, and the block raises an exception group of the original error and the compensation
         errors. A cancellation propagates unchanged, with those errors as its ``__cause__``.
 

@@ -297,15 +297,17 @@ class Journal:
             part = targets[first : first + 1000]
             reads = {"task": self._keys.task, "vote": self._keys.vote, "child": self._keys.run}
             keys = [reads[kind](id) for kind, id, *_ in map(str.split, part)]
-            records = await self._store.commands([("HMGET", key, "state", "agent", "lines", "tasks") for key in keys])
+            records = await self._store.commands(
+                [("HMGET", key, "state", "agent", "lines", "tasks", "proxy") for key in keys]
+            )
             terminated = {}
             for target, key, record in zip(part, keys, records, strict=True):
                 # A key of the wrong type is no running work.
-                state, agent, lines, tasks = record if isinstance(record, list) else (None,) * 4
+                state, agent, lines, tasks, proxy = record if isinstance(record, list) else (None,) * 5
                 is_claimed = agent and target.startswith("child ")
                 if is_claimed and not lines and "terminate" in target.split()[2:]:
                     terminated[target] = key
-                elif state == "running" or is_claimed:
+                elif state == "running" or proxy or is_claimed:
                     started.add(target)
                 elif tasks:
                     owned[target] = [f"task {id}" for id in tasks.split()[1::2]]
@@ -866,7 +868,7 @@ def _check_started(reply: str, id: str, workflow: str, origin: Lineage | None) -
     if reply.startswith("late"):
         raise RunConflict(
             f"run {id} has already ended ({reply.partition(' ')[2]}) and cannot receive the signals; use a different "
-            "ID, or on_conflict='replace'"
+            "ID, or on_conflict='again' to start the next run with them"
         )
     if reply.startswith("unusable"):
         raise MeshError(

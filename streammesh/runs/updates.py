@@ -57,6 +57,7 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
             while True:
                 match await commands.signals.next(signal):
                     case {"id": str(id), "given": dict(given)}:
+                        commands.updating[name] = commands.loop.scope.path
                         answer = await _answer(commands, name, given)
                         # During continue-as-new the update's effect would be lost, so the caller must not get this
                         # answer.
@@ -65,12 +66,26 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
                             # The caller knows that the update was accepted, so changed code must not reject it.
                             commands.mark(f"accepted update {name} {id}")
                         commands.effect("answer", "answer", (id, *answer))
+                        if not commands.lifecycle.over:
+                            del commands.updating[name]
+                while commands.update_waiters:
+                    if not (waiter := commands.update_waiters.pop(0)).done():
+                        waiter.set_result(None)
 
         if not known:
             commands.loop.create_beside(serve(), commands.path(signal))
         return function
 
     return declared
+
+
+async def until_answered(commands: Commands) -> None:
+    """Implement `Run.updates_done`."""
+    if commands.loop.scope.path in commands.updating.values():
+        raise ConfigError("run.updates_done() would wait forever in an update handler; await it in the workflow")
+    while commands.updating or any(commands.signals.has(update_signal(name)) for name in commands.updates):
+        commands.update_waiters.append(waiter := commands.loop.create_future())
+        await waiter
 
 
 async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:

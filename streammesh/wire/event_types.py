@@ -52,6 +52,8 @@ EVENTS = {
     "run.rolled_back": "Redis lost a run's claim or last records, and the run resumed from the remaining journal",
     "run.signal_skipped": "a workflow skipped a signal whose payload failed validation",
     "run.signals_full": "a run has too many unread signals and rejects new ones",
+    "run.signals_unread": "a run ended without reading some of its signals",
+    "run.update_interrupted": "a workflow ended or continued as new while an update handler was running",
     "schedule.created": "a schedule was created",
     "schedule.changed": "a schedule's definition changed",
     "schedule.fired": "an occurrence was started",

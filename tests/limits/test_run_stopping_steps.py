@@ -91,7 +91,7 @@ async def test_next_run_does_not_overlap_a_cancelled_step(mesh: Mesh, serve: Ser
 async def test_step_that_never_returns_does_not_block_its_key_forever(
     mesh: Mesh, serve: Serve, slow: SlowSave, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(local_steps, "LIMITED_GRACE_S", 0.05)
+    monkeypatch.setattr(local_steps, "FOLLOWER_GRACE_S", 0.05)
     await serve(slow.agent)
     first = await mesh.start("save", {"how": "cancel"}, key="a")
     await eventually(slow.entered.is_set)

@@ -28,6 +28,7 @@ from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.step_identity import identity_of, keyless_reason
 from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
+from streammesh.runtime.attempt_threads import threads_ended
 from streammesh.runtime.encryption_keys import ciphers
 from streammesh.runtime.give_way import give_way
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_and_finish, finish_awaitable, on_loop
@@ -48,8 +49,8 @@ MAX_ABANDONED_THREADS = 100_000
 MAX_RETRY_DELAY_S = 60.0
 #: How long the end of a failed run waits for its steps in threads.
 THREAD_GRACE_S = 5.0
-#: How long a run with limits keeps its slots for a cancelled step that is still running.
-LIMITED_GRACE_S = 30.0
+#: How long a compensation, or the next run under a limit, waits for a cancelled step that is still running.
+FOLLOWER_GRACE_S = 30.0
 #: A step stops being a suspect after this long. A step that runs for weeks meets crashes that it did not cause.
 SUSPECTED_S = 3600.0
 #: The same limit as in lua/lib/replies.lua.
@@ -98,7 +99,7 @@ class Threads:
                 await self._thread_permits.wait(run)
             try:
                 on_start()
-                left = on_abandon or partial(self._warn_abandoned, run)
+                left = on_abandon or partial(_warn_abandoned, run)
                 is_awaitable, result = await self._queue.call(partial(call_and_finish, finish, work), left)
                 return await on_loop(finish_awaitable, finish, result) if is_awaitable else result
             finally:
@@ -111,11 +112,6 @@ class Threads:
         """Remove the limits on concurrent steps."""
         self._slot_permits.add_permits(MAX_ABANDONED_THREADS)
         self._thread_permits.add_permits(MAX_ABANDONED_THREADS)
-
-    @staticmethod
-    def _warn_abandoned(run: str, _: object) -> bool:
-        _log.warning("run=%s a cancelled step is still running; its thread is abandoned", run)
-        return False
 
     def close(self) -> None:
         """Shut down the pool. Running calls end with the process."""
@@ -227,7 +223,7 @@ class LocalSteps:
         self._tables = Tables()
         #: The running steps that the workflow awaits, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
-        #: In a run with limits: the cancelled steps and their threads that are still running, each with its timeout.
+        #: With limits or a saga: the cancelled steps and their threads that are still running, each with its timeout.
         #: Only this activation knows of them, so the run must not end or leave the agent yet.
         self.stopping: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
         #: The steps that wait for a thread or a turn.
@@ -382,12 +378,20 @@ class LocalSteps:
         listed(step)
         timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self._me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
-        if self._limited:
-            self._keep_slots_for(step)
+        if self._has_follower:
+            self._wait_for(step)
 
-    def _keep_slots_for(self, work: asyncio.Future[None]) -> bool:
+    @property
+    def _has_follower(self) -> bool:
+        """Whether a compensation or the next run has to wait for cancelled steps."""
+        return self._limited or bool(self._commands.lifecycle.sagas)
+
+    def _on_abandon(self, thread: asyncio.Future[None]) -> bool:
+        return self._wait_for(thread) if self._has_follower else _warn_abandoned(self._id, thread)
+
+    def _wait_for(self, work: asyncio.Future[None]) -> bool:
         """Add ``work`` to `stopping`. Return False, so that a cancelled step does not wait for its thread."""
-        self.stopping[work] = work.get_loop().call_later(LIMITED_GRACE_S, self._stop_waiting_for, work)
+        self.stopping[work] = work.get_loop().call_later(FOLLOWER_GRACE_S, self._stop_waiting_for, work)
         work.add_done_callback(self._stop_waiting_for)
         return False
 
@@ -397,8 +401,9 @@ class LocalSteps:
             timer.cancel()
             self._on_outcome()
         if not work.done():
-            message = "agent=%s run=%s a cancelled step is still running after %g s, and may overlap the next run"
-            _log.warning(message, self._me, self._id, LIMITED_GRACE_S)
+            message = "agent=%s run=%s a cancelled step is still running after %g s, and may overlap %s"
+            follower = "a compensation" if self._commands.lifecycle.sagas else "the next run"
+            _log.warning(message, self._me, self._id, FOLLOWER_GRACE_S, follower)
 
     def _on_step_done(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
@@ -449,6 +454,7 @@ class LocalSteps:
                 except (Exception, asyncio.CancelledError) as caught:
                     if self.tasks.get(path) is not me or self._agent_cancelled():
                         # The agent cancelled the step, so nothing awaits its outcome.
+                        await threads_ended(current, lambda: me in self.stopping)
                         return
                     if await self._attempt_failed(start, stream, _error_of(me, caught), attempt):
                         break
@@ -557,9 +563,13 @@ class LocalSteps:
                 work = partial(call_with_hooks, self._around.thread_hooks, step, work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)
-            on_abandon = self._keep_slots_for if self._limited else None
-            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, on_abandon)
+            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, self._on_abandon)
         return on_loop(_answer, start, function, args, kwargs)
+
+
+def _warn_abandoned(run: str, _: object) -> bool:
+    _log.warning("run=%s a cancelled step is still running; its thread is abandoned", run)
+    return False
 
 
 def blocking_step(frame: FrameType | None) -> tuple[str, str] | None:

@@ -21,7 +21,7 @@ from streammesh.agent.runs.execution_cache import ParkedExecution
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_loader import UNBUDGETED_BYTES, JournalLoader
 from streammesh.agent.runs.local_steps import LocalSteps
-from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects
+from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, unfinished_input
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
@@ -103,8 +103,8 @@ class RunActivation:
         self._use(self._new_execution())
         self._warned_of_length = False
         self._unchecked_commands = min(WARN_COMMANDS, MAX_COMMANDS)
-        #: The final commit, which the caller of `execute` sends after closing the activation to free its memory early.
-        self.last_commit: Commit | None = None
+        #: The arguments of `RunCommitter.send_last`. The caller of `execute` first frees the activation.
+        self.last_commit: tuple[Commit, set[str]] | None = None
         #: Whether an operator has paused the run.
         self._paused = False
         #: In a test that replays every step: the number of notifications that the replay has delivered.
@@ -275,6 +275,8 @@ class RunActivation:
                 return
             if outbox.effects:
                 await self._order_cancellations()
+            if execution.lifecycle.compensated and await self._hold_compensations():
+                continue
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
                 await self._steps.finish_threads()
@@ -303,6 +305,23 @@ class RunActivation:
             if (action := await self._wait_or_park()) == "stop":
                 return
             peek = action == "peek"
+
+    async def _hold_compensations(self) -> bool:
+        """Let cancelled local steps end before a compensation starts. Return whether that needed a wait.
+
+        The journal does not show the wait, because the steps would die with this agent.
+        """
+        outbox, steps = self._execution.outbox, self._steps
+        if not any("compensation" in fields for fields in (*outbox.records, *(one.fields for one in outbox.starts))):
+            return False
+        steps.cancel_abandoned()
+        if not steps.stopping:
+            return False
+        while steps.stopping:
+            await self._wait()
+        # The wait may have used up the event of a notification.
+        self._wakeup.set()
+        return True
 
     async def _order_cancellations(self) -> None:
         outbox = self._execution.outbox
@@ -367,6 +386,7 @@ class RunActivation:
         outbox = self._execution.outbox
         return not (
             self._steps.tasks
+            or self._steps.stopping
             or outbox.effects
             or outbox.given_up
             or self._announcements
@@ -535,6 +555,8 @@ class RunActivation:
             value = " ".join(map(str, execution.lifecycle.target or ()))
         suspected = self._steps.suspected(records)
         notes = head_effects(execution, then, alone=bool(effects) and not (records or part), suspected=suspected)
+        if then not in ("continue", "park"):
+            notes += unfinished_input(execution, then)
         if self._loader.cache_result and then != "continue":
             notes.append(Effect("wake_up", "", (self._loader.cache_result,)))
         commit = Commit(
@@ -553,7 +575,7 @@ class RunActivation:
             await self._loader.store_large_values(commit, written)
         check_size(commit)
         if then == "succeeded" and not self._services.around and not any(execution.signals.unread()):
-            self.last_commit = commit
+            self.last_commit = commit, {*execution.signals.idle}
             return "ok", False
         status, tail = await self._services.committer.send(self._claim, commit)
         if status == "fenced":

@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import replace
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
@@ -18,7 +19,7 @@ from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.recorded_errors import rejection_of
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.saga_blocks import compensated_blocks
-from streammesh.runs.engine.signals import unread_effect
+from streammesh.runs.engine.signals import left_effect, unread_effect
 from streammesh.runs.run_store import Commit, Journal
 from streammesh.serialization import codec
 from streammesh.store.pending_write import PendingReply
@@ -96,6 +97,14 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
     return notes
 
 
+def unfinished_input(execution: Execution, then: str) -> list[Effect]:
+    """Return the effects for the signals and update handlers that a workflow has left behind when it ended."""
+    effects = [] if then == "again" else execution.signals.left()
+    if updates := execution.commands.updating:
+        effects.append(Effect("interrupted", "", (codec.encode(sorted(updates)),)))
+    return effects
+
+
 class RunCommitter:
     """Commits to ``journal`` for the agent ``me``."""
 
@@ -122,7 +131,10 @@ class RunCommitter:
                     await self._journal.finish_releases(claim.shard)
         finally:
             claim.settling = False
-        status, _, unstarted = reply[0].partition(" ")
+        verdict, *warnings = reply[0].split("\n")
+        for warning in warnings:
+            _log.warning("agent=%s run=%s %s", self._me, commit.id, warning)
+        status, _, unstarted = verdict.partition(" ")
         # The run has been released, and a heartbeat may notice that before the activation ends.
         claim.settling = status in ("ok", "deferred") and commit.then != "continue"
         if status == "deferred":
@@ -147,8 +159,11 @@ class RunCommitter:
                 await asyncio.sleep(1.0)
         return None
 
-    async def send_last(self, claim: RunClaim, commit: Commit) -> None:
-        """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread."""
+    async def send_last(self, claim: RunClaim, commit: Commit, idle: Collection[str] = ()) -> None:
+        """Send the final commit of a stuck or succeeded run. Records that arrive meanwhile stay unread.
+
+        ``idle`` is `Signals.idle`.
+        """
         status, tail = await self.send(claim, commit)
         if status != "more":
             return
@@ -157,7 +172,7 @@ class RunCommitter:
             notes: list[Effect] = []
             if commit.then == "succeeded":
                 unread.update(record["name"] for record in map(read_record, tail) if record["what"] == "signal")
-                notes += [unread_effect(unread)] if unread else ()
+                notes += [unread_effect(unread), left_effect(unread, idle)] if unread else ()
             seen, last = commit.seen + len(tail), [record_suffix(tail[-1])]
             commit = replace(commit, number=commit.number + 1, seen=seen, last=last, effects=[*effects, *notes])
             status, tail = await self.send(claim, commit)

@@ -131,13 +131,13 @@ class RunExecutor:
             while await activation.execute():
                 activation.close()
                 activation = self._activations[claim] = RunActivation(self.services, claim)
-            if (commit := activation.last_commit) is not None:
+            if (last := activation.last_commit) is not None:
                 del self._activations[claim]
                 # If closing fails, the run still ends, and the error is raised again below.
                 with contextlib.suppress(Exception):
                     activation.close()
                     activation = None
-                await self.services.committer.send_last(claim, commit)
+                await self.services.committer.send_last(claim, *last)
             self._settler.forget(claim)
         except BaseException as error:
             await self._interrupted(claim, error)

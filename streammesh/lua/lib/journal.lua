@@ -54,8 +54,7 @@ local LARGE_RECORD_BYTES = 16384
 -- Appends a record to a run's journal. Returns the new length, or nil if the write failed.
 local function append_journal(id, record)
   local journal = TAG .. 'journal:' .. id
-  local held = #record > 200 and hold_value('run', id, record)
-  if held then soft('HSET', TAG .. 'large:' .. id, 'value ' .. held, '1') end
+  if #record > 200 then hold_for_run(id, record) end
   if #record > LARGE_RECORD_BYTES then
     local index = soft('LLEN', journal)
     if not index then return nil end

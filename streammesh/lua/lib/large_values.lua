@@ -9,3 +9,9 @@ local function hold_value(kind, holder, json)
   soft('HSET', TAG .. 'large:~' .. id, 'used', '1', kind .. ' ' .. holder, '1')
   return id
 end
+
+-- Keeps the value that `json` refers to, if any, for as long as the run's current journal exists.
+local function hold_for_run(id, json)
+  local held = hold_value('run', id, json)
+  if held then soft('HSET', TAG .. 'large:' .. id, 'value ' .. held, '1') end
+end

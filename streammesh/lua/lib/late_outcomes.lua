@@ -12,8 +12,7 @@ local function keep_late_outcome(id, path, target, record)
   local large, succeeded = TAG .. 'large:' .. id, string.sub(record, 1, 14) == '{"what":"done"'
   if soft('HGET', large, 'late ' .. path) ~= target then return end
   soft('HSET', large, 'late ' .. path, target .. '\n' .. (succeeded and record or ''))
-  local held = succeeded and hold_value('run', id, record)
-  if held then soft('HSET', large, 'value ' .. held, '1') end
+  if succeeded then hold_for_run(id, record) end
 end
 
 -- Returns the target of the command at `path`, and its record: '' if it did not succeed, or nil if it has not ended.

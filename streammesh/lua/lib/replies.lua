@@ -65,7 +65,7 @@ local function wake_vote(task_id, now)
 end
 
 -- Notifies a task's run and all its waiters of the outcome. `task` has run, step and waiters. For clients, the
--- notification is only a hint, and the record is authoritative.
+-- notification is only a hint, and the record is authoritative, unless it is about to be `replaced`.
 local function notify_waiters(id, task, state, value, now)
   if task.run and task.step then
     tell_run(task.run, task.step, outcome_of_task(id, task.step, state, value or '', now), now, 'task ' .. id)
@@ -84,7 +84,7 @@ local function notify_waiters(id, task, state, value, now)
     elseif string.find(client, '=', 1, true) then
       local kind, what = string.match(client, '^(%a+)=(.+)$')
       ENDINGS[kind](id, what, state, value or '', now)
-    elseif value and #value <= 4096 then
+    elseif value and (#value <= 4096 or task.replaced) then
       tell_client(client, id, state, 'value', value)
     else
       tell_client(client, id, state)

@@ -1,6 +1,7 @@
 -- The run lifecycle: start, cancel, finish and release open commands.
 -- Uses streams, list_updates, journal, questions, replies, tasks, auction_endings, record_index, archive_queue
--- Uses run_statistics, child_retention, late_outcomes, run_lines, run_limits, deferred_releases
+-- Uses run_statistics, child_retention, late_outcomes, run_lines, run_limits, deferred_releases, unread_signals
+-- Uses large_values
 
 -- Returns the run's life token (see `life_of`) from its first journal record.
 local function current_life(id)
@@ -28,9 +29,24 @@ local function headers_member(pairs_at)
   return headers and ',"headers":' .. cjson.encode(headers) or ''
 end
 
+-- Keeps a start with on_conflict="again", because the run may be past its last read. See lib/next_run.lua.
+local function keep_start(id, start, pairs_at)
+  local large = TAG .. 'large:' .. id
+  local options = {unpack(ARGV, pairs_at, pairs_at + 2 * tonumber(ARGV[pairs_at]))}
+  local stored = soft('HGET', large, 'again')
+  stored = stored and cjson.decode(stored)
+  soft('HSET', large, 'again',
+    cjson.encode({workflow = start.workflow, version = start.version, digest = start.digest, options = options}))
+  -- The senders usually repeat one input, which may be long.
+  if not (stored and stored.digest and stored.digest == start.digest) then
+    soft('HSET', large, 'again input', start.input)
+    hold_for_run(id, start.input)
+  end
+end
+
 -- Delivers the signals of a start to an existing run. The pair 'signal <token>' prevents a second delivery. Returns
--- 'late ' if the run has ended, otherwise 'attached '.
-local function deliver_start_signals(id, final, records_at, records, pairs_at, now)
+-- 'late ' if the run has ended, otherwise 'attached '. `again` describes a start with that policy.
+local function deliver_start_signals(id, final, records_at, records, pairs_at, now, again)
   local mark
   for j = pairs_at + 1, pairs_at + 2 * tonumber(ARGV[pairs_at]), 2 do
     if string.sub(ARGV[j], 1, 7) == 'signal ' then mark = ARGV[j] end
@@ -40,8 +56,10 @@ local function deliver_start_signals(id, final, records_at, records, pairs_at, n
   if final then return 'late ' end
   redis.call('HSET', key, mark, '1')
   tell_late_timers(id, now)
+  if again then keep_start(id, again, pairs_at) end
+  local sender = again and ',"again":"' .. string.sub(mark, 8) .. '"' or ''
   for j = records_at, records_at + records - 1 do
-    tell_run(id, '', string.sub(ARGV[j], 1, -2) .. ',"at":"' .. iso(now) .. '"}', now)
+    tell_run(id, '', string.sub(ARGV[j], 1, -2) .. sender .. ',"at":"' .. iso(now) .. '"}', now)
   end
   return 'attached '
 end
@@ -72,7 +90,8 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
   local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
   local moved_from = existing[7]
   local same_workflow = existing[5] == workflow or moved_from and has_been(moved_from, workflow)
-  if policy == 'again' then policy = final and same_workflow and 'replace' or 'attach' end
+  local again = policy == 'again' and {workflow = workflow, version = version, input = input, digest = digest}
+  if again then policy = final and same_workflow and 'replace' or 'attach' end
   local stream = runs_of(workflow, version)
   if (not state or policy == 'replace') and not stream_kind(stream) then return 'unusable ' .. stream end
   -- The generation counts restarts, so that questions of different generations never share a path.
@@ -97,8 +116,8 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
       if comparable and digest and digest ~= '' and stored[2] and stored[2] ~= digest then
         return 'other input ' .. state
       end
-      return (records > 0 and deliver_start_signals(id, final, records_at, records, pairs_at, now) or 'attached ') ..
-        state
+      if records == 0 then return 'attached ' .. state end
+      return deliver_start_signals(id, final, records_at, records, pairs_at, now, again) .. state
     end
     local unarchived = finite(existing[6])
     -- An unfinished retry may have reopened some of the run's children.
@@ -235,8 +254,9 @@ end
 
 -- Returns whether a task or child occupies a slot of an agent or of a limit.
 local function holds_slot(kind, subject)
-  local record = soft('HMGET', TAG .. (kind == 'task' and 'task:' or 'run:') .. subject, 'state', 'lines') or {}
-  return record[1] == 'running' or kind == 'child' and record[2] and not is_before_its_turn(subject)
+  local key = TAG .. (kind == 'task' and 'task:' or 'run:') .. subject
+  local record = soft('HMGET', key, 'state', 'lines', 'proxy') or {}
+  return record[1] == 'running' or record[3] or kind == 'child' and record[2] and not is_before_its_turn(subject)
 end
 
 local function cancel_in_turn(id, kind, subject, close, now)
@@ -377,13 +397,15 @@ end
 
 -- Finishes a run: records the outcome, releases open commands, notifies the parent and waiters, and sets the expiry. A
 -- retention given at the start overrides `retention_ms`. Returns true if the expiry has to wait for the archive.
-local function finish_run(id, state, value, retention_ms, now)
+-- `commit` is given if the run's agent ends it. Its field `replaced` says that the next run takes the ID.
+local function finish_run(id, state, value, retention_ms, now, commit)
   local key = TAG .. 'run:' .. id
   local head = fields(redis.call('HGETALL', key))
   local at = iso(now)
   redis.call('HSET', key, 'state', state, state == 'succeeded' and 'result' or 'error', value, 'finished_at', at)
   count_run(id, runs_of(head.capability or '', head.version), head.state, state, now)
   count_duration(head, now)
+  if not commit then report_unread_signals(id, head.capability or '', count_unread_signals(id, head), now) end
   append_journal(id, '{"what":"end","state":"' .. state .. '",' ..
     (state == 'succeeded' and '"result":' .. value or '"error":' .. cjson.encode(value)) ..
     (state == 'failed' and head.error_detail and ',"where":' .. cjson.encode(head.error_at) .. ',"detail":' ..
@@ -410,13 +432,14 @@ local function finish_run(id, state, value, retention_ms, now)
     expires = keep_for_parent(id, head.parent, own, now)
     redis.call('HSET', key, 'expires', text(own) .. ' ' .. text(expires))
   end
-  notify_waiters('run ' .. id, {waiters = head.waiters}, state, value, now)
+  notify_waiters('run ' .. id, {waiters = head.waiters, replaced = commit and commit.replaced}, state, value, now)
   event('run.' .. state, 'run', id, 'workflow', head.capability, 'at', at)
   retention_ms = text(expires - now)
   index_finished_run(id, head, state, expires, now)
   -- Usually neither key exists. Checking both at once spares meshes without an archive an additional command.
   local large = TAG .. 'large:' .. id
   if redis.call('EXISTS', large, archive_state()) > 0 then
+    if state == 'succeeded' then soft('HDEL', large, 'again', 'again input') end
     local archiving = redis.call('EXISTS', archive_state()) == 1
     if archiving and queue_for_archive(id, head.capability, head.version, expires, now) then return true end
     redis.call('PEXPIRE', large, retention_ms)

@@ -79,6 +79,11 @@ class Commands:
         self.respondents: dict[str, tuple[str, str]] = {}
         #: The update handlers by name.
         self.updates: dict[str, Any] = {}
+        #: By name: the path of each task that is handling an update. The waiters have called `Run.updates_done`.
+        self.updating: dict[str, str] = {}
+        self.update_waiters: list[asyncio.Future[None]] = []
+        #: By name: the number of the notification that is its last initial signal. See `initial_signals`.
+        self.initial_signals: dict[str, int] = {}
         self.status = Status()
         #: The names of the questions asked so far.
         self.asked: tuple[str, ...] = ()
@@ -548,6 +553,8 @@ class Commands:
         # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
         fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
         timeout = (self.loop.scope.children,) if kind == "timeout" or _only_sleeps(asyncio.current_task()) else ()
+        if kind != "timeout" and self.signals.idle:
+            self.signals.note_sleep()
         self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)
 
     def _cancel_timer(self, handle: asyncio.TimerHandle) -> None:

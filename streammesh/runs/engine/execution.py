@@ -26,6 +26,7 @@ from streammesh.runs.engine.cpython import stdlib_patches
 from streammesh.runs.engine.cpython.event_loop import SLICE_S, RunLoop
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.failure_causes import blame
+from streammesh.runs.engine.initial_signals import note_initial_signals
 from streammesh.runs.engine.journal_records import Kind, Record, named, read_record
 from streammesh.runs.engine.lifecycle import Lifecycle, asked_again
 from streammesh.runs.engine.outbox import Effect, Outbox
@@ -104,6 +105,8 @@ class Execution:
     def replaying(self, records: list[Record], input_is_utf8: bool) -> Iterator[None]:
         """Replay parsed records. To save memory, results and payloads are removed from them once delivered."""
         notifications = self.cursor.open(converted(records))
+        if notifications and notifications[0]["what"] == "signal":
+            note_initial_signals(self.commands, records[0], notifications)
         self.loop.number_from(self.cursor.start.seed)
         self.loop.layout_1_numbers = not self.cursor.start.typed
         self._advance_clock(records[0])
@@ -172,6 +175,7 @@ class Execution:
             self.lifecycle.root = None
             self.commands.pending.clear()
             self.commands.timers.clear()
+            self.commands.update_waiters.clear()
             with contextlib.suppress(WorkflowRunaway):
                 self.loop.let_go()
         # Break the reference cycles, so that the execution is freed without the garbage collector.

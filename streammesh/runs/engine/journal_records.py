@@ -220,6 +220,8 @@ class SignalRecord(Header, total=False):
     payload: Any
     #: For a signal that has waited in an SQL outbox: when its row was written, in epoch ms.
     sent: int
+    #: For a signal that can pass to the next run: the token of its start. See lua/lib/next_run.lua.
+    again: str
 
 
 class CancelRecord(Header, total=False):

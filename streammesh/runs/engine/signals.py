@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -21,6 +21,11 @@ MAX_REPORTED_NAMES = 100
 def unread_effect(counts: Mapping[str, int]) -> Effect:
     """Return the effect that stores the counts of unread signals in the run's record."""
     return Effect("unread", "", (codec.encode(dict(islice(counts.items(), MAX_REPORTED_NAMES))),))
+
+
+def left_effect(counts: Mapping[str, int], idle: Collection[str]) -> Effect:
+    """Return the effect with which a run's last commit passes on or reports its unread signals."""
+    return Effect("left", "", (codec.encode(dict(counts)), codec.encode([name for name in counts if name in idle])))
 
 
 class _SignalWaiter(NamedTuple):
@@ -39,6 +44,8 @@ class Signals:
         self.last_sent = 0.0
         self._unread: dict[str, deque[Any]] = {}
         self._readers: list[_SignalWaiter] = []
+        #: The names whose last wait got no signal, so the workflow would have read another one.
+        self.idle: set[str] = set()
         #: Whether the counts of unread signals have changed since the last commit.
         self._changed = False
         #: During continue-as-new: the number of the last earlier task, and the paths of the cleanup's commands.
@@ -53,6 +60,7 @@ class Signals:
             return self._take(name)
         reader = _SignalWaiter(name, self._loop.create_future(), leaves)
         self._readers.append(reader)
+        self.idle.add(name)
         try:
             return await reader.future
         finally:
@@ -61,6 +69,7 @@ class Signals:
 
     def _take(self, name: str) -> Any:
         self._changed = True
+        self.idle.discard(name)
         payload = self._unread[name].popleft()
         if not self._unread[name]:
             del self._unread[name]
@@ -76,10 +85,19 @@ class Signals:
         """Return whether a reader is waiting for the signal ``name``."""
         return self._reader(name) is not None
 
+    def has(self, name: str) -> bool:
+        """Return whether a signal is buffered."""
+        return name in self._unread
+
+    def note_sleep(self) -> None:
+        """A workflow that sleeps after its last read, as in a cool-down, may ignore further signals on purpose."""
+        self.idle.intersection_update(self.wanted())
+
     def deliver(self, name: str, payload: Any) -> None:
         """Give a signal to its first reader, or buffer it."""
         if (reader := self._reader(name)) is not None:
             self._readers.remove(reader)
+            self.idle.discard(name)
             reader.future.set_result(payload)
             return
         self._changed = True
@@ -158,6 +176,10 @@ class Signals:
         return [
             unread_effect({name: len(payloads) for name, payloads in islice(self._unread.items(), MAX_REPORTED_NAMES)})
         ]
+
+    def left(self) -> list[Effect]:
+        """Return the effect for the run's last commit, if signals are unread."""
+        return [left_effect(Counter(name for name, _ in self.unread()), self.idle)] if self._unread else []
 
     def clear(self) -> None:
         """Discard all readers and unread signals."""
