@@ -1,7 +1,7 @@
 """The agent and the workloads of the `release` group: ``python release_app.py ROLE URL OPTIONS``.
 
 It may run with the package of an older commit, so it uses only the released API and imports nothing from `ops`.
-Each workload returns its items per second.
+A client runs its workload once for each line of input, and prints the items per second.
 """
 
 from __future__ import annotations
@@ -44,23 +44,23 @@ def serve(url: str, slots: int) -> None:
     agent.run(url)
 
 
-async def drain(mesh: Mesh, count: int, types: list[str]) -> float:
+async def drain(mesh: Mesh, each: int, types: list[str]) -> float:
     """Time a backlog from the first settled task to the last."""
     for name in types:
         await mesh.pause(name)
     # The agent learns of a pause a moment later.
-    await asyncio.sleep(0.2)
+    await asyncio.sleep(0.1)
     for name in types:
-        await mesh.enqueue_many(name, [{"n": 1}] * (count // len(types)))
+        await mesh.enqueue_many(name, [{"n": 1}] * each)
     async with redis.asyncio.from_url(mesh.url) as server:
 
         async def shrinks_below(limit: int) -> int:
             while (left := sum([await server.xlen(f"{{mesh}}:tasks:{name}") for name in types])) >= limit:  # noqa: ASYNC110
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.01)
             return int(left)
 
         await asyncio.gather(*map(mesh.resume, types))
-        left, began = await shrinks_below(count), time.perf_counter()
+        left, began = await shrinks_below(each * len(types)), time.perf_counter()
         await shrinks_below(1)
         return max(1, left) / (time.perf_counter() - began)
 
@@ -96,8 +96,9 @@ async def measure(workload: str, url: str, options: dict[str, Any]) -> None:
     async with Mesh.connect(url) as mesh:
         # This waits for the agent, and loads the scripts.
         await runs(mesh, 5, "remote")
-        rate = await WORKLOADS[workload](mesh, **options)
-    print(json.dumps({"package": streammesh.__file__, "rate": rate}), flush=True)
+        print(json.dumps(streammesh.__file__), flush=True)
+        while await asyncio.to_thread(sys.stdin.readline):
+            print(await WORKLOADS[workload](mesh, **options), flush=True)
 
 
 if __name__ == "__main__":

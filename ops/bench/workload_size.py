@@ -69,6 +69,7 @@ class Size:
     tasks_per_key: int = 200
     everyday_rounds: int = 3
     release_rounds: int = 7
+    release_seconds: float = 10.0
     everyday_tasks: int = 10_000
     chat_turns: int = 500
     recorded_steps: int = 1_000
@@ -126,6 +127,7 @@ TINY = Size(
     tasks_per_key=10,
     everyday_rounds=1,
     release_rounds=1,
+    release_seconds=0.0,
     everyday_tasks=100,
     chat_turns=5,
     recorded_steps=10,
