@@ -3,14 +3,17 @@
 import asyncio
 import itertools
 import threading
+from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
 from streammesh import Agent, Reject, Run, TaskContext, Unique
 from streammesh.agent.claiming import slots
+from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.agent.runs import local_steps
 from streammesh.errors import StepFailed, TaskCancelled, TaskDead
-from streammesh.testing import run_until_idle, working
+from streammesh.testing import assert_replays, run_until_idle, working
 from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.sharded
@@ -111,6 +114,58 @@ async def test_a_compensation_waits_for_a_local_step(mesh, code):
         await mesh.results([run], raising=False)
 
 
+@pytest.mark.parametrize("other", ["task", "saga", "child"])
+@pytest.mark.parametrize("moment", ["together", "during the wait"])
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_other_work_is_cancelled_while_a_compensation_waits(mesh, other, moment, is_taken_over):
+    def make_agent():
+        agent = shop(blocking)
+
+        @agent.workflow("ship")
+        async def ship(run: Run, other: str = "task") -> None:
+            async with run.saga() if other == "saga" else nullcontext():
+                await (run.child(ship) if other == "child" else run.call("unserved"))
+
+        @agent.workflow("order")
+        async def order(run: Run) -> None:
+            async def reserve():
+                async with run.saga() as saga:
+                    saga.undo("follow")
+                    step = asyncio.ensure_future(run.step(blocking))
+                    try:
+                        await run.signal("give up")
+                    finally:
+                        step.cancel()
+                    raise Reject("sold out")
+
+            await asyncio.gather(reserve(), ship(run, other), return_exceptions=True)
+
+        return agent
+
+    async def is_cancelled():
+        return (await task.record()).state == "cancelled"
+
+    async with working(mesh, make_agent()):
+        run = await mesh.start("order")
+        task = mesh.task((await eventually(lambda: mesh.tasks("queued")))[0].id)
+        await eventually(lambda: log)
+        if moment == "during the wait":
+            await run.signal("give up")
+            for _ in range(10):
+                await mesh.call("ping")
+        await run.cancel()
+        await eventually(is_cancelled, 20)
+        assert log == ["began"]
+        if not is_taken_over:
+            may_end.set()
+            await mesh.results([run], raising=False)
+    may_end.set()
+    await eventually(lambda: "ended" in log)
+    await run_until_idle(mesh, agent := make_agent())
+    assert ((await run.head()).state, log) == ("cancelled", ["began", "ended", "followed"])
+    assert_replays(agent, await run.history())
+
+
 @each_code
 @pytest.mark.parametrize("reason", ["cancel", "replace", "timeout"])
 async def test_the_next_task_under_a_limit_waits(mesh, code, reason):
@@ -166,6 +221,19 @@ async def test_the_wait_is_bounded_and_then_warns(mesh, code, local, monkeypatch
         assert (log, "may overlap a compensation" in caplog.text) == (["began", "followed"], True)
         may_end.set()
         await eventually(lambda: "ended" in log)
+
+
+@pytest.mark.parametrize(
+    ("reason", "bounds"), [("CANCEL", [25, 25, 25]), ("TIMEOUT", [1, 10, 25]), ("DEADLINE", [5, 10, 25])]
+)
+def test_the_bound_follows_from_the_reason_and_the_time_that_the_attempt_has_run(reason, bounds, monkeypatch):
+    monkeypatch.undo()
+    monkeypatch.setattr(slots, "time", Mock(monotonic=lambda: 1000.0))
+    for seconds, bound in zip((0.1, 10, 600), bounds, strict=True):
+        claim = Claim(0, "charge", "1-0", "id", 1, "", {}, began=1000 - seconds, stopping=StopReason[reason])
+        assert slots.seconds_to_stop(claim) == 1
+        claim.has_follower = True
+        assert slots.seconds_to_stop(claim) == bound
 
 
 async def test_the_end_of_a_drain_ends_the_wait(mesh):

@@ -41,15 +41,22 @@ for name, charge in CHARGES.items():
     agent.capability(f"limited-{name}", limits=["provider"])(charge)
 
 
-@agent.workflow("order")
-async def order(run: Run, charge: str, how: str, seconds: float) -> None:
+async def buy(run: Run, item: str, charge: str, how: str, seconds: float) -> None:
     async with run.saga() as saga:
-        saga.undo(run.step, note, run.id, "refunded")
+        saga.undo(run.step, note, item, "refunded")
         if how == "step":
-            await run.step(CHARGES[charge], run.id, seconds)
+            await run.step(CHARGES[charge], item, seconds)
         else:
-            await run.call(f"{how}-{charge}", order=run.id, seconds=seconds)
+            await run.call(f"{how}-{charge}", order=item, seconds=seconds)
         await run.signal("never")
+
+
+@agent.workflow("order")
+async def order(run: Run, charge: str, how: str, seconds: float, gift: bool) -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(buy(run, run.id, charge, how, seconds))
+        if gift:
+            group.create_task(buy(run, f"{run.id}-gift", "charge_def", "step", seconds / 2))
 
 
 if __name__ == "__main__":

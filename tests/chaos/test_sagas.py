@@ -36,7 +36,8 @@ async def test_no_charge_follows_its_refund(mesh, count, tmp_path, request):
         how, charge = dice.choice(["plain", "limited", "limited", "step"]), dice.choice([*CHARGES])
         async with room:
             # A forwarded task checks on its proxy after two seconds.
-            run = await mesh.start("order", id=id, how=how, charge=charge, seconds=(seconds := dice.uniform(0, 3)))
+            seconds, gift = dice.uniform(0, 3), dice.random() < 0.3
+            run = await mesh.start("order", id=id, how=how, charge=charge, seconds=seconds, gift=gift)
             if number % SAGAS_PER_KILL == 30:
                 agents.pop(0).kill()
                 agents.append(start_agent())
@@ -47,14 +48,14 @@ async def test_no_charge_follows_its_refund(mesh, count, tmp_path, request):
             await run.cancel()
             with pytest.raises(RunCancelled):
                 await run.result(120)
-        return id
+        return [id, f"{id}-gift"] if gift else [id]
 
     async def is_quiet():
         return not await mesh.tasks("open")
 
     agents = [start_agent(), start_agent()]
     await mesh.call("plain-charge_def", order="warm-up", seconds=0)
-    ids = await asyncio.gather(*map(order, range(count)))
+    ids = [id for items in await asyncio.gather(*map(order, range(count))) for id in items]
     await eventually(is_quiet)
     # This outlasts any abandoned charge.
     await mesh.call("plain-charge_def", order="last", seconds=3)

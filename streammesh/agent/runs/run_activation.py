@@ -275,7 +275,9 @@ class RunActivation:
                 return
             if outbox.effects:
                 await self._order_cancellations()
-            if execution.lifecycle.compensated and await self._hold_compensations():
+            if execution.lifecycle.compensated and self._must_hold_compensations():
+                if not await self._hold_compensations():
+                    return
                 continue
             then, value = self._next_state()
             if then != "continue" and execution.lifecycle.may_be_retried(then):
@@ -306,19 +308,31 @@ class RunActivation:
                 return
             peek = action == "peek"
 
+    def _must_hold_compensations(self) -> bool:
+        """Return whether a compensation is about to start while a cancelled local step is still running."""
+        outbox = self._execution.outbox
+        if not any("compensation" in fields for fields in (*outbox.records, *(one.fields for one in outbox.starts))):
+            return False
+        self._steps.cancel_abandoned()
+        return bool(self._steps.stopping)
+
     async def _hold_compensations(self) -> bool:
-        """Let cancelled local steps end before a compensation starts. Return whether that needed a wait.
+        """Until the cancelled local steps have ended, commit only cancellations. Return False if the run was lost.
 
         The journal does not show the wait, because the steps would die with this agent.
         """
-        outbox, steps = self._execution.outbox, self._steps
-        if not any("compensation" in fields for fields in (*outbox.records, *(one.fields for one in outbox.starts))):
-            return False
-        steps.cancel_abandoned()
-        if not steps.stopping:
-            return False
-        while steps.stopping:
-            await self._wait()
+        while self._steps.stopping:
+            await self._order_cancellations()
+            if cancellations := self._execution.outbox.take_cancellations():
+                # Unlike `_commit`, this must not say that the workflow has rested, because its commands are held back.
+                commit = self._without_records("continue", "", [*cancellations, *self._reread()])
+                status, tail = await self._services.committer.send(self._claim, commit)
+                if status == "fenced":
+                    return False
+                await self._loader.feed_committed(commit, [], tail)
+            elif not await self._deliver_announced():
+                await self._wait()
+            self._steps.cancel_abandoned()
         # The wait may have used up the event of a notification.
         self._wakeup.set()
         return True
@@ -520,8 +534,7 @@ class RunActivation:
         while self._steps.tasks or self._steps.stopping or execution.outbox.records:
             await self._deliver_announced()
             self._steps.cancel_abandoned()
-            if any(record["what"] == "patched" and record["name"] == "unfit" for record in execution.outbox.records):
-                reread = [Effect("reread", "", (self._claim.read,))]
+            reread = reread or self._reread()
             # A replay issues the other commands again. They are newer than any running step.
             execution.outbox.keep_only_step_outcomes()
             execution.outbox.effects.extend(reread)
@@ -531,6 +544,17 @@ class RunActivation:
             elif self._steps.tasks or self._steps.stopping:
                 await self._wait()
         return True
+
+    def _reread(self) -> list[Effect]:
+        """Return the effect for a commit that leaves out the record of a validation error, if there is one."""
+        records = self._execution.outbox.records
+        is_unfit = any(record["what"] == "patched" and record["name"] == "unfit" for record in records)
+        return [Effect("reread", "", (self._claim.read,))] if is_unfit else []
+
+    def _without_records(self, then: str, value: str, effects: list[Effect]) -> Commit:
+        claim, seen = self._claim, self._execution.cursor.seen
+        number = next(claim.commit_numbers)
+        return Commit(self._id, claim.attempt, number, seen, self._loader.suffixes, then, value, [], effects)
 
     async def _commit(  # noqa: C901 (a hot path, whose halves would have to share six values)
         self, then: str, value: Any, more_notes: Sequence[Effect] = ()
@@ -671,19 +695,7 @@ class RunActivation:
 
     async def _mark_stuck(self, reason: str) -> None:
         _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
-        execution = self._execution
-        commit = Commit(
-            self._id,
-            self._claim.attempt,
-            next(self._claim.commit_numbers),
-            execution.cursor.seen,
-            self._loader.suffixes,
-            "stuck",
-            reason,
-            [],
-            [],
-        )
-        await self._services.committer.send_last(self._claim, commit)
+        await self._services.committer.send_last(self._claim, self._without_records("stuck", reason, []))
 
     # -- waiting
 

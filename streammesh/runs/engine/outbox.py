@@ -165,18 +165,32 @@ class Outbox:
         """Return the new cancellations of existing tasks, children and votes, if they may need several commits."""
         if len(self.effects) * _EFFECT_COST <= MAX_COMMIT_COST:
             return []
-        starts = [effect for effect in self.effects if effect.verb in ("task", "child", "vote")]
+        return [
+            effect
+            for effect in self._cancellations()
+            if effect.after is not None
+            and effect.after > self._ordered_after
+            and effect.args[0].startswith(("task ", "child ", "vote "))
+        ]
+
+    def _cancellations(self) -> list[Effect]:
+        """Return the cancellations of the commands that Redis already has."""
+        starts = [effect for effect in self.effects if effect.verb not in ("drop", "stop")]
         paths, children = {start.path for start in starts}, {start.args[0] for start in starts if start.verb == "child"}
         return [
             effect
             for effect in self.effects
             if effect.verb in ("drop", "stop")
-            and effect.after is not None
-            and effect.after > self._ordered_after
-            and effect.args[0].startswith(("task ", "child ", "vote "))
             and effect.path not in paths
-            and effect.args[0].split()[1] not in children
+            and not (effect.args[0].startswith("child ") and effect.args[0].split()[1] in children)
         ]
+
+    def take_cancellations(self) -> list[Effect]:
+        """Remove and return one commit's worth of those cancellations. They need no record, and can be repeated."""
+        taken = self._cancellations()[: MAX_COMMIT_COST // _EFFECT_COST]
+        gone = set(map(id, taken))
+        self.effects = [effect for effect in self.effects if id(effect) not in gone]
+        return taken
 
     def order_cancellations(self, cancellations: list[Effect], started: Container[str], issued: Iterable[str]) -> None:
         """Cancel the ``started`` targets last, because their slots would go to work that is not cancelled yet.
