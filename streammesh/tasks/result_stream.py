@@ -131,6 +131,7 @@ class Chunks:
         tick_at = now() + idle_s
         wakeup = asyncio.Event()
         reader = _Reader(id, after)
+        first = "" if after else await self._start_of(id)
         ended = self._replies.expect(id)
         ended.add_done_callback(lambda _: wakeup.set())
         self._add_reader(id, wakeup)
@@ -146,15 +147,15 @@ class Chunks:
                     ended.add_done_callback(lambda _: wakeup.set())
                     state = (await self._results.ask(id)).state
                 finished = ended.done() or not is_open(state)
-                page = await self._pages.put((id, reader.entry))
+                page = await self._pages.put((id, reader.entry or first))
                 if isinstance(page, Exception):
                     raise self._store.translate(page) from page
                 for part in reader.parts(page):
                     yield part
                     tick_at = now() + idle_s
-                if len(page) == PAGE_SIZE:
+                if len(page) == PAGE_SIZE and not reader.at_end:
                     continue
-                if finished or not follow:
+                if finished or reader.at_end or not follow:
                     return
                 poll_at = now() + POLL_INTERVAL_S
                 while not await _is_set_by(wakeup, min(poll_at, tick_at)):
@@ -166,6 +167,13 @@ class Chunks:
         finally:
             self._replies.forget(id, ended)
             self._remove_reader(id, wakeup)
+
+    async def _start_of(self, id: str) -> str:
+        """Return the XRANGE bound that skips the chunks of the previous run, or ''. See lua/lib/next_run.lua."""
+        if not id.startswith("run "):
+            return ""
+        mark = await self._store.look("HGET", self._keys.run(id.removeprefix("run ")), "chunks_after")
+        return f"({mark}" if mark else ""
 
     async def _fetch(self, positions: list[tuple[str, str]]) -> Sequence[_Page | Exception]:
         """Read one page from each (stream ID, entry) position. Identical positions share a read."""
@@ -207,6 +215,8 @@ class _Reader:
         #: The last entry read. The next page starts with it, which proves that nothing was trimmed in between.
         self.entry, self._offset = (found[1], int(found[2])) if found else ("", -1)
         self._from_the_start = not after
+        #: Whether the later entries belong to the next run with this ID.
+        self.at_end = False
         #: Step -> (attempt, sequence number of the next expected chunk).
         self._expected: dict[str, tuple[int, int]] = {}
 
@@ -218,6 +228,9 @@ class _Reader:
             fields = dict(zip(flat[::2], flat[1::2], strict=True))
             attempt, step = int(fields["attempt"]), fields.get("step", "")
             reread = entry == self.entry
+            if "last" in fields and not reread:
+                self.at_end = True
+                return
             if "mark" in fields:
                 self.entry, self._offset = entry, -1
                 if fields["mark"] == "anew":

@@ -37,7 +37,11 @@ class Sessions:
             with suppress(TimeoutError):
                 while shape != "first wins":
                     events.append(await run.signal("event", timeout=0.01))
+            if shape == "streams":
+                run.emit(f"saving {events}")
             key = await run.call("save", events=events)
+            if shape in ("streams", "answers"):
+                run.emit(f"saved {events}")
             if shape == "cool-down":
                 await run.sleep(0.01)
             if shape == "fails":
@@ -76,6 +80,24 @@ async def test_late_events_start_the_next_run_and_a_waiter_gets_its_own_result(m
         assert (await run.result(30))[:2] == [[text, {"at": "now"}], text]
     assert ((await run.head()).headers, await reports(mesh, "ada")) == ({"tenant": "acme"}, [])
     assert_replays(sessions.agent, await run.history())
+
+
+@pytest.mark.parametrize(("shape", "words"), [("streams", ["saving", "saved"]), ("answers", ["saved"])])
+async def test_each_reader_gets_all_chunks_of_its_own_run(mesh, shape, words):
+    async def read(after=""):
+        return [chunk async for chunk in run.stream(after)]
+
+    sessions = Sessions(mesh)
+    async with working(mesh, sessions.agent):
+        run = await sessions.send(0, shape=shape)
+        reading = asyncio.create_task(read())
+        await eventually(lambda: sessions.saved)
+        await eventually(lambda: mesh.store.command("HGET", mesh.keys.run("ada"), "waiters"))
+        await sessions.send(1, shape=shape)
+        await sessions.until_ended()
+    first, second = await reading, await read()
+    assert [chunk.value for chunk in first + second] == [f"{word} [{event}]" for event in (0, 1) for word in words]
+    assert await read(first[0].cursor) == first[1:]
 
 
 @pytest.mark.sharded

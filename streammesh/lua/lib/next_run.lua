@@ -41,7 +41,10 @@ local function start_next_run(id, start, result, now)
   for j = count, 1, -1 do ARGV[#ARGV + 1] = start.signals[j].record end
   for _, value in ipairs(start.options) do ARGV[#ARGV + 1] = value end
   start_run(id, start.workflow, start.version, start.input, 'replace', records_at, count, records_at + count, now, nil,
-    {cause = start.cause})
+    {cause = start.cause, keeps_chunks = true})
+  -- The readers have yet to fetch the last chunks. They stop at this mark, and the next run's readers begin after it.
+  local mark = soft('XADD', TAG .. 'chunks:run ' .. id, 'NOMKSTREAM', '*', 'attempt', '0', 'mark', 'anew', 'last', '1')
+  if mark then redis.call('HSET', TAG .. 'run:' .. id, 'chunks_after', mark) end
   -- A sender whose reply was lost repeats its call.
   for _, signal in ipairs(start.signals) do redis.call('HSET', TAG .. 'run:' .. id, 'signal ' .. signal.token, '1') end
   -- The waiters have yet to fetch a large result.

@@ -80,6 +80,7 @@ end
 -- the caller chose the ID, and is '' or nil otherwise. `origin` may have the run's default `key`, and its `parent` and
 -- `path`, on which its limits depend. The run's life follows from the `cause` in `origin` or in the pairs, if any.
 -- The pair `call_ids` is the version of call_ids.py under which the cause arose, so that the run keeps its keys.
+-- With `keeps_chunks` in `origin`, the stream of the replaced run stays.
 local function start_run(id, workflow, version, input, policy, records_at, records, pairs_at, now, digest, origin)
   local key = TAG .. 'run:' .. id
   local existing = redis.pcall('HMGET', key, 'state', 'made', 'attempt', 'generation', 'capability', 'archive',
@@ -134,7 +135,9 @@ local function start_run(id, workflow, version, input, policy, records_at, recor
     if unarchived then set_aside_for_archive(id, former, now) end
     generation = text((finite(existing[4]) or 0) + 1)
     local releasing = redis.call('HGET', key, 'releasing')
-    redis.call('DEL', key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
+    local replaced = {key, TAG .. 'journal:' .. id, TAG .. 'large:' .. id}
+    if not (origin and origin.keeps_chunks) then replaced[4] = TAG .. 'chunks:run ' .. id end
+    redis.call('DEL', unpack(replaced))
     if releasing then redis.call('HSET', key, 'releasing', releasing) end
     -- The attempt number is the fencing token, so it must keep growing across a replacement.
     redis.call('HSET', key, 'attempt', existing[3] or '0', 'generation', generation)
