@@ -1,5 +1,5 @@
 -- Releases a dead agent's tasks that no agent takes over, if other work waits for them.
--- Uses streams, tasks
+-- Uses streams, limits, tasks
 
 -- Until a task has been idle for this long, it is left to a takeover.
 local STRANDED_MS = 30000
@@ -17,18 +17,34 @@ local function requeue_orphan(id, task, poison_deaths, idle_ms, now)
   redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
 end
 
--- Ends the task of a pending entry if it is cancelled, or requeues it if it holds a limit. Any other task stays ahead
--- of its queue. Returns true if it is too early for that.
+-- Returns whether another capability waits for a limit of the task, or nil if none shares a limit with it.
+local function blocks_others(task)
+  local blocks
+  for bucket in string.gmatch(task.slots, '%S+') do
+    for _, queue in ipairs(queues_of(string.match(bucket, '^[^:]+'))) do
+      if string.match(queue, '^[^:]+') ~= task.capability then
+        blocks = blocks or redis.call('EXISTS', TAG .. 'turns:' .. queue) == 1
+      end
+    end
+  end
+  return blocks
+end
+
+-- Ends the task of a pending entry if it is cancelled, or requeues it if it blocks others. Any other task stays ahead
+-- of its queue, and its agent may only be frozen. Returns true if the task needs another check later.
 local function release_if_stranded(stream, agent, delivery, poison_deaths, now)
   local entry, idle_ms = delivery[1], delivery[3]
   local found = redis.call('XRANGE', stream, entry, entry)[1]
   local id = found and fields(found[2]).id
-  local state = id and soft('HMGET', TAG .. 'task:' .. id, 'state', 'agent', 'entry', 'cancel', 'slots') or {}
+  local key = id and TAG .. 'task:' .. id
+  local state = key and soft('HMGET', key, 'state', 'agent', 'entry', 'cancel', 'slots', 'capability') or {}
   if state[1] ~= 'running' or state[2] ~= agent or state[3] ~= entry or not (state[4] or state[5]) then return end
-  if idle_ms < STRANDED_MS then return true end
-  local task = fields(redis.call('HGETALL', TAG .. 'task:' .. id))
+  local is_awaited = state[4] or blocks_others({slots = state[5], capability = state[6]})
+  if is_awaited == nil then return end
+  if not is_awaited or idle_ms < STRANDED_MS then return true end
+  local task = fields(redis.call('HGETALL', key))
   ack_and_delete(stream, {entry})
-  redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
+  redis.call('HDEL', key, 'agent')
   if task.cancel then
     end_as_cancelled(id, task, task.cancel, '3600000', now)
   else
