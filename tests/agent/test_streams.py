@@ -55,7 +55,7 @@ def test_busy_queues_hold_similar_numbers_of_slots(kind, case):
         assert average >= slots / len(busy) * (0.95 if len(busy) <= 2 else 0.5)
 
 
-@pytest.mark.parametrize("slots", [1, 2, 3, 4, 8, 32, 128, 256])
+@pytest.mark.parametrize("slots", [1, 2, 3, 4, 5, 8, 10, 32, 128, 256])
 @pytest.mark.parametrize("priorities", [["normal"], [*WEIGHTS]], ids=["one-priority", "three-priorities"])
 @pytest.mark.parametrize("types", ["q", "s", "qqqqq", "sssss", "qs", "qqqss"])
 def test_claim_policy(slots, priorities, types):
@@ -76,7 +76,8 @@ def test_claim_policy(slots, priorities, types):
         used.update(stream for stream, _ in running)
     if "s" not in types:
         assert sizes == {slots}, "quick types need no more round trips than one type"
-    tolerance = 0.11 if slots < 4 and len({*types}) > 1 else 0.08
+    # From five slots on, `low` keeps a whole one.
+    tolerance = 0.21 if slots == 5 else 0.11 if slots < 4 and len({*types}) > 1 else 0.08
     for lane in priorities:
         own = [stream for stream in queues if queues[stream][0] == lane]
         share = sum(used[stream] for stream in own) / (slots * ticks)
@@ -85,6 +86,16 @@ def test_claim_policy(slots, priorities, types):
         measures = [used] if share * slots >= len(own) else [used, started]
         for stream in own:
             assert max(measure[stream] / sum(map(measure.get, own)) for measure in measures) >= 0.4 / len(own), stream
+
+
+@pytest.mark.parametrize("slots", range(5, 13))
+def test_with_more_than_four_slots_a_quick_low_queue_keeps_one_beside_slow_backlogs(slots):
+    lanes = TaskStreams(KEYS, "reader.1", NAMES[:1])
+    for lane in WEIGHTS:
+        lanes.add(0, lane)
+    high, normal, low = (KEYS.tasks(NAMES[0], lane) for lane in ("high", "normal", "low"))
+    waiting, held = Counter(dict.fromkeys((high, normal, low), 10**9)), ([high, normal, high] * 4)[: slots - 1]
+    assert [claim(lanes, waiting, 1, held) for _ in range(20)] == [[low]] * 20
 
 
 async def test_a_stream_is_quick_after_a_streak_and_until_one_slow_attempt():

@@ -21,6 +21,8 @@ from streammesh.wire.keys import LANES
 PRIORITY_ROTATION = ("high", "high", "normal", "high", "high", "normal", "high", "high", "normal", "low")
 WEIGHTS = {lane: PRIORITY_ROTATION.count(lane) for lane in LANES}
 _TURNS = [(first, *(lane for lane in LANES if lane != first)) for first in PRIORITY_ROTATION]
+#: Up to this many slots, one for each busy priority would cancel out the weights.
+FEW_SLOTS = 4
 #: A lane, and the start and end of a range of its streams.
 _Range = tuple[str, int, int | None]
 
@@ -109,8 +111,10 @@ class ClaimOrder:
                     own[:], self._orders = [stream for stream in own if stream not in held] + holders, {}
         if len(self._lanes) > 1:
             turn = _TURNS[self._turn]
-            # Outside its turn, a priority counts as holding at least one slot. Otherwise each would always keep one.
-            self._lane_order = tuple(sorted(turn, key=lambda lane: by_lane.get(lane, lane != turn[0]) / WEIGHTS[lane]))
+            # With few slots, a priority counts as holding one outside its turn. Otherwise each would always keep one.
+            least = dict.fromkeys(turn[1:], 1) if free + sum(held.values()) <= FEW_SLOTS else {}
+            counted = least | by_lane
+            self._lane_order = tuple(sorted(turn, key=lambda lane: counted.get(lane, 0) / WEIGHTS[lane]))
             self._ranges = tuple(self._split_lanes(without_slot))
         return self._share(held, by_lane, free) if len(self._busy) > 1 and not self._busy <= quick else (free, "")
 
