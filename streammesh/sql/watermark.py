@@ -73,6 +73,8 @@ class Watermark:
     async def _find_oldest_signal(self, tx: Transaction, now: float) -> None:
         if (began := time.monotonic()) < self._search_at:
             return
+        # A search can exceed the database's statement timeout. The relay must then send rows instead of repeating it.
+        self._has_signals, self._no_signal_before, self._search_at = True, 0.0, began + CATCH_UP_S
         created_at = (await tx.query(self._sql.oldest_signal, **SIGNAL_VALUES)).rows[0][0]
         self._has_signals = created_at is not None
         self._no_signal_before = created_at + self.skew if self._has_signals else now
