@@ -72,11 +72,36 @@ async def sleep_beside_work(run, work):
     return await run.signal("go", timeout=0)
 
 
+async def gathered_sleep(run, work):
+    await asyncio.gather(run.sleep(DAY), work)
+    return await run.signal("go", timeout=0)
+
+
+async def listening_parent(run, work):
+    work.close()
+    return await first_of(run.child("checkout", shape="timeout", work="task"), run.signal("go"))
+
+
+async def signal_after_a_task(run, work):
+    _background = asyncio.create_task(work)  # noqa: RUF006
+    async with asyncio.timeout(DAY):
+        await run.call("ping")
+        return await run.signal("go")
+
+
+async def signal_after_a_step(run, work):
+    async with asyncio.timeout(DAY):
+        await run.step(str, "first")
+        await run.step(str, "second")
+        return await first_of(work, run.signal("go"))
+
+
 @pytest.fixture
 def agent():
     agent = Agent("shop", grace=0)
     slow_work.update({"began": asyncio.Event(), "may end": asyncio.Event()})
     agent.capability("quote")(quote)
+    agent.capability("ping")(lambda: None)
 
     @agent.workflow("quoting")
     async def quoting(run: Run, listens: bool) -> str:
@@ -156,7 +181,7 @@ async def test_a_held_timeout_loses_to_a_timely_signal_and_beats_a_late_result(s
 
 
 @pytest.mark.parametrize("work", ["task", "step", "child"])
-@pytest.mark.parametrize("shape", [signal_beside_work, sleep_beside_work])
+@pytest.mark.parametrize("shape", [signal_beside_work, sleep_beside_work, gathered_sleep])
 async def test_unrelated_work_does_not_make_a_timely_cancellation_lose(sql, mesh, agent, shape, work):
     async def has_result():
         return any("result" in record for record in await run.history())
@@ -169,6 +194,41 @@ async def test_unrelated_work_does_not_make_a_timely_cancellation_lose(sql, mesh
         sql.query("UPDATE streammesh_outbox SET created_at = created_at - 600")
         async with relaying(sql.db, mesh):
             assert await run.result(30) == "cancelled"
+
+
+async def test_a_timeout_in_a_child_waits_for_a_signal_to_its_parent(sql, mesh, agent):
+    async with working(mesh, agent):
+        run = await mesh.start("checkout", shape="listening_parent", work="task")
+        await slow_work["began"].wait()
+        await eventually(lambda: all_parked(mesh))
+        child = mesh.run(max((one.id for one in await mesh.runs("open")), key=len))
+        await fall_behind(sql, mesh, child)
+        assert (await child.head()).fields["held"].split() == ["timer.0"]
+        await send_timely_signal(mesh, run.id)
+        assert await run.result(30) == "cancelled"
+
+
+@pytest.mark.parametrize("shape", [signal_after_a_task, signal_after_a_step])
+async def test_a_wait_for_a_signal_that_begins_during_a_step_holds_its_timeout(sql, mesh, agent, shape):
+    async def is_listening():
+        return "working" not in (await run.head()).fields
+
+    async with working(mesh, agent):
+        run = await mesh.start("checkout", shape=shape.__name__, work="step")
+        await slow_work["began"].wait()
+        await eventually(lambda: mesh.store.command("ZCARD", mesh.keys.due()))
+        await eventually(is_listening)
+        await fall_behind(sql, mesh, run)
+        await send_timely_signal(mesh, run.id)
+        assert await run.result(30) == "cancelled"
+
+
+async def test_a_search_for_signals_that_fails_does_not_stop_the_relay(sql, mesh, monkeypatch):
+    monkeypatch.setattr(sql.db._statements, "oldest_signal", "SELECT too_slow FROM streammesh_outbox")
+    await sql.send(task("newsletter"))
+    sql.query("UPDATE streammesh_outbox SET created_at = created_at - 600")
+    async with relaying(sql.db, mesh):
+        await eventually(lambda: not sql.query("SELECT 1 FROM streammesh_outbox"))
 
 
 async def test_a_burst_agent_without_a_relay_finishes_an_overdue_sleep(sql, mesh, agent):

@@ -107,6 +107,8 @@ class RunActivation:
         self.last_commit: tuple[Commit, set[str]] | None = None
         #: Whether an operator has paused the run.
         self._paused = False
+        #: Whether the last commit said that the workflow waits for no signal. See lua/lib/held_timeouts.lua.
+        self._said_working = False
         #: In a test that replays every step: the number of notifications that the replay has delivered.
         self._replayed: int | None = None
         #: The note on typed arguments that differ from the journal, if any.
@@ -288,6 +290,9 @@ class RunActivation:
             if then != "continue" and self._workflow.limits:
                 await self._stop_steps()
             has_news = outbox.records or outbox.effects or then != "continue"
+            if self._said_working and self._steps.tasks and execution.signals.count():
+                # A new wait for a signal has no record, and the run does not park.
+                has_news = True
             delays_peek = may_delay_peek and self._steps.tasks and not (has_news or deferred)
             may_delay_peek = False
             if delays_peek:
@@ -407,6 +412,7 @@ class RunActivation:
             or self._paused
             or self._services.slots.draining
             or self._claim.deaths
+            or (self._said_working and self._execution.signals.count())
             or self._replayed is not None
             or self._execution.commands.tracker
         )
@@ -571,6 +577,7 @@ class RunActivation:
         if then == "continue" and execution.commands.timers:
             # See lua/lib/held_timeouts.lua.
             value = "working" if execution.commands.pending and not execution.signals.count() else "waiting"
+        self._said_working = then == "continue" and value == "working"
         if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
         if then == "again":

@@ -39,11 +39,23 @@ local function unbeaten_timeout(id, path, now)
   if due - 1 <= now and due > (finite(head[2]) or 0) then return tonumber(first_task), head[3] or '' end
 end
 
+-- Returns whether a signal could make an ancestor cancel the run. The waits of a running one may be unknown.
+local function ancestor_may_listen(id, known)
+  local parent = soft('HGET', TAG .. 'run:' .. id, 'parent')
+  for _ = 1, 100 do
+    local head = parent and soft('HMGET', TAG .. 'run:' .. parent, 'state', 'parent', 'finished_at') or {}
+    if not head[1] or head[3] then return false end
+    local waits = waits_of_run(parent, known)
+    if waits == 'signal' or waits == '' and head[1] ~= 'parked' then return true end
+    parent = head[2]
+  end
+end
+
 -- Returns whether a due timer must wait for the outbox. A sleep must, because the run may check for a signal after it.
 local function hold_timer(id, path, known, now)
   local is_timeout, paths = unbeaten_timeout(id, path, now)
   if not is_timeout then return true end
-  if waits_of_run(id, known) == 'work' then return false end
+  if waits_of_run(id, known) == 'work' and not ancestor_may_listen(id, known) then return false end
   if not string.find(paths .. ' ', ' ' .. path .. ' ', 1, true) then
     redis.call('HSET', TAG .. 'run:' .. id, 'held', paths .. ' ' .. path)
   end

@@ -45,9 +45,11 @@ from streammesh.wire.error_text import error_text
 _NOTHING_SHARED = frozenset[int]()
 
 
-def _only_sleeps(task: asyncio.Task[Any] | None) -> bool:
-    """Return whether a sleep is a task by itself, which makes it the timeout of an `asyncio.wait`."""
-    return getattr(task and task.get_coro(), "__qualname__", "") in ("sleep", "Run.sleep", "Run.sleep_until")
+def _is_raced_sleep(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether the task only sleeps, as the timeout of an `asyncio.wait`. In a `gather`, it limits nothing."""
+    if not (isinstance(task, RunTask) and task.is_raced):
+        return False
+    return getattr(task.get_coro(), "__qualname__", "") in ("sleep", "Run.sleep", "Run.sleep_until")
 
 
 class Commands:
@@ -552,7 +554,7 @@ class Commands:
         duration = "" if kind == "until" else max(0, due - int(self.loop.now * 1000))
         # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
         fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
-        timeout = (self.loop.scope.children,) if kind == "timeout" or _only_sleeps(asyncio.current_task()) else ()
+        timeout = (self.loop.scope.children,) if kind == "timeout" or _is_raced_sleep(asyncio.current_task()) else ()
         if kind != "timeout" and self.signals.idle:
             self.signals.note_sleep()
         self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
-from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again
+from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again
 from streammesh.runs.engine.cpython.event_loop import RunLoop, on_garbage_collection
 from streammesh.runs.engine.cpython.refused_calls import install_audit_hook
 from streammesh.runs.engine.sections import current_section
@@ -108,6 +108,9 @@ def _checking_hashes(wait: Any) -> Any:
 
     def checked_wait(futures: set[Any], timeout: float | None, return_when: str, loop: Any) -> Any:
         if isinstance(loop, RunLoop) and len(futures) > 1:
+            for future in futures if return_when == asyncio.FIRST_COMPLETED else ():
+                if isinstance(future, RunTask):
+                    future.is_raced = True
             by_address: Any = object.__hash__
             # Libraries create eager tasks without the loop, so the loop cannot give them a hash.
             eager = [task for task in futures if type(task) is asyncio.Task] if current_section.get() else []
