@@ -6,10 +6,14 @@ The field ``proxy`` of the task's record says that the proxy may be running. No 
 
 from __future__ import annotations
 
-from streammesh.store.store import Store
+from typing import TYPE_CHECKING
+
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
 from streammesh.wire.retention import TASK_RETENTION
+
+if TYPE_CHECKING:
+    from streammesh.store.store import Store
 
 
 class Proxies:
