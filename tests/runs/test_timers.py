@@ -51,7 +51,7 @@ def test_infinite_timeout_creates_no_timer() -> None:
 
 def test_delay_before_the_journal_write_does_not_shorten_a_timer() -> None:
     began = int(BEGAN * 1000)
-    assert timers(0) == [(began + 60_001, 60_001), (began + 5_001, 5_001)]
+    assert [args[:2] for args in timers(0)] == [(began + 60_001, 60_001), (began + 5_001, 5_001)]
     assert timers(8, signal=True) == timers(0)
 
 

@@ -256,14 +256,15 @@ async def test_pending_updates_fail_when_the_run_ends(mesh: Mesh, serve: Serve) 
 async def test_continue_as_new_carries_over_unread_updates(mesh: Mesh, serve: Serve) -> None:
     """One that is at work gets an answer, too: that it has to come again."""
     cart = await mesh.start("cart", items=[])
-    with pytest.raises(ResultTimeout):
-        await cart.update("wait", id="wait", timeout=0)
+    # A call after the interruption would send the update again.
+    interrupted = asyncio.create_task(cart.update("wait", id="wait", timeout=30))
+    await eventually(lambda: mesh.store.command("HEXISTS", mesh.keys.run(cart.id), "update wait"))
     assert await cart.signal("again") == "ok"
     with pytest.raises(ResultTimeout):
         await cart.update("add", item="vase", id="later", timeout=0)
     await serve(shop())
     with pytest.raises(UpdateFailed, match="continued as new before it answered"):
-        await cart.update("wait", id="wait", timeout=30)
+        await interrupted
     assert await cart.update("add", item="vase", id="later", timeout=30) == 4
     with pytest.raises(ResultTimeout):
         await cart.update("wait", id="wait", timeout=0.1)  # asked again, and at work
