@@ -57,6 +57,11 @@ async def race(run, work):
     return await first_of(work, run.sleep(DAY)) or "timed out"
 
 
+async def beside_a_detached_listener(run, work):
+    await run.child("listener", wait=False)
+    return await timeout(run, work)
+
+
 async def listening(run, work):
     return await timeout(run, first_of(work, run.signal("go")))
 
@@ -116,6 +121,10 @@ def agent():
             return await globals()[shape](run, perform(run, work))
         return "timed out"
 
+    @agent.workflow("listener")
+    async def listener(run: Run) -> None:
+        await run.signal("go")
+
     @agent.workflow("nap")
     async def nap(run: Run) -> None:
         await run.sleep(DAY)
@@ -160,7 +169,7 @@ async def send_timely_signal(mesh, id):
 
 
 @each_work
-@pytest.mark.parametrize("shape", [timeout, after_a_signal, race])
+@pytest.mark.parametrize("shape", [timeout, after_a_signal, race, beside_a_detached_listener])
 async def test_a_timeout_around_work_fires_while_the_relay_is_behind(sql, mesh, agent, shape, work):
     async with working(mesh, agent):
         assert await (await overdue(sql, mesh, shape, work)).result(30) == "timed out"

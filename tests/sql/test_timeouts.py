@@ -94,6 +94,32 @@ async def test_signals_and_timeouts_keep_the_order_of_their_times(sql, mesh, age
         assert (stamps := [record["at"] for record in records if "at" in record]) == sorted(stamps)
 
 
+async def test_a_lost_signal_holds_its_timeout_although_the_last_backlog_had_none(sql, mesh, agent, monkeypatch):
+    async def send_late(row):
+        await sql.send(row)
+        sql.query("UPDATE streammesh_outbox SET created_at = created_at - 600")
+
+    async def deliver_after_timers(*args, deliver=relay.deliver):
+        await fire(mesh)
+        await deliver(*args)
+
+    monkeypatch.setattr(watermark, "SEARCH_SHARE", 1e-9)
+    await parked(sql, mesh, agent, "member")
+    await outage(mesh, {"member": 60})
+    restore = await snapshot(mesh, 0)
+    await send_late(signal("member", None))
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+    await send_late(task("newsletter"))
+    async with relaying(sql.db, mesh):
+        await drained(mesh)
+        monkeypatch.setattr(relay, "deliver", deliver_after_timers)
+        await restore()
+        await drained(mesh)
+        await run_until_idle(mesh, agent)
+    assert await mesh.run("member").result() == "cancelled"
+
+
 @BOTH
 async def test_a_run_that_reaches_its_wait_after_the_date_gets_the_signals_that_are_still_in_the_outbox(sql, mesh):
     agent, renewal = Agent("billing"), await now_ms(mesh) / 1000 - 300
