@@ -8,11 +8,13 @@ from __future__ import annotations
 import argparse
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from posixpath import normpath
 
 __all__ = ["build", "foreign", "sections"]
 
@@ -25,6 +27,7 @@ site_name = "streammesh"
 docs_dir = "pages"
 site_dir = "site"
 use_directory_urls = false
+extra_css = ["width.css"]
 nav = {nav}
 
 [project.theme]
@@ -45,6 +48,9 @@ toc.permalink = true
 "pymdownx.highlight" = {{}}
 "pymdownx.superfences" = {{}}
 """
+SERVE = ("python3", "-m", "http.server", "--bind", "127.0.0.1", "--directory")
+#: The theme's default width cuts off the examples.
+WIDTH_CSS = ".md-grid { max-width: 80rem }\n"
 #: Matches the tags that load a resource from another host.
 FOREIGN = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=["']?((?:https?:)?//[^"'\s>]+)""")
 
@@ -53,7 +59,7 @@ def sections() -> dict[str, list[tuple[str, str]]]:
     """Return the title and path of each page by section, from the table in docs/README.md."""
     table = (ROOT / "docs" / "README.md").read_text(encoding="utf-8").partition("## All pages\n")[2]
     return {
-        section: [(title, f"docs/{path}") for title, path in re.findall(r"\[([^]]+)\]\(([^)]+)\)", links)]
+        section: [(title, normpath(f"docs/{path}")) for title, path in re.findall(r"\[([^]]+)\]\(([^)]+)\)", links)]
         for section, links in re.findall(r"^\| ([\w -]+) \| (\[.*) \|$", table, re.MULTILINE)
     }
 
@@ -84,6 +90,7 @@ def build(folder: Path) -> None:
             to = work / "pages" / source
             to.parent.mkdir(parents=True, exist_ok=True)
             (shutil.copytree if (ROOT / source).is_dir() else shutil.copy)(ROOT / source, to)
+        (work / "pages" / "width.css").write_text(WIDTH_CSS, encoding="utf-8")
         (work / "zensical.toml").write_text(SETTINGS.format(nav=navigation()), encoding="utf-8")
         command = [sys.executable, "-m", "zensical", "build", "--strict"]
         done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
@@ -101,7 +108,8 @@ def main() -> None:
     parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "site", help="where it is put (site/)")
     folder = parser.parse_args().folder
     build(folder)
-    print(folder / "index.html")
+    # The search runs in a web worker, which browsers do not start for a page that is opened as a file.
+    print(f"Serve the site, and open http://127.0.0.1:8000/\n\n  {shlex.join([*SERVE, str(folder)])}")
 
 
 if __name__ == "__main__":

@@ -489,7 +489,7 @@ def test_links_and_anchors_resolve(page: Page) -> None:
 def test_the_index_lists_every_page_once() -> None:
     """The site's menu comes from that table."""
     listed = [path for pages in site.sections().values() for _, path in pages]
-    assert sorted(listed) == sorted(str(page) for page in PAGES if page.path.name != "README.md")
+    assert sorted(listed) == sorted(["CHANGELOG.md", *(str(page) for page in PAGES if page.path.name != "README.md")])
 
 
 def test_pages_that_the_package_names_exist() -> None:
