@@ -49,6 +49,8 @@ local function ancestor_may_listen(id, known)
     if waits == 'signal' or waits == '' and head[1] ~= 'parked' then return true end
     parent = head[2]
   end
+  -- The remaining ancestors are unknown.
+  return true
 end
 
 -- Returns whether a due timer must wait for the outbox. A sleep must, because the run may check for a signal after it.
