@@ -51,7 +51,8 @@ def test_infinite_timeout_creates_no_timer() -> None:
 
 def test_delay_before_the_journal_write_does_not_shorten_a_timer() -> None:
     began = int(BEGAN * 1000)
-    assert [args[:2] for args in timers(0)] == [(began + 60_001, 60_001), (began + 5_001, 5_001)]
+    # Only the timeout has a third argument, the number of the first asyncio task that its block can create.
+    assert timers(0) == [(began + 60_001, 60_001, 0), (began + 5_001, 5_001)]
     assert timers(8, signal=True) == timers(0)
 
 
