@@ -108,7 +108,7 @@ def main() -> None:
     parser.add_argument("folder", nargs="?", type=Path, default=ROOT / "site", help="where it is put (site/)")
     folder = parser.parse_args().folder
     build(folder)
-    # The search runs in a web worker, which browsers do not start for a page that is opened as a file.
+    # The search does not work in a page that is opened as a file.
     print(f"Serve the site, and open http://127.0.0.1:8000/\n\n  {shlex.join([*SERVE, str(folder)])}")
 
 

@@ -107,8 +107,8 @@ class RunActivation:
         self.last_commit: tuple[Commit, set[str]] | None = None
         #: Whether an operator has paused the run.
         self._paused = False
-        #: Whether the last commit said that the workflow waits for no signal. See lua/lib/held_timeouts.lua.
-        self._said_working = False
+        #: Whether the last commit marked the run as waiting only for results. See lua/lib/held_timeouts.lua.
+        self._marked_working = False
         #: In a test that replays every step: the number of notifications that the replay has delivered.
         self._replayed: int | None = None
         #: The note on typed arguments that differ from the journal, if any.
@@ -290,8 +290,8 @@ class RunActivation:
             if then != "continue" and self._workflow.limits:
                 await self._stop_steps()
             has_news = outbox.records or outbox.effects or then != "continue"
-            if self._said_working and self._steps.tasks and execution.signals.count():
-                # A new wait for a signal has no record, and the run does not park.
+            if self._steps.tasks and self._has_uncommitted_signal_wait():
+                # The run does not park during a step, so only a commit stores the wait.
                 has_news = True
             delays_peek = may_delay_peek and self._steps.tasks and not (has_news or deferred)
             may_delay_peek = False
@@ -400,6 +400,10 @@ class RunActivation:
             f"{self._id} {path}, and streammesh run resume {self._id}"
         )
 
+    def _has_uncommitted_signal_wait(self) -> bool:
+        """Return whether the workflow waits for a signal, although Redis has it as waiting only for results."""
+        return self._marked_working and self._execution.signals.count() > 0
+
     def _is_undisturbed(self) -> bool:
         """Return whether no step is running, and nothing but the outbox's steps and records needs attention."""
         outbox = self._execution.outbox
@@ -412,7 +416,7 @@ class RunActivation:
             or self._paused
             or self._services.slots.draining
             or self._claim.deaths
-            or (self._said_working and self._execution.signals.count())
+            or self._has_uncommitted_signal_wait()
             or self._replayed is not None
             or self._execution.commands.tracker
         )
@@ -577,7 +581,7 @@ class RunActivation:
         if then == "continue" and execution.commands.timers:
             # See lua/lib/held_timeouts.lua.
             value = "working" if execution.commands.pending and not execution.signals.count() else "waiting"
-        self._said_working = then == "continue" and value == "working"
+        self._marked_working = then == "continue" and value == "working"
         if then in ("failed", "cancelled"):
             value = truncated(current_wording(value))
         if then == "again":

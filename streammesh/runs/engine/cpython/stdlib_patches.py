@@ -108,9 +108,11 @@ def _checking_hashes(wait: Any) -> Any:
 
     def checked_wait(futures: set[Any], timeout: float | None, return_when: str, loop: Any) -> Any:
         if isinstance(loop, RunLoop) and len(futures) > 1:
-            for future in futures if return_when == asyncio.FIRST_COMPLETED else ():
-                if isinstance(future, RunTask):
-                    future.is_raced = True
+            if return_when == asyncio.FIRST_COMPLETED:
+                # A sleep in such a wait acts as a timeout, which the SQL outbox does not hold.
+                for future in futures:
+                    if isinstance(future, RunTask):
+                        future.is_raced = True
             by_address: Any = object.__hash__
             # Libraries create eager tasks without the loop, so the loop cannot give them a hash.
             eager = [task for task in futures if type(task) is asyncio.Task] if current_section.get() else []
