@@ -1,4 +1,4 @@
-"""OpenTelemetry spans for sending a task or run, for each attempt, and for each activation of a run.
+"""OpenTelemetry spans for sending a task, run or topic message, for each attempt, and for each activation of a run.
 
 Only a mesh connected with ``tracing=True`` creates them. An attempt starts a new trace that links to the sender's span,
 because a task can wait for days. Names follow the semantic conventions for messaging.
@@ -46,6 +46,12 @@ class Spans:
             finally:
                 if token is not None:
                     lineage.reset(token)
+
+    @contextmanager
+    def publishing(self, topic: str) -> Iterator[dict[str, str]]:
+        """Open the span in which a message is published, and yield the fields that carry its context."""
+        with self.sending(topic):
+            yield _trace_fields(())
 
     def middleware(self, journal: Journal) -> Callable[[Any], AsyncIterator[None]]:
         """Return middleware that opens the span of each attempt and activation, with the sender's baggage."""

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
@@ -34,6 +34,7 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, whole
+from streammesh.wire.reserved_entry_fields import header_field
 from streammesh.wire.text_checks import check_entry, truncated
 
 #: The approximate number of messages retained per topic.
@@ -59,10 +60,23 @@ class Topics:
         known = list_of(await self.store.look("HKEYS", self.keys.topics))
         return sorted(name for name in known if name != "*" and " " not in name)
 
-    async def publish(self, topic: str, payload: Any, *, require_subscriber: bool = False, id: str = "") -> str:
-        """Publish to a topic and return the message ID. Atomic and safe to repeat. Raises like `Messages.publish`."""
+    async def publish(
+        self,
+        topic: str,
+        payload: Any,
+        *,
+        require_subscriber: bool = False,
+        id: str = "",
+        fields: Mapping[str, str] = {},
+    ) -> str:
+        """Publish to a topic and return the message ID. Atomic and safe to repeat. Raises like `Messages.publish`.
+
+        ``fields`` holds the headers as ``header.<name>``, and the trace context.
+        """
         mode = "require" if require_subscriber else ""
-        extra = ("id", id) if id else ()
+        extra: tuple[str, ...] = ("id", id) if id else ()
+        for name, value in fields.items():
+            extra += (header_field(name.removeprefix("header.")) if name.startswith("header.") else name, value)
         topic = check_name(topic, "topic")
         where = f"topic {topic}"
         return await self.messages.publish(where, topic, payload, kept=TOPIC_LENGTH, mode=mode, extra=extra)

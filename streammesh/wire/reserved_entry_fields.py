@@ -32,3 +32,8 @@ ENTRY_FIELDS = _COMMON | {"request", "source"}
 NAMED = "~named"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}
+
+
+def header_field(name: str) -> str:
+    """Return the field of a message that holds the header ``name``. A prefix keeps it apart from the message's own."""
+    return f"header.{name}" if name in ENTRY_FIELDS or name == "number" or name.startswith("header.") else name

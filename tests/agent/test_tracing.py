@@ -245,3 +245,32 @@ def test_a_sync_enqueue_has_a_span(url: str, namespace: str, spans: InMemorySpan
         task = mesh.enqueue("listen")
     found = [(span.name, span.attributes["messaging.message.id"]) for span in spans.get_finished_spans()]
     assert found == [("send listen", task.id)]
+
+
+@pytest.mark.parametrize("count", [1, 64])
+async def test_work_of_a_topic_message_links_to_the_publishers_trace(
+    url: str, namespace: str, spans: InMemorySpanExporter, count: int
+) -> None:
+    agent, seen, headers = Agent("shop"), list[Any](), {f"h{n}": "x" for n in range(count)}
+
+    @agent.topic("orders")
+    @agent.capability("bill")
+    async def bill(ctx: TaskContext) -> None:
+        seen.append((headers.items() <= ctx.headers.items(), baggage.get_baggage("tenant")))
+
+    @agent.topic("orders")
+    @agent.workflow("ship")
+    async def ship(run: Run) -> None:
+        seen.append((headers.items() <= run.headers.items(), run.headers.get("baggage", "").partition("=")[2] or None))
+
+    spans.clear()
+    async with Mesh.connect(url, namespace=namespace, tracing=True) as mesh, working(mesh, agent):
+        token = context.attach(baggage.set_baggage("tenant", "acme"))
+        await mesh.publish("orders", {}, headers=headers)
+        context.detach(token)
+        await eventually(lambda: len(seen) == 2)
+    found = {one.name: one for one in spans.get_finished_spans()}
+    linked = [link.context.trace_id for name in ("process bill", "run ship") for link in found[name].links]
+    assert linked == [found["send orders"].context.trace_id] * 2
+    # The baggage gives way if there is no room for another header.
+    assert seen == [(True, "acme" if count == 1 else None)] * 2

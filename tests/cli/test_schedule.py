@@ -91,3 +91,9 @@ def test_info_and_doctor_report_a_schedule_that_no_agent_serves(cli: Cli) -> Non
     for name in ("morning", "noon"):
         cli.ok("schedule", "pause", name)
     assert "2 paused" in cli("doctor").out
+
+
+def test_add_stores_headers_and_show_displays_them(cli: Cli) -> None:
+    added = cli.ok("schedule", "add", "morning", "-w", "digest", "--every", "1h", "--header", "customer=ada", "--json")
+    assert added.json["headers"] == {"customer": "ada"}
+    assert '{"customer": "ada"}' in cli.ok("schedule", "show", "morning").out

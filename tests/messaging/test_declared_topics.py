@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.testing import working
 from streammesh.wire.lineage import Lineage, lineage
@@ -148,3 +148,48 @@ def test_two_functions_with_the_same_name_cannot_subscribe_to_one_topic() -> Non
     agent.topic("returns")(declared)
     with pytest.raises(ConfigError, match="'invoice' is already subscribed"):
         agent.topic("orders")(declared)
+
+
+def witness(seen: list[dict[str, str]]) -> Agent:
+    agent = Agent("witness")
+
+    @agent.topic("orders")
+    @agent.capability("bill")
+    async def bill(ctx: TaskContext) -> None:
+        seen.append(dict(ctx.headers))
+
+    @agent.topic("orders")
+    @agent.workflow("ship")
+    async def ship(run: Run) -> None:
+        seen.append(dict(run.headers))
+
+    return agent
+
+
+async def test_published_headers_reach_subscribers_tasks_and_runs(mesh: Mesh) -> None:
+    seen: list[dict[str, str]] = []
+    # A message has fields of its own with the last names.
+    headers = {"customer": "Zoë", "header.customer": "other", "source": "shop", "number": "x", "request": "r"}
+    async with working(mesh, witness(seen)), mesh.subscribe("orders") as messages:
+        id = await mesh.publish("orders", {}, headers=headers)
+        message = await anext(aiter(messages))
+        await eventually(lambda: len(seen) == 2)
+    assert [message.headers, *seen] == [headers] * 3
+    assert (message.source, message.request) == (mesh.messages.source, id)
+    erased = await mesh.erase(header={"customer": "Zoë"})
+    assert (erased.tasks, erased.runs) == (1, 1)
+
+
+@pytest.mark.parametrize("headers", [{"id": "1"}, {"customer": 7}, ["customer"]])
+async def test_publish_rejects_invalid_headers(mesh: Mesh, headers: dict[str, str]) -> None:
+    with pytest.raises(InvalidPayload):
+        await mesh.publish("orders", {}, headers=headers)
+    assert await mesh.topics.names() == []
+
+
+async def test_raw_entry_starts_its_work_even_if_a_field_is_no_valid_header(mesh: Mesh) -> None:
+    seen: list[dict[str, str]] = []
+    async with working(mesh, witness(seen)):
+        await mesh.store.command("XADD", mesh.keys.topic("orders"), "*", "payload", "{}", "sent by", "a script")
+        await eventually(lambda: len(seen) == 2)
+    assert seen == [{}, {}]

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext
+from streammesh.errors import InvalidPayload
 from streammesh.testing import assert_replays
 from tests.support.serving import Serve
 
@@ -63,3 +64,26 @@ async def test_run_whose_headers_are_stored_in_the_old_format_still_gets_its_hea
     await mesh.store.command("HSET", mesh.keys.run("old"), "header.tenant", "acme")
     await serve(_agent())
     assert await run.result(30) == [{"tenant": "acme"}, {"tenant": "acme"}, ""]
+
+
+@pytest.mark.parametrize("form", ["name", "function", "with_options"])
+async def test_start_many_gives_each_run_the_headers(mesh: Mesh, serve: Serve, form: str) -> None:
+    agent, headers = Agent("tenants"), {"tenant": "acme"}
+
+    @agent.workflow("whose")
+    async def whose(run: Run) -> dict[str, str]:
+        return dict(run.headers)
+
+    await serve(agent)
+    if form == "with_options":
+        runs = await mesh.start_many(whose.with_options(headers=headers), [{}, {}])
+    else:
+        runs = await mesh.start_many("whose" if form == "name" else whose, [{}, {}], headers=headers)
+    assert await mesh.results(runs, timeout=30) == [headers, headers]
+    assert len(await mesh.runs(header=headers)) == 2
+
+
+async def test_start_many_raises_for_invalid_headers(mesh: Mesh) -> None:
+    with pytest.raises(InvalidPayload):
+        await mesh.start_many("whose", [{}], headers={"id": "1"})
+    assert not await mesh.runs()

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import ANY
 from zoneinfo import ZoneInfo
 
 import pytest
 
 from streammesh import Agent, Mesh, Run, RunState, TaskContext
-from streammesh.errors import ConfigError, InvalidSchedule, ScheduleNotFound
+from streammesh.errors import ConfigError, InvalidPayload, InvalidSchedule, ScheduleNotFound
 from streammesh.scheduling.schedules import Schedule, Schedules
 from streammesh.testing import working
 from streammesh.testing.clock import MeshClock
@@ -315,3 +316,55 @@ async def test_agent_cannot_take_over_a_schedule_that_another_live_agent_declare
         assert [one.target for one in await mesh.schedules.all()] == ["index-job"]
     assert "changed the schedule nightly, which previously started billing-job and was set by billing" in caplog.text
     await mesh.schedules.remove("nightly", "test")
+
+
+# -- headers
+
+
+async def test_scheduled_tasks_and_runs_have_the_schedule_headers(mesh: Mesh, mesh_clock: MeshClock) -> None:
+    agent, seen, headers = Agent("reports"), dict[str, Any](), {"customer": 'Zoë "Z"', "schedule": "mine"}
+
+    @agent.every(hours=1, headers=headers, missed="all", overlap="allow")
+    @agent.workflow("report")
+    async def report(run: Run) -> None:
+        seen[run.id] = dict(run.headers)
+
+    @agent.cron("@yearly", headers=headers)
+    @agent.capability("count")
+    async def count(ctx: TaskContext) -> None:
+        seen[ctx.id] = dict(ctx.headers)
+
+    async with working(mesh, agent):
+        await mesh.schedules.named("count").pause()
+        task = await mesh.schedules.named("count").run_now()
+        await mesh_clock.jump(hours=2)
+        await eventually(lambda: len(seen) == 3)
+    assert seen.pop(task) == {**headers, "schedule": "count", "occurrence": ANY}
+    assert [*seen.values()] == [headers, headers]
+    erased = await mesh.erase(header={"customer": headers["customer"]})
+    assert (erased.tasks, erased.runs) == (1, 2)
+    assert [await mesh.schedules.remove(name, "test") for name in ("report", "count")] == [True, True]
+
+
+async def test_updating_a_schedule_replaces_its_headers(mesh: Mesh) -> None:
+    async def put(headers: dict[str, str] | None) -> Schedule:
+        return await mesh.schedule("daily", workflow="digest", cron="@yearly", headers=headers)
+
+    updates = [None, {}, {"a": "1", "b": "2"}, {"b": "2", "a": "1"}, {"b": "3"}]
+    verdicts = [(await put(headers)).verdict for headers in updates]
+    assert verdicts == ["created", "unchanged", "changed", "unchanged", "changed"]
+    run = mesh.run(await mesh.schedules.named("daily").run_now())
+    assert (await run.head()).headers == {"b": "3"}
+    schedule = await put(None)
+    assert "headers" not in (await schedule.record()).fields
+    await clear(mesh, schedule, [run.id])
+
+
+@pytest.mark.parametrize("headers", [{"id": "1"}, {"customer": 7}, ["customer"]])
+async def test_schedule_rejects_invalid_headers(mesh: Mesh, headers: Any) -> None:
+    with pytest.raises(InvalidPayload):
+        await mesh.schedule("daily", workflow="digest", cron="@daily", headers=headers)
+    agent = Agent("reports")
+    with pytest.raises(InvalidPayload):
+        agent.cron("@daily", headers=headers)(agent.capability("count")(lambda: None))
+    assert await mesh.schedules.all() == []

@@ -631,3 +631,15 @@ os._exit(0 if mesh.enqueue("x").created and mesh.tasks() else 1)
         f"import os, sys\nos.execl(sys.executable, sys.executable, '-c', {code!r}, URL, SPACE, {module!r})"
     )
     assert program.wait(40) == 0
+
+
+def test_start_many_schedule_and_publish_pass_on_headers(sync_mesh: sync.Mesh) -> None:
+    headers = {"customer": "ada"}
+    with sync_mesh.subscribe("orders") as messages:
+        sync_mesh.publish("orders", headers=headers)
+        assert next(iter(messages)).headers == headers
+    sync_mesh.start_many("report", [{}], headers=headers)
+    schedule = sync_mesh.schedule("yearly", workflow="report", cron="@yearly", headers=headers)
+    schedule.run_now()
+    schedule.remove()
+    assert sync_mesh.erase(header=headers).runs == 2

@@ -11,7 +11,7 @@ import click
 from streammesh.cli.exit_codes import Missing
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import DURATION, MOMENT, fields_argument, payload_of
+from streammesh.cli.param_types import DURATION, MOMENT, fields_argument, header_pairs, payload_of
 from streammesh.cli.session import Noun, command
 from streammesh.cli.task_options import deduplicated, task_options
 from streammesh.store.lenient_replies import number, whole
@@ -59,10 +59,12 @@ def schedule_command() -> None:
 @click.option("--start", type=MOMENT, metavar="ISO", help="Do not fire before this time.")
 @click.option("--end", type=MOMENT, metavar="ISO", help="Do not fire after this time.")
 @click.option("--jitter", type=DURATION, default=0.0, metavar="DURATION", help="Maximum random delay per occurrence.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header of each occurrence. Repeatable.")
 @task_options
 async def add(mesh: Mesh, out: Output, name: str, fields: tuple[str, ...], payload: str | None, **options: Any) -> None:
     """Add a schedule, or update the schedule with this name."""
     deduplicated(options)
+    options["headers"] = header_pairs(options["headers"])
     schedule = await mesh.schedule(name, input=payload_of(payload, fields), **options)
     record = await schedule.record()
     if out.json:
@@ -137,6 +139,7 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
             ("jitter", f"up to {fields['jitter']} s" if "jitter" in fields else ""),
             ("overlap", fields.get("overlap")),
             ("missed", fields.get("missed")),
+            ("headers", fields.get("headers")),
             ("key", fields.get("key")),
             ("cost", fields.get("cost")),
             ("unique", fields.get("unique", "").rpartition(" ")[2]),
@@ -272,6 +275,7 @@ def _json(record: ScheduleRecord) -> dict[str, Any]:
         "tz": fields.get("tz", "UTC"),
         "overlap": fields.get("overlap"),
         "missed": fields.get("missed"),
+        "headers": decoded(fields.get("headers", "{}")),
         "key": fields.get("key"),
         "cost": number(fields["cost"]) if "cost" in fields else None,
         "unique": fields.get("unique", "").rpartition(" ")[2] or None,

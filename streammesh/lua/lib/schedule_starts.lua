@@ -10,14 +10,31 @@ local function last_is_running(schedule)
     or state == 'expired')
 end
 
+-- Returns the schedule's headers as record fields.
+local function headers_of_schedule(schedule)
+  local found = {}
+  for name, value in pairs(schedule.headers and cjson.decode(schedule.headers) or {}) do
+    found['header.' .. name] = value
+  end
+  return found
+end
+
 -- Starts one occurrence of a schedule as a run or task with the ID `id`. An existing ID is left unchanged. Returns
 -- false and changes nothing if the target stream cannot be written.
 local function start_occurrence(name, schedule, id, occurrence, now)
-  local at = iso(now)
+  local at, headers = iso(now), headers_of_schedule(schedule)
   if schedule.workflow then
+    -- `start_run` reads its pairs from ARGV.
+    local pairs_at = next(headers) and #ARGV + 1 or 0
+    if pairs_at > 0 then ARGV[pairs_at] = 0 end
+    for field, value in pairs(headers) do
+      ARGV[pairs_at] = ARGV[pairs_at] + 1
+      table.insert(ARGV, field)
+      table.insert(ARGV, value)
+    end
     -- A schedule that release 0.4 created has no salt. Adding one later would make it differ from its backups.
-    local status = start_run(id, schedule.workflow, schedule.version, schedule.input, 'attach', 1, 0, 0, now, nil,
-      {key = schedule.key, cause = schedule.salt or schedule.created_at})
+    local status = start_run(id, schedule.workflow, schedule.version, schedule.input, 'attach', 1, 0, pairs_at, now,
+      nil, {key = schedule.key, cause = schedule.salt or schedule.created_at})
     if string.sub(status, 1, 8) == 'unusable' then return false end
     if status == 'ok' then
       redis.call('HSET', TAG .. 'run:' .. id, 'schedule', name, 'occurrence', occurrence)
@@ -26,7 +43,9 @@ local function start_occurrence(name, schedule, id, occurrence, now)
     local stream = TAG .. 'tasks:' .. schedule.task
     local deduplication = schedule.unique and 'unique' or schedule.debounce and 'debounce'
     local extra = deduplication and {deduplication, schedule[deduplication]} or {}
-    local options = {{'header.schedule', name}, {'header.occurrence', occurrence}}
+    local options = {}
+    headers['header.schedule'], headers['header.occurrence'] = name, occurrence
+    for field, value in pairs(headers) do options[#options + 1] = {field, value} end
     for _, option in ipairs(RECORD_OPTIONS) do options[#options + 1] = {option, schedule[option]} end
     for _, pair in ipairs(options) do
       if pair[2] then
