@@ -96,6 +96,15 @@ class Topics:
         """Create a consumer group if it is missing, and keep the messages that it has not read."""
         await self.store.run("topic_open", [self.keys.prefix()], [topic, group, "", start, 0, "declared"])
 
+    async def has_unread(self, topic: str, group: str) -> bool:
+        """Return whether the topic has a message that ``group`` has not acknowledged."""
+        stream = self.keys.topic(topic)
+        for found in map(fields_of, list_of(await self.store.look("XINFO", "GROUPS", stream))):
+            if found["name"] == group:
+                after = f"({found['last-delivered-id']}"
+                return bool(int(found["pending"]) or await self.store.look("XRANGE", stream, after, "+", "COUNT", 1))
+        return False
+
     async def trim(self) -> None:
         """Delete the backlogs that declared subscriptions have read or abandoned."""
         for topic in fields_of(await self.store.look("HGETALL", self.keys.declared_topics)):

@@ -60,6 +60,8 @@ async def run_until_idle(
     Delayed tasks, retries and workflow timers fire early, as soon as nothing else is running. Schedules and deadlines
     do not. The function does not wait for broadcasts. It shuts the agents down gracefully before it returns.
 
+    `Agent.topic` subscriptions handle their unread messages, including those from before their agent's first start.
+
     With ``timers=False``, workflow timers do not fire early. These are sleeps and the timeouts of `Run.ask`,
     `Run.signal` and ``asyncio.timeout``. Use it to stop at a question, so that the test can answer it.
 
@@ -100,6 +102,9 @@ async def _django_transaction() -> AbstractContextManager[None]:
 
 async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float, timers: bool) -> Report:
     await _check_sleep()
+    for topic in (topic for agent in agents for topic in agent.topics):
+        # A test publishes before its agents have ever run.
+        await mesh.topics.declare(topic.name, topic.target.name, "head")
     serving = await _start(mesh, agents)
     attempts = fired = 0
     # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
@@ -243,8 +248,11 @@ async def _fire_everything(mesh: Mesh, timers: bool) -> int:
 
 async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
-    # Work moves from an outbox to a stream, so look in that order.
+    # Work moves from an outbox or a topic to a stream, so look in that order.
     outside = [await backlog() for backlog in [*mesh.testing_hooks.outside_backlogs]]
+    for topic in (topic for agent in agents for topic in agent.topics):
+        if await mesh.topics.has_unread(topic.name, topic.target.name):
+            outside.append(f"messages of the topic {topic.name} for {topic.target.name}")
     keys = mesh.keys
     capabilities = await mesh.registry.capabilities()
     streams = {

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext
+from streammesh.agent.declared_topic import DeclaredTopic
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
-from streammesh.testing import working
+from streammesh.testing import run_until_idle, working
 from streammesh.wire.lineage import Lineage, lineage
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -193,3 +195,40 @@ async def test_raw_entry_starts_its_work_even_if_a_field_is_no_valid_header(mesh
         await mesh.store.command("XADD", mesh.keys.topic("orders"), "*", "payload", "{}", "sent by", "a script")
         await eventually(lambda: len(seen) == 2)
     assert seen == [{}, {}]
+
+
+async def test_run_until_idle_handles_each_published_message_once(mesh: Mesh) -> None:
+    done: list[str] = []
+    for order in ("lamp", "desk"):
+        await mesh.publish("orders", {"order": order})
+        await run_until_idle(mesh, shop("a", done))
+        assert sorted(done) == [f"{order} billed", f"{order} shipped"]
+        done.clear()
+
+
+@pytest.mark.parametrize("burst", [True, False], ids=["burst", "run_until_idle"])
+async def test_agent_is_not_idle_while_a_message_is_unread_or_has_not_started_its_task(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, burst: bool
+) -> None:
+    seen: list[dict[str, str]] = []
+    looks, has_unread = list[bool](), mesh.topics.has_unread
+
+    async def look(topic: str, group: str) -> bool:
+        looks.append(await has_unread(topic, group))
+        return looks[-1]
+
+    def after_several_looks(function: Any) -> Any:
+        async def delayed(*args: Any) -> Any:
+            enough = len(looks) + 6
+            await eventually(lambda: len(looks) >= enough)
+            return await function(*args)
+
+        return delayed
+
+    await witness(seen).serve(mesh, burst=True)
+    await mesh.publish("orders", {})
+    monkeypatch.setattr(mesh.topics, "has_unread", look)
+    for name in ("read", "_send"):
+        monkeypatch.setattr(DeclaredTopic, name, after_several_looks(getattr(DeclaredTopic, name)))
+    await (witness(seen).serve(mesh, burst=True) if burst else run_until_idle(mesh, witness(seen)))
+    assert len(seen) == 2

@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from streammesh import Agent, Mesh, Run, RunState, TaskContext
+from streammesh.agent.liveness.maintenance import Maintenance
 from streammesh.errors import ConfigError, InvalidPayload, InvalidSchedule, ScheduleNotFound
 from streammesh.scheduling.schedules import Schedule, Schedules
 from streammesh.testing import working
@@ -368,3 +369,34 @@ async def test_schedule_rejects_invalid_headers(mesh: Mesh, headers: Any) -> Non
     with pytest.raises(InvalidPayload):
         agent.cron("@daily", headers=headers)(agent.capability("count")(lambda: None))
     assert await mesh.schedules.all() == []
+
+
+# -- bursts
+
+
+@pytest.fixture
+def slow_maintenance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The burst ends before the maintenance loop has fired any timer."""
+    monkeypatch.setattr(Maintenance, "loop", lambda _: asyncio.Event().wait())
+
+
+@pytest.mark.usefixtures("slow_maintenance")
+@pytest.mark.parametrize("claimed", [False, True], ids=["unclaimed", "claimed by another agent"])
+async def test_burst_runs_an_occurrence_that_was_due(mesh: Mesh, mesh_clock: MeshClock, claimed: bool) -> None:
+    agent, seen = calendar()
+    schedule = await mesh.schedule("hourly", workflow="note", every=3600)
+    await mesh_clock.jump(minutes=90)
+    if claimed:
+        assert (await mesh.timers.fire(mesh.keys.shard_of("hourly"))).others == ("schedule hourly",)
+    await agent.serve(mesh, burst=True)
+    assert seen == [(await schedule.record()).last]
+    await schedule.remove()
+
+
+@pytest.mark.usefixtures("slow_maintenance")
+async def test_burst_runs_a_delayed_run_that_was_due(mesh: Mesh, mesh_clock: MeshClock) -> None:
+    agent, seen = calendar()
+    run = await mesh.start("note", delay=3600)
+    await mesh_clock.jump(minutes=90)
+    await agent.serve(mesh, burst=True)
+    assert seen == [run.id]
