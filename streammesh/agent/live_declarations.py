@@ -1,4 +1,4 @@
-"""Keeps the declared limits, failure hooks and schedules in Redis equal to what the live agents declare.
+"""Keeps the declared limits, failure hooks, retentions and schedules in Redis equal to what the live agents declare.
 
 Each agent writes its declarations when it starts. If that agent then leaves, as after a rollback, its declarations
 would stay. So whenever the membership changes, each agent rewrites whatever no newer live agent declares.
@@ -19,7 +19,7 @@ from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.limits.limit_store import declared_as
 from streammesh.registry.agent_info import AgentInfo, queues_of
-from streammesh.tasks.failure_hooks import FailureHooks
+from streammesh.tasks.endings import Endings, ending_fields
 from streammesh.text.printable import logger
 
 #: Seconds between checks of the in-memory roster, which cost no Redis command.
@@ -34,14 +34,14 @@ _log = logger("streammesh.agent")
 
 
 class LiveDeclarations:
-    """Restores the limits, failure hooks and schedules declared by the agent with the ID ``me``."""
+    """Restores the limits, failure hooks, retentions and schedules declared by the agent with the ID ``me``."""
 
     def __init__(self, mesh: Mesh, me: str, declared: Declared) -> None:
         self._mesh = mesh
         self._me = me
         self._declared = declared
         self._run_limits = WorkflowLimits(mesh, declared.workflows, declared.limits)
-        self._failure_hooks = FailureHooks(mesh.store, mesh.keys)
+        self._endings = Endings(mesh.store, mesh.keys)
         #: Newer agents -> the schedules that they declare, which never change.
         self._schedules_of: dict[str, list[str]] = {}
         #: Schedules that no live agent declares -> when that was first seen (monotonic).
@@ -75,11 +75,12 @@ class LiveDeclarations:
                 _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
             for name in await self._own_schedules():
                 await self._restore_schedule(name)
-        if await self._changed_hooks():
+        if await self._changed_endings():
             await mesh.roster.look()
-            if hooks := await self._changed_hooks():
-                await self._failure_hooks.declare(hooks)
-                _log.info("agent=%s restored its declared on_failure for %s", self._me, ", ".join(hooks))
+            if endings := await self._changed_endings():
+                await self._endings.declare(endings)
+                names = ", ".join(sorted({field.partition(" ")[0] for field in endings}))
+                _log.info("agent=%s restored its declared on_failure and retention for %s", self._me, names)
         if any(await self._run_limits.changed()):
             await mesh.roster.look()
             newer = self._newer()
@@ -108,8 +109,9 @@ class LiveDeclarations:
         own = [handler for name, handler in self._declared.handlers.items() if name not in offered]
         return [] if newer is None else own, offered
 
-    async def _changed_hooks(self) -> dict[str, str]:
-        return await self._failure_hooks.changed({h.capability: h.on_failure for h in self._own_handlers()[0]})
+    async def _changed_endings(self) -> dict[str, str]:
+        handlers, _ = self._own_handlers()
+        return await self._endings.changed(ending_fields((h.capability, h.on_failure, h.retention) for h in handlers))
 
     async def _changed_limits(self) -> tuple[list[Limit], dict[str, str]]:
         """Return the arguments for `Limits.declare`: whatever differs in Redis and no newer agent declares."""

@@ -24,7 +24,7 @@ from streammesh.handlers.lifespan import Resources
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.registry.interfaces import Interface, Kind, publish
 from streammesh.runs.workflow import Workflow
-from streammesh.tasks.failure_hooks import FailureHooks
+from streammesh.tasks.endings import Endings, ending_fields
 from streammesh.wire.keys import GROUP
 
 _log = logging.getLogger("streammesh.agent")
@@ -96,12 +96,13 @@ class OfferedCapabilities:
             await publish(self._mesh.store, self._mesh.keys, interfaces)
 
     async def declare(self, *handlers: Handler) -> None:
-        """Store the limits and failure hooks of these capabilities in the mesh. Raises ConfigError."""
+        """Store the limits, failure hooks and retentions of these capabilities in the mesh. Raises ConfigError."""
         gates = {h.capability: gates_word(h.capability, h.limits, h.fair, self._limits) for h in handlers}
         names = {name for handler in handlers for name in handler.limits}
         if gates:
             await self._mesh.limits.declare([self._limits[name] for name in sorted(names)], gates)
-        await FailureHooks(self._mesh.store, self._mesh.keys).declare({h.capability: h.on_failure for h in handlers})
+        endings = ending_fields((h.capability, h.on_failure, h.retention) for h in handlers)
+        await Endings(self._mesh.store, self._mesh.keys).declare(endings)
 
     async def announce(self, handler: Handler) -> None:
         """Add a capability and wait until it is in the registry. Raises ConfigError if it is already offered."""

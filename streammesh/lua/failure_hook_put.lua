@@ -1,9 +1,9 @@
 #!lua flags=allow-oom
--- Stores the `on_failure` capabilities that an agent declares.
+-- Stores the `on_failure` capabilities and the retentions that an agent declares.
 -- KEYS 1 prefix of the shard
--- ARGV two values per capability: its name, and the capability of its failure tasks (or '' if it has none)
+-- ARGV fields and values, as tasks.endings.ending_fields returns them. The value '' deletes its field.
 -- Returns 'ok'
--- Called by tasks.failure_hooks.FailureHooks.declare
+-- Called by tasks.endings.Endings.declare
 local key = TAG .. 'cap:~on_failure'
 local stored = fields(soft('HGETALL', key) or {})
 for i = 1, #ARGV, 2 do

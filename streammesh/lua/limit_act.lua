@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Changes a limit at runtime. The change applies from the next task start.
--- Uses limits, buckets, limit_changes
+-- Uses limits, buckets, limit_changes, tasks
 -- KEYS 1 prefix of the shard
 -- ARGV 1 'set'     2 limit       3 who  4.. names and values: concurrency, rate, per (s), burst
 --        'reset'   2 limit       3 who  (restores the values declared in code)
@@ -32,10 +32,10 @@ if action == 'skip' then
   local skipped = 'ok'
   for _, id in ipairs(redis.call('SMEMBERS', TAG .. 'slots:' .. name .. ':' .. ARGV[3])) do
     local task_key = TAG .. 'task:' .. id
-    local record = redis.call('HMGET', task_key, 'state', 'slots')
+    local record = redis.call('HMGET', task_key, 'state', 'slots', 'capability', 'waiters')
     if record[1] == 'dead' then
       left_running(id, {slots = record[2]}, true, now)
-      redis.call('PEXPIRE', task_key, 604800000)
+      redis.call('PEXPIRE', task_key, dead_retention({capability = record[3], waiters = record[4]}))
       event('limit.skipped', 'limit', name, 'key', ARGV[3], 'task', id, 'by', ARGV[4], 'at', iso(now))
       skipped = skipped .. ' ' .. id
     end

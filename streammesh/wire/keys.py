@@ -128,7 +128,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
     {mesh}:cap:<name>:<kind>       HASH    schemas and docstring of a `capability`, or of a `workflow` version
-    {mesh}:cap:~on_failure         HASH    capability -> the capability of its failure tasks; copied to all shards
+    {mesh}:cap:~on_failure         HASH    each capability's failure hook and retention; copied to all shards
     {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
