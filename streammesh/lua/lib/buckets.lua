@@ -99,6 +99,8 @@ local function cost_of(task) return math.max(0, finite(task.cost) or 1) end
 -- When `bucket` has room for the task `id`: 0 for now, `inf` if time alone does not make room. `slots` and `tokens`
 -- are reserved for other tasks.
 local function room_at(limit, bucket, id, cost, now, slots, tokens)
+  -- This also stops a task in strict order, which keeps its slot between attempts.
+  if limit.concurrency == 0 then return math.huge end
   while limit.concurrency and slots_used(bucket) + slots >= limit.concurrency and not has_slot(bucket, id) do
     -- A record that was deleted by hand leaves its slot behind. Each call checks one holder.
     local holder = redis.call('SRANDMEMBER', TAG .. 'slots:' .. bucket)
