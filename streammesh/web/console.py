@@ -85,6 +85,7 @@ DONE = {
     "stopped": "Stopped. The remaining items were not processed.",
     "terminated": "Terminated.",
     "unchanged": "Nothing was changed: it was already in that state.",
+    "unique": "Nothing was changed: another task holds this task's unique key. Try again when the key is free.",
     "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
     "If the run has failed, retry the run.",
 }

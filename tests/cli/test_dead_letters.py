@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from redis import Redis
 
+from streammesh.sync import Mesh
 from tests.cli.conftest import Cli
 from tests.support.eventually import eventually_sync
 
@@ -108,3 +109,17 @@ def test_dead_letter_of_a_message_cannot_be_replayed(cli: Cli) -> None:
     assert (refused.code, refused.out) == (6, "")
     assert "m1 (is a message, which only its sender can resend)" in refused.err
     assert cli.ok("dead", "rm", "m1").lines == ["m1"]
+
+
+@pytest.mark.parametrize("words", ["dead replay k:1", "dead replay --all --yes", "task retry k:1"])
+def test_replay_names_the_task_that_holds_the_unique_key(shop: Cli, words: str) -> None:
+    shop("dead", "rm", "--all", "--yes", "--free-records")
+    with Mesh.connect(shop.url, namespace=shop.namespace) as mesh:
+        mesh.enqueue("broken", text="one", unique="k", id="k:1")
+        eventually_sync(lambda: shop.state("k:1") == "dead")
+        holder = mesh.enqueue("broken", text="two", unique="k", delay=3600)
+        refused = shop(*words.split())
+        holder.cancel()
+    assert refused.code == 6
+    assert f"has the same unique key as task {holder.id}" in refused.err
+    assert shop.ok("dead", "rm", "k:1", "--free-records").lines == ["k:1"]

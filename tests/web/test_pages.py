@@ -492,3 +492,21 @@ async def test_read_only_console_has_no_buttons_and_rejects_posts(
     assert users.refused() == []
     users.close()
     assert (await mesh.queue.record("t-1")).state == "queued"
+
+
+async def test_console_reports_that_the_unique_key_of_a_dead_letter_is_taken(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
+    await serve(shop())
+    task = await mesh.enqueue("charge", order=101, unique="k")
+    await mesh.results([task], raising=False)
+    await mesh.enqueue("charge", order=102, unique="k", delay=3600)
+    letter = await mesh.dead.letter(task.id)
+    assert letter is not None
+    group = (await browser.get("/dead")).text.partition("/dead/")[2][:12]
+    replayed = await browser.submit(
+        f"/dead/{group}", ("letter", f"{letter.shard} {letter.entry} charge {task.id}"), act="replay"
+    )
+    retried = await browser.submit(f"/tasks/{task.id}", act="retry")
+    assert all("another task holds" in page.words for page in (replayed, retried))
+    assert await mesh.dead.counts() == {"charge": 1}

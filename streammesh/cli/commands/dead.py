@@ -15,7 +15,7 @@ from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import full_option, limit_option, since_option, start_of
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
-from streammesh.cli.views.causes import unwanted
+from streammesh.cli.views.causes import key_is_taken, unwanted
 from streammesh.wire.gateway_calls import FINAL_CALL
 
 if TYPE_CHECKING:
@@ -245,6 +245,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
                 "open": f"is {detail}",
                 "message": "is a message, which only its sender can resend",
                 "unwanted": unwanted(detail),
+                "unique": key_is_taken(detail),
                 "gateway": FINAL_CALL,
             }
             refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")

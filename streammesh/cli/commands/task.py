@@ -12,7 +12,7 @@ from streammesh.cli.list_options import full_option, limit_option, search_option
 from streammesh.cli.output import Output, milliseconds
 from streammesh.cli.param_types import DURATION, header_pairs
 from streammesh.cli.session import Noun, command
-from streammesh.cli.views.causes import unwanted
+from streammesh.cli.views.causes import key_is_taken, unwanted
 from streammesh.wire.gateway_calls import FINAL_CALL
 from streammesh.wire.times import duration
 
@@ -267,6 +267,7 @@ def _report_verdicts(out: Output, ids: tuple[str, ...], replies: list[str], mean
         missing += [id] if verdict == "missing" else []
         refused += [f"{id} {meaning[verdict]} ({detail})"] if verdict in ("closed", "open") else []
         refused += [f"{id} is a step: {unwanted(detail)}"] if verdict == "unwanted" else []
+        refused += [f"{id} {key_is_taken(detail)}"] if verdict == "unique" else []
         refused += [f"{id} {FINAL_CALL}"] if verdict == "gateway" else []
         if out.json:
             out.lines([{"id": id, "verdict": verdict, **({"about": detail} if detail and detail != id else {})}])

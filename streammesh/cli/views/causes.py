@@ -38,6 +38,14 @@ async def show_causes(
         raise missing[-1]
 
 
+def key_is_taken(holder: str) -> str:
+    """Explain why a unique task cannot run again."""
+    return (
+        f"has the same unique key as task {holder}; try again when that task has ended, and its within= period has "
+        "passed if it has one"
+    )
+
+
 def unwanted(step: str) -> str:
     """Explain why a workflow step's task cannot run again. ``step`` is the run ID and the path, joined by a space."""
     run, _, path = step.partition(" ")

@@ -4,8 +4,14 @@
 -- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
 
+-- The options of a task that its dead letter stores under the same names.
+local LETTER_OPTIONS = {'key', 'cost', 'priority'}
+
+-- Returns '<capability>:<key>' if the `waiters` of a task name a unique key.
+local function unique_key_of(waiters) return string.match(waiters or '', 'unique=([^~%s]%S*:%S+)') end
+
 -- Returns the fields and values that must outlive the task record, or nothing if there is no record. An erasure finds
--- the dead letter by its `headers` (JSON), and a replay restores the task's `identity`.
+-- the dead letter by its `headers` (JSON), and a replay restores the task's `identity`, options and `unique` key.
 local function fields_from_record(id, reason)
   local flat = string.sub(reason, 1, 8) ~= 'message_' and redis.pcall('HGETALL', TAG .. 'task:' .. id) or {}
   if not flat[1] then return end
@@ -14,14 +20,20 @@ local function fields_from_record(id, reason)
     if string.sub(flat[j], 1, 7) == 'header.' then headers[string.sub(flat[j], 8)] = flat[j + 1] end
   end
   local task = fields(flat)
-  return 'headers', next(headers) and cjson.encode(headers) or '{}',
-    'identity', task_identity(id, task.identity, task.enqueued_at, task.step)
+  local kept = {'headers', next(headers) and cjson.encode(headers) or '{}',
+    'identity', task_identity(id, task.identity, task.enqueued_at, task.step)}
+  task.unique = unique_key_of(task.waiters)
+  for _, name in ipairs({'unique', unpack(LETTER_OPTIONS)}) do
+    if task[name] then kept[#kept + 1], kept[#kept + 2] = name, task[name] end
+  end
+  return unpack(kept)
 end
 
--- Returns the headers that the dead letter `letter` has stored, as record fields.
-local function headers_of_letter(letter)
+-- Returns the headers and options that the dead letter `letter` has stored, as record fields.
+local function fields_from_letter(letter)
   local decoded, headers = pcall(cjson.decode, letter.headers or '{}')
-  local found = {}
+  local found = {waiters = letter.unique and 'unique=' .. letter.unique}
+  for _, name in ipairs(LETTER_OPTIONS) do found[name] = letter[name] end
   for name, value in pairs(decoded and type(headers) == 'table' and headers or {}) do
     -- The new record is no gateway call.
     if type(value) == 'string' and name ~= 'gateway.call' and name ~= 'gateway.open' then
