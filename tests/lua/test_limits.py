@@ -293,3 +293,15 @@ def test_rate_tokens_are_adjusted_to_actual_usage(shard: Shard) -> None:
     shard.run("limit_act", "spend", "tokens", second.id, second.attempt, 0)
     assert ids(shard.claim()) == ["t2"], "what it gave back lets the next one begin"
     assert shard.run("limit_act", "spend", "nothing", first.id, 1, 1) == "missing"
+
+
+@pytest.mark.parametrize("calls", [[1] * 12, [12], [1000, 24, 1, 1000, 1000, 1000, 1000, 1]], ids=str)
+def test_limited_tasks_with_one_due_time_are_queued_in_enqueue_order(shard: Shard, calls: list[int]) -> None:
+    declare(shard, Limit.make("chat", each="key", strict=True))
+    names = [f"t{n:04}" for n in reversed(range(sum(calls)))]
+    due, rest = str(shard.now() - 60_000), iter(names)
+    for count in calls:
+        shard.enqueue(*(New(next(rest), when=due) for _ in range(count)))
+    while shard.fire()[0]:
+        pass
+    assert members(shard, "wait:x") == names

@@ -10,6 +10,23 @@ local function has_backlog(stream)
   return BACKLOGS[stream]
 end
 
+-- Due time -> the last score that this call has given to a task with that time.
+local LAST_SCORES = {}
+
+-- Returns a score for a task that is due at `due`, behind the tasks that already have that time. Equal scores would
+-- sort by ID. A millisecond has room for 1,024 tasks, and further tasks continue in the following ones.
+local function score_in_order(due)
+  local last, span = LAST_SCORES[due], 1
+  while not LAST_SCORES[due] do
+    last = tonumber((soft('ZRANGE', TAG .. 'due', '(' .. text(due + span), text(due), 'BYSCORE', 'REV', 'LIMIT', 0, 1,
+      'WITHSCORES') or {})[2])
+    if not last or last + 1 / 1024 < due + span then break end
+    span = 2 * span
+  end
+  LAST_SCORES[due] = last and last + 1 / 1024 or due
+  return string.format('%.17g', LAST_SCORES[due])
+end
+
 -- Enqueues one task: writes its record, plus a stream entry or a due time. `kind` is the result of `stream_kind`.
 -- `extra` is a flat list of record fields and values:
 --   `waiters`, `priority`, `to`, `chosen`, `emit_to` and `inherited_deadline` are not copied to the entry, and
@@ -100,7 +117,8 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       record[#record + 1] = 'delay'
       record[#record + 1] = string.sub(when, 2)
     end
-    if not soft('ZADD', TAG .. 'due', text(due), 'task:' .. id) then return 'unusable ' .. TAG .. 'due', kind end
+    local fires = limits and score_in_order(due) or text(due)
+    if not soft('ZADD', TAG .. 'due', fires, 'task:' .. id) then return 'unusable ' .. TAG .. 'due', kind end
     soft('SADD', TAG .. 'caps', capability)
     redis.call('HSET', key, unpack(record))
   end
