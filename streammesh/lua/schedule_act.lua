@@ -42,7 +42,12 @@ elseif action == 'run' then
   end
   -- A retry after a lost reply.
   if schedule.last == ARGV[5] then return 'ok' end
+  local previous, earlier = schedule.last, overlapped(schedule, '')
   if not start_occurrence(name, schedule, ARGV[5], ARGV[6], now) then return 'unusable' end
+  -- They may outlast this one. The bound keeps the scripts short if nothing ever finishes.
+  if earlier[1] and schedule.last ~= previous then
+    redis.call('HSET', key, 'earlier', table.concat(earlier, ' ', 1, math.min(#earlier, 100)))
+  end
 end
 event('schedule.' .. action, 'schedule', name, 'msg', 'by ' .. by, 'at', iso(now))
 return action == 'run' and schedule.last ~= ARGV[5] and 'other ' .. schedule.last or 'ok'

@@ -1,13 +1,14 @@
 #!lua
 -- Atomically starts the due occurrences of a schedule and sets its next occurrence.
--- Uses streams, journal, schedule_starts
+-- Uses streams, journal, schedule_starts, run_statistics
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 revision and 3 next occurrence (epoch ms) as the caller read them  4 the new next occurrence in ms, or
 --      ''  5 its due time in ms  6 retention ms of a replaced task  7 number of missed occurrences
 --      then per occurrence to start: its ID, its time (ISO 8601)
---      optionally last: the ID of an earlier occurrence that no agent can execute, which does not count as an overlap
+--      optionally last: the IDs of earlier occurrences that no agent can execute, which do not count as an overlap
 -- Returns 'ok' | 'stale' (nothing changed: the schedule has fired or changed since it was read) | 'missing' |
---      'unusable' (nothing started: the stream key has the wrong type)
+--      'unusable' (nothing started: the stream key has the wrong type) | 'waiting <ms until the next check>' (missed
+--      occurrences wait for their turn, and the first of them is the next occurrence)
 -- Called by scheduling.schedules.Schedules.fire
 local type_error = check_types('due', 'zset', 'schedules', 'set')
 if type_error then return type_error end
@@ -24,22 +25,62 @@ if not stream_kind(schedule.task and TAG .. 'tasks:' .. schedule.task
   or runs_of(schedule.workflow or '', schedule.version)) then
   return 'unusable'
 end
-local stranded = #ARGV % 2 == 0 and ARGV[#ARGV]
-for i = 8, #ARGV - 1, 2 do
-  local busy = schedule.overlap ~= 'allow' and schedule.last ~= stranded and last_is_running(schedule)
-  if busy and schedule.overlap == 'skip' then
+local ON_TIME_MS, MISSED_AFTER_MS = 5000, 60000
+local stranded, newest = #ARGV % 2 == 0 and ARGV[#ARGV] or '', #ARGV - 2 + #ARGV % 2
+
+local function time_of(i) return epoch_ms(string.sub(ARGV[i + 1], 1, 19) .. '.000Z') end
+local function lateness(time) return now - time - 1000 * (finite(schedule.jitter) or 0) end
+
+-- Returns the time up to which occurrences wait for their turn instead of being skipped, or nil outside a catch-up.
+-- The field `catch_up` holds the next occurrence, the time of the next check, and this time if it is finite.
+local function catch_up_end()
+  if schedule.missed ~= 'all' or schedule.overlap ~= 'skip' then return nil end
+  local first, check_at, final = string.match(schedule.catch_up or '', '^(%d+) (%d+) (%d*)$')
+  if first ~= schedule.next then
+    return (newest > 8 or lateness(tonumber(schedule.next)) > MISSED_AFTER_MS) and math.huge or nil
+  end
+  -- Another outage.
+  if now > tonumber(check_at) + MISSED_AFTER_MS then return math.huge end
+  if final ~= '' then return tonumber(final) end
+  -- If two occurrences came due during one, the backlog grows. It would never end if later ones could join it.
+  return newest > 8 and time_of(newest - 2) > (epoch_ms(schedule.last_at) or now) and time_of(newest) or math.huge
+end
+
+local waits_until, waiting = catch_up_end(), nil
+for i = 8, newest, 2 do
+  local open = overlapped(schedule, stranded)
+  if open[1] and waits_until and time_of(i) <= waits_until then
+    waiting = time_of(i)
+    break
+  elseif open[1] and schedule.overlap == 'skip' then
     redis.call('HINCRBY', key, 'skipped', 1)
-    event('schedule.skipped', 'schedule', name, 'occurrence', ARGV[i + 1], 'msg', schedule.last .. ' has not ended',
+    event('schedule.skipped', 'schedule', name, 'occurrence', ARGV[i + 1], 'msg', open[#open] .. ' has not ended',
       'at', iso(now))
   else
-    if busy then cancel_last(schedule, ARGV[i], ARGV[6], now) end
+    for _, old in ipairs(open) do cancel_occurrence(schedule, old, ARGV[i], ARGV[6], now) end
     if not start_occurrence(name, schedule, ARGV[i], ARGV[i + 1], now) then return 'unusable' end
+    if schedule.earlier then redis.call('HDEL', key, 'earlier') end
+    schedule.earlier = nil
   end
 end
 if ARGV[7] ~= '0' then
   redis.call('HINCRBY', key, 'missed_count', ARGV[7])
   event('schedule.missed', 'schedule', name, 'count', ARGV[7], 'msg', 'no agent fired the schedule in time',
     'at', iso(now))
+end
+if waiting then
+  -- Nothing reports the end of an occurrence to its schedule, so poll, less often the longer it takes.
+  local wait = math.min(300000, math.max(250, math.floor((now - (epoch_ms(schedule.last_at) or now)) / 10)))
+  redis.call('HSET', key, 'next', text(waiting), 'next_at', iso(waiting), 'catch_up',
+    text(waiting) .. ' ' .. text(now + wait) .. ' ' .. (waits_until < math.huge and text(waits_until) or ''))
+  redis.call('ZADD', TAG .. 'due', text(now + wait), 'schedule ' .. name)
+  return 'waiting ' .. text(wait)
+end
+if waits_until == math.huge and newest >= 8 and ARGV[4] ~= '' and lateness(time_of(newest)) > ON_TIME_MS then
+  -- The next occurrence must not be skipped only because this one started late.
+  redis.call('HSET', key, 'catch_up', ARGV[4] .. ' ' .. ARGV[5] .. ' ')
+elseif schedule.catch_up then
+  redis.call('HDEL', key, 'catch_up')
 end
 if ARGV[4] == '' then
   redis.call('HSET', key, 'state', 'ended')

@@ -80,7 +80,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed
     {mesh}:user:<name>             any     data that workflows store through Run.redis, in the run's shard
     {mesh}:due                     ZSET    task:<id>, deadline <id>, run <id> <path>, schedule <name> … -> ms
-    {mesh}:schedule:<name>         HASH    a schedule's definition, next occurrence and last started task or run
+    {mesh}:schedule:<name>         HASH    a schedule's definition, next occurrence, catch-up and latest tasks or runs
     {mesh}:schedules               SET     names of the schedules in this shard
     {mesh}:auction:<id>            HASH    an auction; TTL once it has ended
     {mesh}:bids:<auction>          HASH    bidder -> its answer, as JSON; TTL once the auction has ended

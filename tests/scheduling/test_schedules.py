@@ -400,3 +400,86 @@ async def test_burst_runs_a_delayed_run_that_was_due(mesh: Mesh, mesh_clock: Mes
     await mesh_clock.jump(minutes=90)
     await agent.serve(mesh, burst=True)
     assert seen == [run.id]
+
+
+@pytest.mark.usefixtures("slow_maintenance")
+async def test_burst_catches_up_in_turn(mesh: Mesh, mesh_clock: MeshClock) -> None:
+    agent, seen = calendar()
+    schedule = await mesh.schedule("hourly", workflow="note", every=3600, missed="all")
+    await mesh_clock.jump(hours=4, minutes=30)
+    await agent.serve(mesh, burst=True)
+    assert (len(seen), seen) == (4, sorted(seen))
+    await schedule.remove()
+
+
+@pytest.mark.usefixtures("slow_maintenance")
+async def test_burst_ends_if_missed_occurrences_wait_for_a_parked_run(mesh: Mesh, mesh_clock: MeshClock) -> None:
+    agent, seen = calendar()
+    schedule = await mesh.schedule("hourly", workflow="wait", every=3600, missed="all")
+    await mesh_clock.jump(hours=4, minutes=30)
+    await agent.serve(mesh, burst=True)
+    assert len(seen) == 1
+    await clear(mesh, schedule, seen)
+
+
+# -- the first occurrence, and manual ones
+
+
+async def test_start_now_fires_once_even_if_each_process_declares_a_new_start(
+    mesh: Mesh, mesh_clock: MeshClock
+) -> None:
+    async def declare() -> Schedule:
+        start = await mesh_clock.now()
+        await mesh_clock.jump(seconds=5)
+        return await mesh.schedule("daily", workflow="note", every=86_400, start=start)
+
+    await declare()
+    for _ in range(3):
+        schedule = await declare()
+        await mesh.schedules.fire("daily")
+        record = await schedule.record()
+        assert (schedule.verdict, record.fired) == ("changed", 1)
+        await mesh.run(record.last).terminate()
+    await schedule.remove()
+
+
+@pytest.mark.parametrize(("ago", "every"), [(90, 86_400), (30, 20)])
+async def test_past_start_does_not_backfill(mesh: Mesh, mesh_clock: MeshClock, ago: int, every: int) -> None:
+    now = await mesh_clock.now()
+    schedule = await mesh.schedule("s", workflow="note", every=every, start=now - timedelta(seconds=ago), missed="all")
+    assert (await schedule.next())[0] > now
+    await schedule.remove()
+
+
+@pytest.mark.parametrize("overlap", ["skip", "replace"])
+async def test_manual_occurrences_do_not_hide_unfinished_ones(mesh: Mesh, mesh_clock: MeshClock, overlap: Any) -> None:
+    schedule = await mesh.schedule("hourly", task="report", every=3600, overlap=overlap)
+    first, second, third, fourth = [mesh.task(await schedule.run_now()) for _ in range(4)]
+    await first.cancel()
+    await fourth.cancel()
+    await mesh_clock.jump(hours=1)
+    await mesh.schedules.fire("hourly")
+    states = [(await task.record()).state for task in (second, third)]
+    expected = (["queued"] * 2, 1) if overlap == "skip" else (["cancelled"] * 2, 0)
+    assert (states, (await schedule.record()).skipped) == expected
+    for task in (second, third, mesh.task((await schedule.record()).last)):
+        await task.cancel()
+    await mesh_clock.jump(hours=1)
+    await mesh.schedules.fire("hourly")
+    record = await schedule.record()
+    assert (record.fired + record.skipped, record.skipped, "earlier" in record.fields) == (6, expected[1], False)
+    await mesh.task(record.last).cancel()
+    await schedule.remove()
+
+
+async def test_manual_occurrence_does_not_make_a_schedule_wait_for_a_rolled_back_version(
+    mesh: Mesh, mesh_clock: MeshClock
+) -> None:
+    stranded = await (await mesh.schedule("hourly", workflow="note", version=2, every=3600)).run_now()
+    schedule = await mesh.schedule("hourly", workflow="note", every=3600)
+    await mesh.run(await schedule.run_now()).terminate()
+    await mesh_clock.jump(hours=1)
+    await mesh.schedules.fire("hourly")
+    record = await schedule.record()
+    assert (record.fired, record.skipped) == (3, 0)
+    await clear(mesh, schedule, [stranded, record.last])

@@ -1,13 +1,25 @@
 -- Starts the task or run of a schedule.
 -- Uses streams, journal, tasks, deduplication, runs, run_limits
 
--- Returns whether the schedule's most recent task or run is unfinished.
-local function last_is_running(schedule)
-  if not schedule.last or schedule.last == '' then return false end
-  local state = redis.pcall('HGET', key_of((schedule.workflow and 'run ' or '') .. schedule.last), 'state')
+-- Returns whether the schedule's task or run `id` is unfinished.
+local function occurrence_is_open(schedule, id)
+  local state = redis.pcall('HGET', key_of((schedule.workflow and 'run ' or '') .. id), 'state')
   if type(state) ~= 'string' then return false end
   return not (state == 'succeeded' or state == 'failed' or state == 'cancelled' or state == 'dead'
     or state == 'expired')
+end
+
+-- Returns the unfinished tasks or runs that a new occurrence overlaps, except the IDs in the words `ignored`. They are
+-- the most recent one, and the `earlier` ones that were unfinished at a manual start.
+local function overlapped(schedule, ignored)
+  local found = {}
+  if schedule.overlap == 'allow' then return found end
+  for id in string.gmatch((schedule.earlier or '') .. ' ' .. (schedule.last or ''), '%S+') do
+    if not string.find(' ' .. ignored .. ' ', ' ' .. id .. ' ', 1, true) and occurrence_is_open(schedule, id) then
+      found[#found + 1] = id
+    end
+  end
+  return found
 end
 
 -- Returns the schedule's headers as record fields.
@@ -57,21 +69,21 @@ local function start_occurrence(name, schedule, id, occurrence, now)
     if string.sub(status, 1, 8) == 'unusable' then return false end
     id = deduplication and (string.match(status, '^unique (.+)$') or string.match(status, '^debounced (.+)$')) or id
   end
-  schedule.last = id
+  schedule.last, schedule.last_at = id, at
   redis.call('HSET', TAG .. 'schedule:' .. name, 'last', id, 'last_at', at)
   redis.call('HINCRBY', TAG .. 'schedule:' .. name, 'fired', 1)
   event('schedule.fired', 'schedule', name, schedule.workflow and 'run' or 'task', id, 'at', at)
   return true
 end
 
--- Cancels the schedule's most recent task or run, which `id` replaces. A run compensates its sagas before it ends.
-local function cancel_last(schedule, id, retention_ms, now)
-  if schedule.workflow and is_before_its_turn(schedule.last) then
-    cancel_run(schedule.last, id .. ', which takes its place', now)
+-- Cancels the schedule's task or run `old`, which `id` replaces. A run compensates its sagas before it ends.
+local function cancel_occurrence(schedule, old, id, retention_ms, now)
+  if schedule.workflow and is_before_its_turn(old) then
+    cancel_run(old, id .. ', which takes its place', now)
   elseif schedule.workflow then
-    tell_run(schedule.last, '',
+    tell_run(old, '',
       '{"what":"cancel","by":"' .. id .. ', which takes its place","at":"' .. iso(now) .. '"}', now)
   else
-    cancel_task(schedule.last, id .. ', which takes its place', retention_ms, now)
+    cancel_task(old, id .. ', which takes its place', retention_ms, now)
   end
 end
