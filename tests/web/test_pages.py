@@ -504,9 +504,11 @@ async def test_console_reports_that_the_unique_key_of_a_dead_letter_is_taken(
     letter = await mesh.dead.letter(task.id)
     assert letter is not None
     group = (await browser.get("/dead")).text.partition("/dead/")[2][:12]
+    await browser.get(f"/dead/{group}")
     replayed = await browser.submit(
         f"/dead/{group}", ("letter", f"{letter.shard} {letter.entry} charge {task.id}"), act="replay"
     )
     retried = await browser.submit(f"/tasks/{task.id}", act="retry")
-    assert all("another task holds" in page.words for page in (replayed, retried))
+    for page in (replayed, retried):
+        assert "another task holds" in page.text
     assert await mesh.dead.counts() == {"charge": 1}
