@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -68,6 +69,26 @@ async def backlog_of(store: Store, keys: Keys, limit: LimitState) -> list[KeyBac
     return sorted(backlog, key=lambda entry: (not entry.blocked_by, -entry.waiting, entry.key))[:BACKLOG_KEYS]
 
 
+async def throttles_of(store: Store, keys: Keys, limit: LimitState, key: str | None, now: int) -> dict[str, float]:
+    """Map each throttled key to the end of its throttle in ms. The key of a shared limit is ''.
+
+    Without ``key``, a per-key limit is checked for a sample of the keys with waiting tasks.
+    """
+    if not limit.each:
+        buckets = {"": limit.name}
+    else:
+        wanted = [key] if key else [entry.key for entry in await backlog_of(store, keys, limit)]
+        buckets = {one: f"{limit.name}:{one}" for one in wanted}
+    states = await store.commands([("GET", keys.bucket(bucket)) for bucket in buckets.values()])
+    ends = {one: _bucket_state(stored)[0] for one, stored in zip(buckets, states, strict=True)}
+    return {one: end for one, end in ends.items() if end > now}
+
+
+def open_command(name: str, key: str) -> str:
+    """Return the command that lifts a throttle. The keys '' and '-' need no option."""
+    return f"streammesh limits open {name}" + ("" if key in ("", "-") else f" --key {shlex.quote(key)}")
+
+
 def _blocked_by(limit: LimitState, used: int, rate_ttl_ms: int) -> str:
     if limit.concurrency is not None and used >= limit.concurrency:
         return "concurrency"
@@ -116,7 +137,8 @@ async def _blocking_reason(store: Store, keys: Keys, name: str, key: str, record
     left = full + (min(number(record.fields.get("cost"), 1), capacity) - capacity) * interval_ms - now
     paused, tickets = _bucket_state(await store.look("GET", keys.bucket(bucket)))
     if paused > now:
-        return f"{shown} (throttled by a task), which allows the next start in {duration((paused - now) / 1000)}"
+        wait, lift = duration((paused - now) / 1000), open_command(name, key if each == "key" else "")
+        return f"{shown} (throttled by a task), which allows the next start in {wait} (to lift the throttle: {lift})"
     if left <= 0:
         others = [task for task in tickets if task != record.id]
         return f"{shown}, where it takes turns with task {others[0]}" if others and record.id in tickets else ""

@@ -207,6 +207,18 @@ class Limits:
         reply = await self._store.run("limit_act", self._shard, ["close", name, key, int(seconds * 1000)])
         return bool(reply == "ok")
 
+    async def open(self, name: str, key: TaskKey | None = None, *, by: str = "client") -> bool:
+        """Lift the throttle that `Throttled` or `close` has set. Returns False if there is none.
+
+        A per-key limit opens only for ``key``, or for the tasks without a key. The task that raised `Throttled` keeps
+        its own delay. Raises ConfigError or InvalidName.
+        """
+        word = "" if key is None else check_key(key)
+        reply = await self._act(name, "open", check_name(name, "limit"), word, check_text(by, "by"))
+        if reply == "shared":
+            raise ConfigError(f"limit {name!r} is not per key, so it cannot open only for {word!r}; omit the key")
+        return reply == "ok"
+
     async def skip(self, name: str, key: TaskKey, *, by: str = "client") -> tuple[str, ...]:
         """Unblock a key that a dead task has stopped (``on_dead="stop"``), and return the IDs of the dead tasks.
 

@@ -5,12 +5,14 @@
 -- ARGV 1 'set'     2 limit       3 who  4.. names and values: concurrency, rate, per (s), burst
 --        'reset'   2 limit       3 who  (restores the values declared in code)
 --        'close'   2 limit       3 key of the calling task, or ''  4 ms during which no task starts
+--        'open'    2 limit       3 key, or ''  4 who  (ends the pause of 'close')
 --        'spend'   2 limit       3 task ID  4 attempt  5 tokens actually used, which replace the task's cost
 --        'skip'    2 limit       3 key  4 who  (unblocks a key that a dead task holds)
 --        'weight'  2 capability  3 key  4 weight
 --        'reopen'  (continues a change that returned 'more')
 -- Returns 'ok' (after 'skip', followed by the dead tasks' IDs) | 'missing' (no such limit) | 'unfair' (the capability
---      does not use fair order) | 'more' (the limit has changed; call 'reopen' for the remaining keys)
+--      does not use fair order) | 'more' (the limit has changed; call 'reopen' for the remaining keys) |
+--      'unchanged' ('open' found no pause) | 'shared' ('open' got a key, but the limit is not per key)
 -- Called by limits.limit_store.Limits._act, limits.limit_store.Limits.close
 -- Called by limits.limit_store.Limits.spend, limits.limit_store.Limits.weigh
 local action, name, now = ARGV[1], ARGV[2], clock()
@@ -26,6 +28,19 @@ if action == 'close' then
   local limit, bucket = limit_of(name), bucket_of(name, {key = ARGV[3]})
   pause_bucket(limit, bucket, now + tonumber(ARGV[4]), now)
   event('limit.closed', 'limit', bucket, 'ms', ARGV[4], 'at', iso(now))
+  return 'ok'
+end
+if action == 'open' then
+  local limit, bucket = limit_of(name), bucket_of(name, {key = ARGV[3]})
+  if ARGV[3] ~= '' and not limit.each then return 'shared' end
+  if bucket_state(bucket).paused <= now then return 'unchanged' end
+  bucket_state(bucket).paused = 0
+  -- Like any pause, this one ends with one token.
+  set_full_at(limit, bucket, now + (limit.burst - 1) * limit.gap, now)
+  save_bucket(bucket, now)
+  soft('ZREM', TAG .. 'due', 'limit ' .. bucket)
+  open_bucket(bucket, now)
+  event('limit.changed', 'limit', name, 'by', ARGV[4], 'msg', 'lifted the throttle of ' .. bucket, 'at', iso(now))
   return 'ok'
 end
 if action == 'skip' then

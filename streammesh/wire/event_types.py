@@ -27,7 +27,7 @@ EVENTS = {
     "due.set_aside": "an unreadable entry was removed from the list of timers",
     "inbox.set_aside": "an invalid ID was removed from the list of inboxes",
     "key.unusable": "a key has the wrong type or cannot be written",
-    "limit.changed": "an operator changed or reset a limit",
+    "limit.changed": "an operator changed or reset a limit, or lifted its throttle",
     "limit.skipped": "an operator skipped a dead task that was blocking an ordered queue",
     "limit.closed": "a handler raised `Throttled`, which pauses the limit for `ms` milliseconds",
     "message.not_understood": "an agent received a message for which it has no handler",

@@ -123,6 +123,7 @@ limits ls
 limits show api
 limits set api --concurrency 2
 limits reset api
+limits open api
 limits skip api customer
 limits weight limited customer 2
 erase --run done-1 -y

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import pytest
 
 from streammesh.limits.limit import Limit
@@ -305,3 +307,18 @@ def test_limited_tasks_with_one_due_time_are_queued_in_enqueue_order(shard: Shar
     while shard.fire()[0]:
         pass
     assert members(shard, "wait:x") == names
+
+
+@pytest.mark.parametrize("each", [None, "key"])
+def test_opened_limit_wakes_an_agent_and_allows_no_burst(shard: Shard, each: Literal["key"] | None) -> None:
+    declare(shard, Limit.make("api", rate=(1, 3600), burst=5, each=each))
+    shard.run("limit_act", "close", "api", "k", 86_400_000)
+    shard.enqueue(*(New(id, extra={"key": "k"}) for id in "ab"))
+    assert shard.claim() == []
+    words = ("open", "api", "k" if each else "", "ada")
+    assert shard.run("limit_act", *words) == "ok"
+    assert list(shard.entries().values()) == [{"bell": "1"}]
+    assert ids(shard.claim()) == ["a"]
+    assert shard.run("limit_act", *words) == "unchanged"
+    assert shard.claim() == [], "only a throttle is lifted"
+    assert [event["by"] for event in shard.events("limit.changed")] == ["ada"]
