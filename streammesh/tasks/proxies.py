@@ -6,6 +6,7 @@ The field ``proxy`` of the task's record says that the proxy may be running. No 
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING
 
 from streammesh.wire.durability import PRIMARY
@@ -15,9 +16,14 @@ from streammesh.wire.retention import TASK_RETENTION
 if TYPE_CHECKING:
     from streammesh.store.store import Store
 
+#: The ``error`` of a forwarded task. It is stored and compared, also by agents of older releases. Do not reword it.
+MARKER = "task {} does its work, in the shard of its limits"
+#: How often and how long `Proxies.has_started` waits for an agent to forward a task that it has claimed.
+FORWARDING_CHECKS, FORWARDING_CHECK_S = 50, 0.01
+
 
 class Proxies:
-    """Sets and clears the field ``proxy``."""
+    """Sets and clears the field ``proxy``, and tells whether a forwarded task has started."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
@@ -35,6 +41,22 @@ class Proxies:
             state, cancelled_by = await self._store.read_outcome(prefix, read, any)
             if cancelled_by is not None or state not in ("delayed", "queued", "running"):
                 return None
+
+    async def has_started(self, id: str) -> bool:
+        """Return whether the handler of the task ``id`` has started, in its own shard or in a proxy.
+
+        The field ``proxy`` is not enough: an agent of 0.6 does not set it, and a task may predate its limits.
+        """
+        read = "HMGET", self._keys.task(id), "state", "attempt", "error", "retried"
+        for _ in range(FORWARDING_CHECKS):
+            state, attempt, error, retried = await self._store.command(*read)
+            proxy = self._keys.work_of(id, retried or "")
+            if error == MARKER.format(proxy):
+                return bool(await self._store.command("HEXISTS", self._keys.task(proxy), "attempt"))
+            if state != "running":
+                return attempt is not None
+            await asyncio.sleep(FORWARDING_CHECK_S)
+        return True
 
     async def check(self, id: str) -> None:
         """Pass a cancellation of the task ``id`` to its proxy, and let the task end unless the proxy still runs."""

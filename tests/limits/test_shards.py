@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock
 
 import pytest
 
-from streammesh import Agent, Mesh, Reject, Run
+from streammesh import Agent, Mesh, Reject, Run, Unique
 from streammesh.errors import StepFailed, StoreUnavailable, TaskCancelled, TaskDead, TaskFailed
 from streammesh.inspection.task_explain import TaskExplainer
-from streammesh.tasks import limited_capabilities
+from streammesh.tasks import limited_capabilities, proxies
 from streammesh.testing import working
 from tests.support.eventually import eventually
 
@@ -190,3 +191,63 @@ async def test_known_limits_outlast_an_outage_and_unknown_ones_are_not_guessed(m
         assert (await has("ask"), await has("free")) == (True, False)
         with pytest.raises(StoreUnavailable):
             await has("unknown")
+
+
+async def is_forwarded(mesh: Mesh, id: str) -> bool:
+    return bool(await mesh.store.command("EXISTS", mesh.keys.task(mesh.keys.work_of(id))))
+
+
+@pytest.mark.parametrize("noted", [True, False], ids=["current", "agent-of-0.6"])
+async def test_forwarded_task_holds_its_unique_key_until_its_handler_starts(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch, noted: bool
+) -> None:
+    monkeypatch.setattr(proxies, "FORWARDING_CHECKS", 3000)
+    asker, unique = Asker(), Unique(on_another_shard(mesh), until="started")
+    asker.go_on.clear()
+    async with working(mesh, asker.agent):
+        await mesh.limits.set("api", concurrency=0)
+        first, *others = [await mesh.enqueue("ask", n=1, unique=unique) for _ in range(20)]
+        await eventually(lambda: is_forwarded(mesh, first.id))
+        others.append(await mesh.enqueue("ask", n=1, unique=unique))
+        assert {task.id for task in others} == {first.id}
+        await mesh.limits.set("api", concurrency=1)
+        await eventually(lambda: asker.begun)
+        if not noted:
+            await mesh.store.command("HDEL", mesh.keys.task(first.id), "proxy")
+        later = [await mesh.enqueue("ask", n=2, unique=unique) for _ in range(3)]
+        asker.go_on.set()
+        assert [task.created for task in later] == [True, False, False]
+        assert await mesh.results([first, later[0]]) == [1, 2]
+
+
+async def test_forwarded_task_that_has_not_started_is_replaced(mesh: Mesh) -> None:
+    asker, unique = Asker(), Unique(on_another_shard(mesh), until="started", then="replace")
+    async with working(mesh, asker.agent):
+        await mesh.limits.set("api", concurrency=0)
+        first = await mesh.enqueue("ask", n=1, unique=unique)
+        await eventually(lambda: is_forwarded(mesh, first.id))
+        second = await mesh.enqueue("ask", n=2, unique=unique)
+        await mesh.limits.reset("api")
+        assert await second.result(30) == 2
+    assert asker.begun == [2]
+
+
+async def test_task_that_started_before_its_limit_was_declared_frees_its_unique_key(
+    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent, begun, go_on = Agent("ann"), asyncio.Event(), asyncio.Event()
+    unique = Unique(on_another_shard(mesh), until="started")
+
+    @agent.capability("ask")
+    async def ask() -> None:
+        begun.set()
+        await go_on.wait()
+
+    async with working(mesh, agent):
+        await mesh.enqueue("ask", unique=unique)
+        await eventually(begun.is_set)
+        monkeypatch.setattr(mesh.queue.limited, "has", AsyncMock(return_value=True))
+        second = await mesh.enqueue("ask", unique=unique, delay=3600)
+        go_on.set()
+        assert second.created
+        await second.cancel()

@@ -21,7 +21,7 @@ from streammesh.runtime.protected_tasks import unlisted
 from streammesh.serialization.large_reference import reference_in
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.reply_listener import ended
-from streammesh.tasks.proxies import Proxies
+from streammesh.tasks.proxies import MARKER, Proxies
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.tasks.results import has_ended
 from streammesh.text.printable import logger
@@ -38,8 +38,6 @@ FORWARDED_FIELDS = frozenset(["deadline", "hops", "via", "traceparent", "by", *R
 FIRST_CHECK_S, NEXT_CHECK_S = 2, 600
 CLOSE_TIMEOUT_S = 1.0
 
-#: This text is stored and compared, also by agents of older releases. Do not reword it.
-_MARKER = "task {} does its work, in the shard of its limits"
 _ENDED = frozenset(str(state) for state in TaskState if state.final)
 _log = logger("streammesh.agent")
 
@@ -72,7 +70,7 @@ class ForwardedTasks:
         if claim.attempt > 1:
             retried, error = await self._mesh.store.command("HMGET", self._keys.task(claim.id), "retried", "error")
         id = self._keys.work_of(claim.id, retried or "")
-        marker = _MARKER.format(id)
+        marker = MARKER.format(id)
         if error != marker and not await self._mesh.queue.limited.has(claim.capability):
             return None
         # The proxy may be on another primary, which can fail over alone.
@@ -82,7 +80,7 @@ class ForwardedTasks:
             # This proxy belongs to an earlier task with the same ID, such as the step before its run was retried.
             await self._mesh.store.command("HSET", self._keys.task(claim.id), "retried", claim.entry)
             id, flat = self._keys.work_of(claim.id, claim.entry), []
-            marker = _MARKER.format(id)
+            marker = MARKER.format(id)
         if flat and work.state.final:
             large = reference_in(work.fields.get("result", ""))
             with waits.waiting(claim, large.size) if large else nullcontext():

@@ -19,15 +19,17 @@ local function with_waiter(extra, waiter)
   return options
 end
 
--- Returns the ID of the task that holds the unique key `name`, if it blocks a new task.
-local function holder_of(name, until_started, now)
+-- Returns the ID of the task that holds the unique key `name`, if it blocks a new task. `held_until` is as in
+-- task_deduplicate.
+local function holder_of(name, held_until, now)
   local id, kept = string.match(soft('GET', name) or '', '^(%S+) (%d+)$')
   if not id then return nil end
-  local task = soft('HMGET', TAG .. 'task:' .. id, 'state', 'attempt', 'cancel', 'deadline') or {}
+  local task = soft('HMGET', TAG .. 'task:' .. id, 'state', 'attempt', 'cancel', 'deadline', 'proxy') or {}
   local open = task[1] == 'queued' or task[1] == 'delayed' or task[1] == 'running'
   -- A caller that joined such a task would only get its cancellation or expiry.
   if open and (task[3] or (finite(task[4]) or math.huge) <= now) then return nil end
-  return (open and not (until_started and task[2]) or tonumber(kept) > now) and id or nil
+  local started = held_until == 'started' and task[2] or held_until == 'forwarded' and task[5]
+  return (open and not started or tonumber(kept) > now) and id or nil
 end
 
 local function enqueue_unique(stream, kind, capability, id, payload, when, extra, now, at)
@@ -35,7 +37,7 @@ local function enqueue_unique(stream, kind, capability, id, payload, when, extra
   local held_until, within, policy = string.match(extra[2], '^(%a+) (%d+) (%a+) ')
   local name = TAG .. 'unique:' .. unique_key
   -- An existing ID gets the same reply as for any other task.
-  local holder = redis.call('EXISTS', TAG .. 'task:' .. id) == 0 and holder_of(name, held_until == 'started', now)
+  local holder = redis.call('EXISTS', TAG .. 'task:' .. id) == 0 and holder_of(name, held_until, now)
   if holder and policy ~= 'replace' then return 'unique ' .. holder, kind end
   local options, verdict = with_waiter(extra, 'unique=' .. unique_key), nil
   -- Inherit the wait queue position. Otherwise a task that is replaced often would never start.
