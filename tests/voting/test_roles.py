@@ -155,6 +155,58 @@ async def test_retries_ask_only_the_failed_role_and_keep_its_idempotency_key(mes
     assert not any(status.dead for status in await mesh.status.capabilities())
 
 
+async def test_a_retry_asks_every_role_again_if_the_question_has_changed(mesh):
+    def deployed(question, *roles):
+        agent, experts = Agent("flows"), [Agent(role) for role in ROLES]
+
+        @agent.workflow("ask")
+        async def ask(run: Run):
+            return dict((await run.collect("answer", question, roles=ROLES, at_least=3)).responses)
+
+        for expert in experts:
+            expert.on("answer")(echo if expert.name in roles else refuse)
+        return working(mesh, agent, *experts)
+
+    def echo(message: Message):
+        return message.payload
+
+    def refuse(message: Message):
+        raise Refuse("unclear")
+
+    async with deployed("old", "legal", "sales"):
+        await reaches(run := await mesh.start("ask"), "failed")
+    async with deployed("new", *ROLES):
+        await run.retry()
+        assert await run.result(30) == dict.fromkeys(ROLES, "new")
+
+
+async def test_the_answers_of_a_failed_run_are_kept_for_a_week(mesh):
+    panel = Panel()
+    panel.down.add("risk")
+    async with working(mesh, flows(), *panel.experts()):
+        await reaches(await mesh.start("collect", options={"at_least": 3}), "failed")
+    ((id, _),) = await mesh.votes.listed()
+    # Redis expires keys by its own clock, which a test cannot move.
+    for key in (mesh.keys.vote(id), mesh.keys.ballots(id), mesh.keys.vote_audit(id)):
+        assert round(await mesh.store.command("TTL", key) / 86_400) == 7
+
+
+async def test_a_runoff_has_a_new_idempotency_key(mesh):
+    panel = Panel()
+    async with working(mesh, flows(), panel.expert("legal", "yes"), panel.expert("risk"), panel.expert("sales", None)):
+        await reaches(await mesh.start("vote", options={"tie": "runoff"}), "failed")
+    assert (panel.asked, len(panel.keys)) == (dict.fromkeys(ROLES, 2), 6)
+
+
+async def test_roles_get_the_headers_of_the_run(mesh):
+    experts = [Agent(role) for role in ROLES]
+    for expert in experts:
+        expert.on("answer")(lambda message: message.headers.get("tenant"))
+    async with working(mesh, flows(), *experts):
+        run = await mesh.start("collect", options={}, headers={"tenant": "acme"})
+        assert await run.result(30) == dict.fromkeys(ROLES, "acme")
+
+
 async def test_a_retry_keeps_the_answers_of_a_collection_that_a_siblings_failure_cancelled(mesh):
     panel, agent, failing = Panel(), Agent("flows"), [True]
 
@@ -304,6 +356,29 @@ async def test_a_role_that_cannot_answer_gives_its_reason(mesh, how, error):
     async with working(mesh, agent):
         with pytest.raises(TooFewAnswers, match=error):
             await mesh.collect("answer", roles=["expert"])
+
+
+async def test_a_refusal_with_retry_after_only_postpones_the_answer(mesh):
+    agent, refusals = Agent("expert"), [Refuse("warming up", retry_after=0.01)]
+
+    @agent.on("answer")
+    async def answer(message: Message):
+        if refusals:
+            raise refusals.pop()
+        return "ready"
+
+    async with working(mesh, agent):
+        assert (await mesh.collect("answer", roles=["expert"])).responses == (("expert", "ready"),)
+
+
+@pytest.mark.parametrize(
+    ("choice", "why"), [("yes", "no such option"), (["no", "yes"], "more than one option"), (Veto("no"), "has no veto")]
+)
+async def test_a_ballot_that_breaks_the_rules_is_not_counted(mesh, choice, why):
+    async with working(mesh, Panel().expert("risk", choice)):
+        decision = await mesh.vote("Sign?", ["yes", "no"], topic="deal", roles=["risk"], barred={"risk": ["yes"]})
+    assert decision.outcome == "no_quorum"
+    assert why in decision.invalid["risk"]
 
 
 @pytest.mark.parametrize("how", ["cancelled", "deleted"])
