@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, contextmanager
 
 import pytest
 
-from streammesh import Agent, Ballot, Message, Run, TaskContext, Work, injected
+from streammesh import Agent, Ballot, Defer, Message, Run, TaskContext, Work, injected
 from streammesh.errors import AgentDied, ConfigError, NoBids, Refused, TaskDead
 from streammesh.testing import working
 from tests.support.eventually import eventually
@@ -94,8 +94,8 @@ def owner(at_once=1, timeout=None, **options):
 
 
 def waiting(agent):
-    [turns] = agent.serving.parts.dedicated[0].turns
-    return len(turns._waiting)
+    resources = {turns for claimer in agent.serving.parts.dedicated for turns in claimer.turns}
+    return sum(len(turns._waiting) for turns in resources)
 
 
 async def use(mesh, kind, text):
@@ -137,6 +137,35 @@ async def test_all_turns_are_used(mesh):
     assert model.peak == 3
 
 
+@pytest.mark.parametrize("holder", ["thread", "rank"])
+async def test_a_call_with_two_resources_takes_a_turn_of_each(mesh, holder):
+    class Ranker(Model):
+        pass
+
+    (agent, model), ranker = owner(), Ranker()
+
+    @agent.lifespan(at_once=1)
+    async def load_ranker() -> AsyncIterator[Ranker]:
+        yield ranker
+
+    @agent.capability("rank")
+    def rank(text: str, ranker: Ranker) -> str:
+        return ranker.infer(text)
+
+    @agent.on("both")
+    def both(message: Message, model: Model, ranker: Ranker) -> str:
+        return ranker.infer(model.infer(message.payload))
+
+    async with working(mesh, agent):
+        with model.held(), ranker.held():
+            holding = await mesh.enqueue(holder, text="hold")
+            await eventually(lambda: model.inside or ranker.inside)
+            request = asyncio.create_task(mesh.request("both", "next"))
+            await eventually(lambda: waiting(agent) or request.done())
+        assert [await holding.result(30), await request] == ["hold", "next"]
+    assert (model.peak, ranker.peak) == (1, 1)
+
+
 @pytest.mark.parametrize("holder", ["thread", "batch", "request", "step"])
 async def test_a_busy_agent_leaves_its_backlog_to_a_replica_and_runs_other_tasks(mesh, holder):
     (busy, model), (idle, spare) = owner(), owner()
@@ -175,6 +204,34 @@ async def test_routed_tasks_leave_the_slots_free_and_move_to_an_idle_replica(mes
         assert [await running.result(30), await pinned.result(30)] == ["hold", "pinned"]
         await eventually(lambda: busy.serving.parts.tasks.slots.open == 2)
     assert (model.calls, sorted(spare.calls)) == (["hold", "pinned"], sorted(TASKS * 2))
+
+
+async def test_a_task_that_left_a_busy_agent_stays_with_that_name_and_can_return(mesh, mesh_clock):
+    (busy, model), replica, stranger = owner(), Agent("gpu"), Agent("cpu")
+    stranger.capability("thread")(lambda text: "on the wrong agent")
+
+    @replica.capability("thread")
+    async def defer(text: str) -> str:
+        raise Defer(3600)
+
+    async def is_in(state):
+        return (await task.record()).state == state
+
+    async def placed():
+        return waiting(busy) or await is_in("succeeded")
+
+    async with working(mesh, busy):
+        with model.held():
+            await mesh.enqueue("thread", text="hold")
+            await eventually(lambda: model.inside)
+            task = await mesh.enqueue("thread", text="next", to="gpu")
+            await eventually(lambda: waiting(busy))
+            async with working(mesh, replica):
+                await eventually(lambda: is_in("delayed"))
+            async with working(mesh, stranger):
+                await mesh_clock.jump(hours=2)
+                await eventually(placed)
+        assert await task.result(30) == "next"
 
 
 async def test_a_routed_task_keeps_its_agent_while_the_replica_is_busy_too(mesh):
