@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from streammesh.routing.router import UNREAD
 from tests.lua.shard import LEASE, New, Shard, complete, fail
 
 
@@ -65,6 +66,22 @@ def test_inbox_cleanup_fails_pending_requests_and_dead_letters_other_messages(sh
     assert [(reply["id"], reply["state"]) for reply in shard.replies("cli")] == [("m1", "died")]
     (letter,) = shard.letters("inbox")
     assert (letter["id"], letter["payload"], letter["reason"]) == ("m2", "2", "message_undelivered")
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_request_is_safe_to_resend_only_if_its_agent_shut_down_without_reading_it(shard: Shard, crashed: bool) -> None:
+    ann = shard.join("ann")
+    shard.open(ann)
+    shard.send(ann, id="m", type="ask", payload="1", reply_to="cli")
+    if crashed:
+        # The agent may have run the request, if a failover lost the record of its read.
+        shard.crash(ann)
+        assert shard.bury_agents() == ([ann], [])
+    else:
+        shard.leave(ann)
+    shard.drain(ann)
+    (reply,) = shard.replies("cli")
+    assert (reply["state"], reply["value"].endswith(UNREAD)) == ("died", not crashed)
 
 
 def test_second_cleanup_of_the_inbox_of_a_dead_agent_changes_nothing(shard: Shard) -> None:
