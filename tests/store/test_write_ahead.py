@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 import pytest
 
 from streammesh import Agent, Mesh
-from streammesh.errors import ConfigError, InvalidURL, ResultTimeout, TaskCancelled, Unconfirmed
+from streammesh.errors import ConfigError, InvalidURL, ResultTimeout, RunFailed, TaskCancelled, Unconfirmed
 from streammesh.inspection.doctor.server_checks import examine_server
 from streammesh.store.confirmations import Confirmations
 from streammesh.store.connections import for_redis_py, redacted
@@ -287,6 +287,31 @@ async def test_a_call_waits_for_its_patience_and_is_repeated_on_the_new_primary(
     chain.fail_over()
     assert (await call).confirmed == "replica"
     assert ask(chain.replica, "KEYS", mesh.keys.task("*")) == [mesh.keys.task("kept")]
+
+
+async def test_the_retry_of_a_run_waits_and_is_repeated_on_the_new_primary(chain, mesh):
+    agent, errors = Agent("mailer", gossip=False), [OSError("no route")]
+
+    def send() -> str:
+        if errors:
+            raise errors.pop()
+        return "sent"
+
+    @agent.workflow("mailing")
+    async def mailing(run):
+        return await run.step(send)
+
+    async with at_work(mesh, agent):
+        with pytest.raises(RunFailed):
+            await (run := await mesh.start("mailing")).result(60)
+    chain.cut()
+    retry = asyncio.create_task(run.retry())
+    await eventually(lambda: retry.done() or mesh.store.confirmations.why_waiting(mesh.keys.prefix()))
+    assert not retry.done()
+    chain.fail_over()
+    await retry
+    async with at_work(mesh, agent):
+        assert await run.result(60) == "sent"
 
 
 async def test_a_confirmation_from_the_new_primary_does_not_count(chain, mesh):
