@@ -7,16 +7,19 @@ instead, so that no hour is skipped or merged.
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from itertools import takewhile
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 from streammesh.errors import InvalidSchedule
+from streammesh.text.printable import logger
 
 _ALIASES = {
     "@hourly": "0 * * * *",
@@ -26,6 +29,10 @@ _ALIASES = {
     "@yearly": "0 0 1 1 *",
 }
 _SAMPLE_DATE = datetime(2026, 1, 1)  # noqa: DTZ001 (any date works for validating an expression)
+#: The fields of an expression from right to left, with their numbers of values.
+_FIELDS = (("weekday", 7), ("month", 12), ("day", 31), ("hour", 24), ("minute", 60), ("second", 60))
+
+_log = logger("streammesh.agent")
 
 
 def zone_of(name: str) -> ZoneInfo:
@@ -72,6 +79,7 @@ class Recurrence:
                     f"cron={self.cron!r} matches no date in the next 50 years, so the schedule would never fire; check "
                     "the day, month and weekday fields"
                 )
+            _warn_of_long_steps(self._expression)
         elif self.every < 1000 or self.every % 1000:
             raise InvalidSchedule(
                 f"every={self.every / 1000:g} is invalid: expected a whole number of seconds, at least 1"
@@ -125,6 +133,18 @@ class Recurrence:
             if at > last:
                 last = at
                 yield at
+
+
+@lru_cache(maxsize=1000)
+def _warn_of_long_steps(expression: str) -> None:
+    """Warn once per expression, because an agent checks its schedules whenever it writes them."""
+    for field, (name, size) in zip(reversed(expression.split()), _FIELDS, strict=False):
+        if any(int(step) > size for step in re.findall(r"/(\d+)", field)):
+            _log.warning(
+                "cron=%r has a step in %r that exceeds the %d values of the %s field, so it matches only the first "
+                "value of its range; for a longer interval, use every= or @agent.every",
+                *(expression, field, size, name),
+            )
 
 
 def _resolve_wall_time(wall: datetime, zone: ZoneInfo) -> datetime:

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from streammesh.errors import InvalidSchedule
-from streammesh.scheduling.recurrence import Recurrence
+from streammesh.scheduling.recurrence import Recurrence, _warn_of_long_steps
 
 BERLIN, NEW_YORK = "Europe/Berlin", "America/New_York"
 
@@ -164,3 +164,42 @@ def test_occurrences_are_increasing_repeatable_and_unique_in_local_time(
     assert rhythm.newest(begin + 1, found[-1], 5) == found[-5:]
     assert rhythm.newest(begin + 1, found[-1], 100) == found
     assert timedelta(milliseconds=found[0] - begin) < timedelta(days=366 * 29)
+
+
+@pytest.mark.parametrize(
+    ("cron", "expected"),
+    [
+        ("0 8-18/2 * JAN,jul *", "01-31T18:00 07-01T08:00 07-01T10:00"),
+        ("5/20 * * * *", "01-31T17:05 01-31T17:25 01-31T17:45"),
+        ("*/45 * * * *", "01-31T17:45 01-31T18:00 01-31T18:45"),
+        ("*/90 * * * *", "01-31T18:00 01-31T19:00 01-31T20:00"),
+        ("0 9 L * *", "02-28T09:00 03-31T09:00 04-30T09:00"),
+        ("0 9 LW * *", "02-26T09:00 03-31T09:00 04-30T09:00"),
+        ("0 9 * * mon#1", "02-01T09:00 03-01T09:00 04-05T09:00"),
+        ("0 9 * * 5L", "02-26T09:00 03-26T09:00 04-30T09:00"),
+        ("0 9 2-3 * mon", "02-01T09:00 02-02T09:00 02-03T09:00 02-08T09:00"),
+        ("0 9 */2 * mon", "02-01T09:00 02-15T09:00 03-01T09:00"),
+        ("0 9 * * 0", "02-07T09:00"),
+        ("0 9 * * 7", "02-07T09:00"),
+    ],
+)
+def test_documented_cron_syntax(cron: str, expected: str) -> None:
+    times = comes(Recurrence(cron), "2027-01-31T17:00:00Z", len(expected.split()))
+    assert [time[:11] for time in times] == expected.split()
+
+
+@pytest.mark.parametrize("cron", ["0 9 * * sat-sun", "0 22-2 * * *", "0 9 ? * mon", "0 9 15W * *", "@reboot"])
+def test_syntax_of_other_dialects_raises_invalid_schedule(cron: str) -> None:
+    with pytest.raises(InvalidSchedule):
+        Recurrence(cron).check()
+
+
+@pytest.mark.parametrize(
+    ("cron", "field"),
+    [("*/61 * * * *", "minute"), ("0 1,*/36 * * *", "hour"), ("*/75 * * * * *", "second"), ("*/60 */24 * * *", "")],
+)
+def test_step_that_exceeds_its_field_logs_one_warning(caplog: pytest.LogCaptureFixture, cron: str, field: str) -> None:
+    _warn_of_long_steps.cache_clear()
+    for _ in range(2):
+        Recurrence(cron).check()
+    assert [f"the {field} field" in message for message in caplog.messages] == ([True] if field else [])
