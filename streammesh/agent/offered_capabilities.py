@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from threading import Event
 
 from streammesh.agent.claiming.claimer import Claimer
@@ -57,7 +57,7 @@ class OfferedCapabilities:
         limits: Mapping[str, Limit],
         lanes: TaskStreams,
         claims: Claimer,
-        dedicated: Sequence[Claimer],
+        pauses: Pauses,
         beat_now: Event,
         resources: Resources,
     ) -> None:
@@ -68,7 +68,7 @@ class OfferedCapabilities:
         self._limits = limits
         self._lanes = lanes
         self._claims = claims
-        self.pauses = Pauses(mesh.registry, handlers, [claims, *dedicated])
+        self.pauses = pauses
         self._beat_now = beat_now
         self._beat = asyncio.Event()
         self._ended = False

@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
-from streammesh.agent.claiming.claimer import Claimer
 from streammesh.registry.registry import Registry
 
 
 class Pauses:
-    """Passes pauses on to ``claimers``. ``capabilities`` may change while the agent runs."""
+    """Passes pauses on to ``listeners``. ``capabilities`` may change while the agent runs."""
 
-    def __init__(self, registry: Registry, capabilities: Collection[str], claimers: Sequence[Claimer]) -> None:
+    def __init__(
+        self, registry: Registry, capabilities: Collection[str], listeners: Sequence[Callable[[frozenset[str]], None]]
+    ) -> None:
         self._registry = registry
         self._capabilities = capabilities
-        self._claimers = claimers
+        self._listeners = listeners
         self._paused: frozenset[str] = frozenset()
         self._asked_at = -math.inf
 
@@ -37,5 +38,5 @@ class Pauses:
 
     def apply(self) -> None:
         """Pass on the current state. Call this after adding a capability, because claimers ignore unknown names."""
-        for claimer in self._claimers:
-            claimer.pause(self._paused)
+        for listener in self._listeners:
+            listener(self._paused)
