@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from streammesh.agent.claiming.timing import MaintenanceWakeup
+from streammesh.agent.messages.ignored_options import IgnoredOptions
 from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.client.mesh import Mesh
@@ -34,6 +35,7 @@ class Voter:
         own: MessageHandlers,
         threads: MessageThreads,
         wakeup: MaintenanceWakeup,
+        ignored: IgnoredOptions,
     ) -> None:
         self._mesh = mesh
         self._me = me
@@ -41,6 +43,7 @@ class Voter:
         self._handlers = own
         self._threads = threads
         self._wakeup = wakeup
+        self._ignored = ignored
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for vote and collection messages."""
@@ -54,6 +57,7 @@ class Voter:
             known = ", ".join(sorted(self._voters)) or "none"
             await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
+        self._ignored.warn("votes", topic)
         paper = message.payload
         eligible = map(int, message.headers.get("eligible", "").split())
         ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self._me, message.correlation)

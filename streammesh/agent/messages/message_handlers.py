@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 from streammesh.agent.claiming.timing import ServerClock
+from streammesh.agent.messages.ignored_options import IgnoredOptions
 from streammesh.agent.messages.message_threads import MessageThreads
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.signature import written
@@ -38,12 +39,14 @@ class MessageHandlers:
         handlers: Mapping[str, Callable[..., Any]],
         clock: ServerClock,
         threads: MessageThreads,
+        ignored: IgnoredOptions,
     ) -> None:
         self._mesh = mesh
         self._me = me
         self._listeners = handlers
         self._clock = clock
         self._threads = threads
+        self._ignored = ignored
 
     def __contains__(self, type: object) -> bool:
         return type in self._listeners
@@ -77,6 +80,7 @@ class MessageHandlers:
         if listener is None:
             known = ", ".join(sorted(name for name in self._listeners if not name.startswith(RESERVED))) or "none"
             return f"not_understood agent {self._me} has no handler for messages of type {kind!r} (it knows: {known})"
+        self._ignored.warn("on", kind)
         check_entry(fields)
         line = Lineage.of(fields, fields.get("id", ""), self._me)
         message = Message.of(fields, line, self._mesh)
