@@ -58,7 +58,8 @@ async def run_until_idle(
     """Run agents in this process until they have no queued, running or delayed work and their runs cannot progress.
 
     Delayed tasks, retries and workflow timers fire early, as soon as nothing else is running. Schedules and deadlines
-    do not. The function does not wait for broadcasts. It shuts the agents down gracefully before it returns.
+    fire only if they are due. The function does not wait for broadcasts. It shuts the agents down gracefully
+    before it returns.
 
     `Agent.topic` subscriptions handle their unread messages, including those from before their agent's first start.
 
@@ -105,6 +106,8 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
     for topic in (topic for agent in agents for topic in agent.topics):
         # A test publishes before its agents have ever run.
         await mesh.topics.declare(topic.name, topic.target.name, "head")
+    seconds, microseconds = await mesh.store.command("TIME")
+    started_ms = int(seconds) * 1000 + int(microseconds) // 1000 + await mesh.store.clock_offset_ms(mesh.keys.clock())
     serving = await _start(mesh, agents)
     attempts = fired = 0
     # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
@@ -121,7 +124,7 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
             if not ready:
                 ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
             else:
-                before, pending = pending, await _pending_work(mesh, agents)
+                before, pending = pending, await _pending_work(mesh, agents, started_ms)
                 last_progress = last_progress if pending == before else clock()
                 # Hold timers while work is progressing, so that a run's timeout does not overtake a short task.
                 may_fire = not pending or clock() - last_progress > STALL_TIMEOUT_S
@@ -134,7 +137,10 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
                 idle_before = idle
             if clock() - started > timeout:
                 delayed = await mesh.timers.waiting(of_runs=timers)
-                remaining = [*await _pending_work(mesh, agents), *([f"{delayed} delayed"] if delayed else [])]
+                remaining = [
+                    *await _pending_work(mesh, agents, started_ms),
+                    *([f"{delayed} delayed"] if delayed else []),
+                ]
                 details = ", ".join(remaining) or "new work keeps arriving"
                 raise TimeoutError(
                     f"the agents are not idle after {timeout:g} s: {details}; check for a handler that blocks or "
@@ -246,10 +252,11 @@ async def _fire_everything(mesh: Mesh, timers: bool) -> int:
     )
 
 
-async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
+async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...], started_ms: int) -> list[str]:
     """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
-    # Work moves from an outbox or a topic to a stream, so look in that order.
+    # Work moves from an outbox, a schedule or a topic to a stream, so look in that order.
     outside = [await backlog() for backlog in [*mesh.testing_hooks.outside_backlogs]]
+    outside += [f"an occurrence of the schedule {name}" for name in await mesh.schedules.overdue(started_ms)]
     for topic in (topic for agent in agents for topic in agent.topics):
         if await mesh.topics.has_unread(topic.name, topic.target.name):
             outside.append(f"messages of the topic {topic.name} for {topic.target.name}")

@@ -148,6 +148,18 @@ class ForwardedTasks:
         claim.identity, claim.proxies_step = task_identity(origin, *fields), bool(fields[-1])
         return None
 
+    async def any_in_transit(self, now: float) -> bool:
+        """Return whether a task or an outcome is between two shards, and so in no queue. ``now`` is in epoch ms."""
+        if self._background:
+            return True
+        look, keys = self._mesh.store.look, self._keys
+        # An item that an agent is handling has been postponed by two seconds.
+        due = await look("ZRANGE", keys.due(), "-inf", now + 3000, "BYSCORE", "LIMIT", 0, 1000)
+        if any(member.startswith("forwarded ") for member in due or ()):
+            return True
+        # See `Timers.resume`.
+        return any([await look("ZCOUNT", keys.due(shard), 0, 0) for shard in range(1, keys.shards)])
+
     def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
         async def guarded() -> None:
             try:
