@@ -16,7 +16,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from streammesh.auctions.bid import LONGEST_ID, OPTIONS, Bid, BidderAnswer, Refusal, Scorer, terms_of
+from streammesh.auctions.bid import LONGEST_ID, OPTIONS, Bid, BidderAnswer, Refusal, Scorer, terms_of, waiting_terms
 from streammesh.auctions.record import AuctionRecord, bidder_of
 from streammesh.errors import (
     AuctionError,
@@ -135,6 +135,7 @@ class Auctions:
         fallback: str = "queue",
         id: str | None = None,
         deadline: float | None = None,
+        trace: Mapping[str, str] = {},
     ) -> Auction:
         """Open an auction among the currently eligible agents. The call is atomic, and safe to repeat with an ``id``.
 
@@ -143,8 +144,10 @@ class Auctions:
         - ``confirm``: seconds that a winner has to confirm.
         - ``score``: weights for eta, cost, quality, free and history, or a function that returns a score for each bid.
         - ``min_score``: the lowest score that can win.
-        - ``fallback``: if no bid wins, "queue" enqueues the task normally and "none" makes the result raise `NoBids`.
+        - ``fallback``: if no bid wins, "queue" enqueues the task normally, "wait" keeps it for the ``bidders``, and
+          "none" makes the result raise `NoBids`.
         - ``deadline``: seconds until the task expires.
+        - ``trace``: the record fields with the trace context.
 
         Raises `UnknownAgent`, `ConfigError`, or `PayloadConflict` if the ID exists with another capability or payload.
         """
@@ -161,6 +164,8 @@ class Auctions:
             fallback=fallback,
             deadline=deadline,
         )
+        bidders = None if bidders is None else list(several(bidders, "bidders"))
+        terms |= waiting_terms(fallback, bidders) | dict(trace)
         parent = lineage.get()
         if parent is not None:
             terms |= {"correlation": parent.correlation, "causation": parent.causation, "traceparent": parent.trace}

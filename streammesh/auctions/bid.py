@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.serialization import codec
-from streammesh.wire.names import check_name
+from streammesh.wire.names import check_name, is_agent_name
 from streammesh.wire.option_checks import number, one_of, seconds
+from streammesh.wire.reserved_entry_fields import BIDDERS
 from streammesh.wire.rewording import error_message
 
 #: The default weight of each scoring term.
@@ -104,7 +105,7 @@ def terms_of(
         seconds(value, name, least=0.001, most=10**8) for name, value in (("window", window), ("confirm", confirm))
     )
     deadline = None if deadline is None else seconds(deadline, "deadline", least=0.001, most=10**8)
-    fallback = one_of(fallback, "fallback", ("queue", "none"))
+    fallback = one_of(fallback, "fallback", ("queue", "wait", "none"))
     if min_score is not None:
         min_score = number(min_score, "min_score", least=-1e15, most=1e15)
     if score is not None and not callable(score) and not isinstance(score, Mapping):
@@ -144,3 +145,11 @@ def terms_of(
     if deadline is not None:
         terms["deadline"] = int(deadline * 1000)
     return terms
+
+
+def waiting_terms(fallback: str, bidders: Iterable[str] | None) -> dict[str, str]:
+    """Return the terms that keep the task for its ``bidders``. An ID stands for its name, which outlives a restart."""
+    if fallback != "wait" or not bidders:
+        return {}
+    names = {bidder if is_agent_name(bidder) else str(bidder).rpartition(".")[0] for bidder in bidders}
+    return {f"header.{BIDDERS}": " ".join(sorted(names))}

@@ -48,9 +48,9 @@ class Spans:
                     lineage.reset(token)
 
     @contextmanager
-    def publishing(self, topic: str) -> Iterator[dict[str, str]]:
-        """Open the span in which a message is published, and yield the fields that carry its context."""
-        with self.sending(topic):
+    def publishing(self, name: str) -> Iterator[dict[str, str]]:
+        """Open the span in which a message or auction is published, and yield the fields that carry its context."""
+        with self.sending(name):
             yield _trace_fields(())
 
     def middleware(self, journal: Journal) -> Callable[[Any], AsyncIterator[None]]:

@@ -58,8 +58,7 @@ if task.state then
   task.to = agent
   if not requeue_task(work, task, now) then return {'declined'} end
 else
-  local extra = {'to', agent, 'waiters', 'auction', 'correlation', auction.correlation, 'causation', id}
-  if auction.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', auction.deadline end
+  local extra = {'to', agent, unpack(work_fields(id, auction))}
   if enqueue(stream, kind, auction.capability, work, auction.payload, '', extra, now, at) ~= 'ok' then
     award_next(id, auction, now)
     return {'declined'}

@@ -4,9 +4,9 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 auction ID  2 number of terms, then the terms as name/value pairs, then the bidders' IDs
 --      Required terms: capability, payload (JSON), window and confirm (ms), weights (JSON: term -> weight), fallback
---      (queue | none)
+--      (queue | wait | none)
 --      Optional terms: min_score, deadline (ms from now), scorer (the client that scores the bids), waiters,
---      correlation, causation
+--      correlation, causation, traceparent, and header.<name> for the task
 -- Returns 'ok' | 'duplicate <state>' | 'conflict <state>' (nothing changed: the ID exists with another capability or
 --      payload)
 -- Called by auctions.auctions.Auctions.open

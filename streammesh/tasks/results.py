@@ -53,7 +53,7 @@ _OPEN = frozenset(
 
 _FAILURE_STATES = frozenset((TaskState.FAILED, TaskState.DEAD))
 _STOP_ERRORS = {"cancelled": TaskCancelled, "expired": TaskExpired}
-_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried")
+_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried", "state")
 #: Dead-letter reasons whose error text starts with an exception class name.
 _EXCEPTION_REASONS = frozenset(("failed", "attempts", "boundary", "unperformable"))
 _STILL_OPEN_HINT = "; it was not cancelled, so you can wait for it again by its ID"
@@ -184,8 +184,9 @@ class Results:
                 raise self._timeout_error(id, asked or timeout or 0.0, explanation) from None
         finally:
             self._replies.forget(id, future)
-        if answer.state in _FAILURE_STATES and not id.startswith(("auction ", "update ")):
-            raise _failure(answer, await self._read_details(id))
+        if answer.state in _FAILURE_STATES and not id.startswith("update "):
+            record = f"{id.removeprefix('auction ')}/work" if id.startswith("auction ") else id
+            raise _failure(answer, await self._read_details(record))
         if answer.state in _STOP_ERRORS and " " not in id:
             details = await self._read_details(id)
             attempts, detail = whole(details.get("attempt")), details.get("error_detail", "")
@@ -285,11 +286,14 @@ def archived_result(id: str, fields: dict[str, str]) -> Any:
 
 
 def _failure(answer: Answer, details: dict[str, str]) -> Exception:
-    """Build the error of a failed task or run from the ``details`` in its record."""
+    """Build the error of a failed task, run or auction from the ``details`` in its record, or in that of its task."""
     text = answer.value or ""
     detail, reason = details.get("error_detail", ""), details.get("reason", "")
     if answer.id.startswith("run "):
         return RunFailed(text, id=answer.id[4:], error_type=error_type_of(text), detail=detail)
+    if answer.id.startswith("auction "):
+        subclass = details.get("state") == TaskState.FAILED and reason
+        return AuctionFailed(text, id=answer.id[8:], error_type=subclass or error_type_of(text))
     attempts = whole(details.get("attempt"))
     if answer.state == TaskState.FAILED:
         return TaskFailed(text, id=answer.id, error_type=reason, attempts=attempts)
@@ -313,7 +317,7 @@ def _auction_outcome(answer: Answer, text: str) -> Any:
         case "done":
             return codec.decode(text, what="result")
         case "failed":
-            raise AuctionFailed(text, id=id, error_type=error_type_of(text))
+            raise _failure(answer, {})
         case "cancelled":
             raise AuctionCancelled(text or "cancelled", id=id)
         case "expired":

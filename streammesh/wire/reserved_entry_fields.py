@@ -30,6 +30,8 @@ _COMMON = frozenset(
 ENTRY_FIELDS = _COMMON | {"request", "source"}
 #: The agent name with which a task in a shared queue stays. No header can have this name.
 NAMED = "~named"
+#: The header with the agent names that may run an auctioned task, if it has ``fallback="wait"``.
+BIDDERS = "auction.bidders"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}
 

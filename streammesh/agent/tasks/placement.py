@@ -1,4 +1,4 @@
-"""Keeps a task off this agent if it is meant for another name, or if this agent's bid function refuses it.
+"""Keeps a task off this agent if it is meant for other names, or if this agent's bid function refuses it.
 
 Such a task reaches its capability's queue when its agent is busy or gone, and any agent may claim it there. That agent
 sends the task to the inbox of a suitable agent, even a busy one, or else defers it.
@@ -19,7 +19,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.routing.strategies import two_choices
-from streammesh.wire.reserved_entry_fields import NAMED
+from streammesh.wire.reserved_entry_fields import BIDDERS, NAMED
 from streammesh.wire.text_checks import truncated
 
 #: A task that all agents have refused goes to one of them, returns to the queue, and is then deferred.
@@ -48,10 +48,19 @@ class Placement:
                 return self._elsewhere(
                     claim, peers, f"it waits for an agent named {name} that offers {claim.capability}"
                 )
-        auction = self._auction_of(claim) if claim.capability in self.bids else ""
-        if not auction or (reason := await self.refusal(claim, auction)) is None:
+        auction = self._auction_of(claim)
+        # Other tasks can inherit the header.
+        invited = claim.fields.get(BIDDERS, "").split() if auction else []
+        if invited and self.me.rpartition(".")[0] not in invited:
+            peers = [peer for peer in await self.mesh.peers(claim.capability, fresh=True) if peer.name in invited]
+            return self._elsewhere(claim, peers, f"it waits for an invited bidder: {', '.join(invited)}")
+        has_won = self._is_addressed(claim) and "refused" not in claim.fields
+        if has_won or not auction or claim.capability not in self.bids:
+            return None
+        if (reason := await self.refusal(claim, auction)) is None:
             return None
         others = [peer for peer in await self.mesh.peers(claim.capability) if peer.id != self.me]
+        others = [peer for peer in others if peer.name in invited or not invited]
         peers = [peer for peer in others if peer.id not in claim.fields.get("refused", "").split()]
         if not peers and not self._is_addressed(claim) and claim.attempt % ATTEMPTS_PER_ROUND == 0:
             # A refusal may be temporary, and the same agent could win every claim from the queue.
@@ -73,9 +82,7 @@ class Placement:
         return Delegate(reason, two_choices(replicas).id)
 
     def _auction_of(self, claim: TaskClaim) -> str:
-        """Return the task's auction, or '' if it has none or this agent has won it."""
-        if self._is_addressed(claim) and "refused" not in claim.fields:
-            return ""
+        """Return the task's auction, or '' if it has none."""
         cause = claim.fields.get("causation", "")
         id = cause if cause and claim.id.startswith(self.mesh.keys.work_of(cause)) else claim.id
         return id.removesuffix("/work") if id.endswith("/work") else ""

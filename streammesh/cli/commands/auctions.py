@@ -52,9 +52,10 @@ def auction_command() -> None:
 @click.option("--min-score", type=float, metavar="NUMBER", help="Minimum score of a winning bid.")
 @click.option(
     "--fallback",
-    type=click.Choice(["queue", "none"]),
+    type=click.Choice(["queue", "wait", "none"]),
     default="queue",
-    help="If no agent wins: enqueue the task normally (queue, the default) or exit with 1 (none).",
+    help="If no agent wins: enqueue the task normally (queue, the default), keep it for the invited bidders (wait) or "
+    "exit with 1 (none).",
 )
 @click.option("--deadline", type=DURATION, metavar="DURATION", help="Expire the task after this long.")
 @click.option("--wait", "waits", is_flag=True, help="Wait for the task and print its result.")

@@ -46,13 +46,25 @@ local function call_for_bids(id, auction, list, now)
   audit_auction(id, 'open', now, 'round', auction.round, 'bidders', auction.bidders)
 end
 
+-- Returns the record fields of the auction's task, as the `extra` of `enqueue`.
+local function work_fields(id, auction)
+  local extra = {'waiters', 'auction', 'correlation', auction.correlation, 'causation', id,
+    'traceparent', auction.traceparent or trace_of(auction.correlation)}
+  for name, value in pairs(auction) do
+    if name == 'deadline' or name == 'key' or string.sub(name, 1, 7) == 'header.' then
+      extra[#extra + 1], extra[#extra + 2] = name, value
+    end
+  end
+  return extra
+end
+
 -- Handles an auction without a winner: queues the work for its capability, or ends the auction. Work that has already
 -- started is always queued.
 local function fall_back(id, auction, reason, now)
   local key = TAG .. 'auction:' .. id
   local work = id .. '/work'
   local task = fields(soft('HGETALL', TAG .. 'task:' .. work) or {})
-  if auction.fallback ~= 'queue' and not task.state then
+  if auction.fallback == 'none' and not task.state then
     return end_auction(id, reason == 'all_refused' and reason or 'no_bids',
       'no agent took the work: ' .. reason, now, reason)
   end
@@ -70,9 +82,7 @@ local function fall_back(id, auction, reason, now)
     local stream = TAG .. 'tasks:' .. auction.capability
     local kind = stream_kind(stream)
     if not kind then return end_auction(id, 'failed', "the task's stream key has the wrong type", now, reason) end
-    local extra = {'waiters', 'auction', 'correlation', auction.correlation, 'causation', id,
-      'traceparent', auction.traceparent or trace_of(auction.correlation)}
-    if auction.deadline then extra[#extra + 1], extra[#extra + 2] = 'deadline', auction.deadline end
+    local extra = work_fields(id, auction)
     local status = enqueue(stream, kind, auction.capability, work, auction.payload, '', extra, now, iso(now))
     if status ~= 'ok' then
       return end_auction(id, 'failed', 'the task could not be enqueued: ' .. status, now, reason)
