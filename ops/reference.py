@@ -1,7 +1,8 @@
 """Generates the reference: replaces everything after the marker in each generated page of docs/reference.
 
 The Python API and the errors come from docstrings and signatures, the commands from their help texts, and the events
-from the table of event types. tests/docs/test_reference.py fails if a page is out of date.
+from the table of event types. The table of guarantees comes from the cells of tests/contract.
+tests/docs/test_reference.py fails if a page is out of date.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from textwrap import indent
 from typing import Any, NamedTuple
@@ -132,6 +134,7 @@ PAGES: dict[str, Callable[[], Iterator[str]]] = {
     "api.md": api_reference.index,
     **{f"api/{page}": partial(api_reference.subject, page) for page in api_reference.SUBJECTS},
     "commands.md": commands,
+    "contract.md": lambda: import_module("tests.contract.table").page(),
     "errors.md": error_list,
     "events.md": events,
 }

@@ -243,23 +243,6 @@ async def test_agent_claims_at_most_two_batches_of_one_key_and_leaves_the_rest_t
     await mesh.results(tasks, timeout=30)
 
 
-async def test_agent_claims_no_tasks_of_a_paused_batch_capability(mesh: Mesh, serve: Serve) -> None:
-    agent = Agent("ann")
-
-    @agent.batch("embed", size=2, wait=0.01)
-    async def embed(texts: list[Text]) -> list[str]:
-        return [one.text for one in texts]
-
-    await serve(agent)
-    await mesh.pause("embed")
-    assert agent.serving is not None
-    (claims,) = agent.serving.parts.dedicated
-    await eventually(lambda: not claims.lanes.peek(0).streams)
-    task = await mesh.enqueue("embed", text="a")
-    await mesh.resume("embed")
-    assert await task.result() == "a"
-
-
 #: An agent of which the one bad task kills the process; another one follows it. The arguments: url, namespace, ledger.
 POISONED = """
 import os, signal, sys

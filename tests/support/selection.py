@@ -37,8 +37,8 @@ SETS = {
         releases/test_public_surface.py
     """.split(),  # noqa: SIM905
 }
-#: Fixtures whose parameter selects a variant of a test, which is its server or shard count.
-VARIANT_FIXTURES = ("each_server", "server", "mesh", "mesh_url")
+#: Fixtures and parameters that select a variant of a test: its server, its shard count or whether it has a limit.
+VARIANT_FIXTURES = ("each_server", "server", "mesh", "mesh_url", "with_limit")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

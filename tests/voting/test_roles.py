@@ -198,15 +198,6 @@ async def test_a_runoff_has_a_new_idempotency_key(mesh):
     assert (panel.asked, len(panel.keys)) == (dict.fromkeys(ROLES, 2), 6)
 
 
-async def test_roles_get_the_headers_of_the_run(mesh):
-    experts = [Agent(role) for role in ROLES]
-    for expert in experts:
-        expert.on("answer")(lambda message: message.headers.get("tenant"))
-    async with working(mesh, flows(), *experts):
-        run = await mesh.start("collect", options={}, headers={"tenant": "acme"})
-        assert await run.result(30) == dict.fromkeys(ROLES, "acme")
-
-
 async def test_a_retry_keeps_the_answers_of_a_collection_that_a_siblings_failure_cancelled(mesh):
     panel, agent, failing = Panel(), Agent("flows"), [True]
 

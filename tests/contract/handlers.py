@@ -1,0 +1,97 @@
+"""The handlers of the contract tests. A job's payload tells its handler how to behave.
+
+They report to a file and obey files, because they also run in worker processes and in agents that a test kills.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from streammesh import Message, Reject, TaskContext, injected
+
+
+class Unavailable(Exception):
+    pass
+
+
+class OutOfStock(Reject):
+    pass
+
+
+class Catalog:
+    edition = "spring"
+
+
+async def open_catalog() -> AsyncIterator[Catalog]:
+    yield Catalog()
+
+
+def note(folder: str | Path, event: str, **details: Any) -> None:
+    with Path(folder, "events").open("a") as events:
+        events.write(json.dumps({"event": event, **details}) + "\n")
+
+
+def _begin(job: dict, id: str, headers: Mapping[str, str], catalog: Catalog | None) -> None:
+    note(job["folder"], "start", name=job["name"], id=id, headers=dict(headers), edition=catalog and catalog.edition)
+
+
+def _is_held(job: dict) -> bool:
+    return job.get("held", False) and not Path(job["folder"], "released").exists()
+
+
+def _end(job: dict) -> str | Exception:
+    outage = Path(job["folder"], "outage")
+    if job.get("fails") == "once" and outage.exists():
+        outage.unlink()
+    elif job.get("fails") == "for good":
+        return OutOfStock("sold out")
+    elif not outage.exists():
+        return job["name"]
+    return Unavailable("the supplier is down")
+
+
+def _result(job: dict) -> str:
+    if isinstance(result := _end(job), Exception):
+        raise result
+    return result
+
+
+def task_with_catalog(context: TaskContext, job: dict, catalog: Catalog = injected) -> str:
+    _begin(job, context.id, context.headers, catalog)
+    while _is_held(job) and not context.cancel_requested:
+        time.sleep(0.01)
+    return _result(job)
+
+
+def task(context: TaskContext, job: dict) -> str:
+    return task_with_catalog(context, job, None)
+
+
+def batch_with_catalog(payloads: list[dict], contexts: list[TaskContext], catalog: Catalog = injected) -> list:
+    calls = [(payload["job"], context) for payload, context in zip(payloads, contexts, strict=True)]
+    for job, context in calls:
+        _begin(job, context.id, context.headers, catalog)
+    while any(_is_held(job) and not context.cancel_requested for job, context in calls):
+        time.sleep(0.01)
+    return [_end(job) for job, _ in calls]
+
+
+def batch(payloads: list[dict], contexts: list[TaskContext]) -> list:
+    return batch_with_catalog(payloads, contexts, None)
+
+
+async def answer_with_catalog(message: Message, catalog: Catalog = injected) -> str:
+    job = message.payload["job"]
+    _begin(job, message.id, message.headers, catalog)
+    while _is_held(job):  # noqa: ASYNC110 (another process ends the wait)
+        await asyncio.sleep(0.01)
+    return _result(job)
+
+
+async def answer(message: Message) -> str:
+    return await answer_with_catalog(message, None)

@@ -1,0 +1,40 @@
+"""Runs each promise for each kind of work, with and without a limit, on one shard and on several."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import pytest
+
+from tests.contract.kinds import KINDS
+from tests.contract.lab import Lab
+from tests.contract.promises import PROMISES
+from tests.contract.table import GAPS
+
+
+def cells():
+    for promise in PROMISES:
+        for kind in KINDS:
+            gap = GAPS.get((promise.name, kind.name))
+            if gap and gap.error is None:
+                continue
+            for limited in (False, True)[: 1 + kind.takes_limits]:
+                name = "-".join((promise.name, kind.name, "limit" if limited else "free"))
+                yield pytest.param(promise, kind, limited, id=name.replace(" ", "_").replace("'", ""))
+
+
+@pytest.mark.sharded
+@pytest.mark.parametrize(("promise", "kind", "with_limit"), list(cells()))
+async def test_cell(promise, kind, with_limit, mesh, mesh_clock, tmp_path, script):
+    gap = GAPS.get((promise.name, kind.name))
+    lab = Lab(kind, mesh, mesh_clock, tmp_path, script, limited=with_limit)
+    try:
+        with pytest.raises(gap.error, match=gap.match) if gap else nullcontext():
+            await promise.check(lab)
+        await lab.finish()
+    finally:
+        await lab.close()
+
+
+def test_every_exception_names_a_cell():
+    assert set(GAPS) <= {(promise.name, kind.name) for promise in PROMISES for kind in KINDS}
