@@ -153,6 +153,8 @@ class Handler:
     on_failure: str = ""
     #: Set if ``function`` only adapts the declared function to the tasks of a role.
     adapts: RoleFunction | None = None
+    #: The ``retries`` of that function, which a worker process needs in order to retry an invalid ballot.
+    ballot_retries: int = 0
 
     @staticmethod
     def make(

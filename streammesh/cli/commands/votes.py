@@ -79,6 +79,12 @@ def vote_command() -> None:
     default="first",
     help="Which ballot counts if a voter casts several (default: first).",
 )
+@click.option(
+    "--missing",
+    type=click.Choice(["block", "ignore"]),
+    help="With --role: whether a failed or silent role blocks a winner that it could have changed.",
+)
+@click.option("--hear-all", is_flag=True, help="Wait for every voter, even if the outcome is certain.")
 @click.option("-p", "--payload", metavar="JSON|@FILE|-", help="JSON data for the voters to evaluate.")
 @click.option("--id", metavar="ID", help="Vote ID. Opening the same vote twice creates only one vote.")
 @click.option("--no-wait", is_flag=True, help="Print the vote ID without waiting for the decision.")
