@@ -85,12 +85,19 @@ def batch(payloads: list[dict], contexts: list[TaskContext]) -> list:
     return batch_with_catalog(payloads, contexts, None)
 
 
-async def answer_with_catalog(message: Message, catalog: Catalog = injected) -> str:
-    job = message.payload["job"]
-    _begin(job, message.id, message.headers, catalog)
+async def step_with_catalog(job: dict, id: str, headers: Mapping[str, str], catalog: Catalog = injected) -> str:
+    _begin(job, id, headers, catalog)
     while _is_held(job):  # noqa: ASYNC110 (another process ends the wait)
         await asyncio.sleep(0.01)
     return _result(job)
+
+
+async def step(job: dict, id: str, headers: dict[str, str]) -> str:
+    return await step_with_catalog(job, id, headers, None)
+
+
+async def answer_with_catalog(message: Message, catalog: Catalog = injected) -> str:
+    return await step_with_catalog(message.payload["job"], message.id, message.headers, catalog)
 
 
 async def answer(message: Message) -> str:

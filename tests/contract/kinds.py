@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from streammesh import Agent, Run
+from streammesh import Agent, Message, Run
 from streammesh.errors import StepFailed, TooFewAnswers
 from tests.contract import handlers
 
@@ -43,6 +43,11 @@ class Kind:
     capability: str = "job"
     #: False if the kind cannot have a limit, so that its cells have no such variant.
     takes_limits: bool = True
+    #: True if a run does the work. It has the limits, and the middleware wraps its step.
+    is_run: bool = False
+    #: The task's state after an error, and after its deadline.
+    fails_as: str = "dead"
+    expires_as: str = "expired"
 
 
 KINDS: list[Kind] = []
@@ -190,4 +195,29 @@ kind(
     "an answer to `run.collect(roles=…)`",
     declare=in_a_run(collect, declare_role),
     capability=f"streammesh.{AGENT}.on.job",
+    expires_as="cancelled",
+)(start_run)
+
+
+def declare_role_workflow(agent: Agent, setup: Setup) -> None:
+    if setup.injects:
+        agent.lifespan(handlers.open_catalog)
+    options = dict(setup.options)
+    # A workflow's retries are those of its steps.
+    step = partial(Run.step, retries=options.pop("retries", 0))
+
+    @agent.on("job", **options)
+    async def answer(run: Run, message: Message) -> str:
+        function = handlers.step_with_catalog if setup.injects else handlers.step
+        return await step(run, function, message.payload["job"], run.id, dict(message.headers))
+
+
+kind(
+    "role's run",
+    "an answer of a role that is a workflow. Its task waits for a run, whose step does the work",
+    declare=in_a_run(collect, declare_role_workflow),
+    capability=f"streammesh.{AGENT}.on.job",
+    is_run=True,
+    fails_as="failed",
+    expires_as="cancelled",
 )(start_run)

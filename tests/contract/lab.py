@@ -38,14 +38,17 @@ class Setup:
         agent = Agent(AGENT, slots=3, grace=5)
         for name, limit in self.limits.items():
             agent.limit(name, **limit)
-        next(kind for kind in KINDS if kind.name == self.kind).declare(agent, self)
+        kind = next(kind for kind in KINDS if kind.name == self.kind)
+        kind.declare(agent, self)
 
         @agent.capability("probe")
         async def probe() -> None: ...
 
         async def middleware(work: Work) -> AsyncIterator[None]:
-            if work.kind == "task":
-                note(self.folder, "around", id=work.id, headers=dict(work.headers), traceparent=work.traceparent)
+            if work.kind == ("step" if kind.is_run else "task"):
+                note(self.folder, "around", id=work.id, headers=dict(work.headers))
+            if work.kind != "step":
+                note(self.folder, "span", id=work.id, traceparent=work.traceparent)
             yield
 
         if self.has_middleware:
@@ -120,7 +123,9 @@ class Lab:
         self.mesh = await self._clients.enter_async_context(client)
 
     def setup(self, *, limits: dict | None = None, injects=False, has_middleware=False, **options: Any) -> Setup:
-        limits = ({"shared": {"concurrency": 3}} if self.limited else {}) | (limits or {})
+        # On several shards, runs can be counted only per key.
+        shared = {"concurrency": 3, "each": "key" if self.kind.is_run else None}
+        limits = ({"shared": shared} if self.limited else {}) | (limits or {})
         options = options | {"limits": [*limits]}
         return Setup(self.kind.name, str(self.folder), limits, injects, has_middleware, options)
 

@@ -76,7 +76,7 @@ async def deadline(lab: Lab) -> None:
     job = await lab.start(deadline=3600)
     await job.task()
     await lab.clock.jump(hours=2)
-    assert await job.ended() == ("cancelled" if lab.kind.name == "role" else "expired")
+    assert await job.ended() == lab.kind.expires_as
     await lab.resume()
     await lab.catch_up()
     assert not job.starts()
@@ -87,7 +87,7 @@ async def timeout(lab: Lab) -> None:
     """An attempt that exceeds the handler's `timeout` fails with `TimeoutError`."""
     await lab.serve(timeout=0.2)
     job = await lab.start(held=True)
-    assert (await job.ended(), await job.error_type()) == ("dead", "TimeoutError")
+    assert (await job.ended(), await job.error_type()) == (lab.kind.fails_as, "TimeoutError")
 
 
 @promise("retries")
@@ -155,7 +155,8 @@ async def takeover(lab: Lab) -> None:
     job = await lab.start(held=True)
     await eventually(job.starts, 60)
     await lab.serve()
-    if lab.limited:
+    # A run keeps its slot until it ends.
+    if is_stopped := lab.limited and not lab.kind.is_run:
         await lab.mesh.limits.set("shared", concurrency=0)
     process.kill()
     process.wait()
@@ -163,7 +164,7 @@ async def takeover(lab: Lab) -> None:
         await lab.mesh.registry.evict(doomed)
     except UnknownAgent:
         assert doomed not in [peer.id for peer in await lab.mesh.agents()]
-    if lab.limited:
+    if is_stopped:
         working = lab.mesh.task(job.starts()[0]["id"])
 
         async def is_taken_over() -> bool:
@@ -226,8 +227,8 @@ async def trace(lab: Lab) -> None:
     with tracer.start_as_current_span("checkout") as span:
         job = await lab.start()
     await job.ended()
-    (around,) = [event for event in lab.events("around") if event["id"] == job.starts()[0]["id"]]
-    assert f"-{span.get_span_context().trace_id:032x}-" in around["traceparent"]
+    (traceparent,) = {event["traceparent"] for event in lab.events("span") if event["id"] == job.starts()[0]["id"]}
+    assert f"-{span.get_span_context().trace_id:032x}-" in traceparent
 
 
 @promise("injection")
@@ -269,7 +270,7 @@ async def erase(lab: Lab) -> None:
         await schedule.remove()
     lab.schedules.clear()
     await lab.mesh.erase(header=ADA)
-    assert await bob.state() == "dead"
+    assert await bob.state() == lab.kind.fails_as
     kept = {key.partition("}:")[2] for key, _ in await places_with("ada's address", lab.mesh)}
     assert not kept, f"still in {sorted(kept)}"
 

@@ -76,12 +76,17 @@ GAPS: dict[tuple[str, str], Gap] = {
         NotReplayed,
         "^unwanted",
     ),
-    ("retention", "role"): refused(
-        "`@agent.on` takes no `retention=`. The run's journal keeps the answer.", TypeError, "retention"
+    **dict.fromkeys(
+        [("retention", "role"), ("retention", "role's run")],
+        refused("`@agent.on` takes no `retention=`. The asking run's journal keeps the answer.", TypeError, "retention"),
     ),
     ("rejection", "role"): broken(
         "The task ends without a retry or a dead letter, but `answers.refused` has only the reason of a `Reject`.",
         "'sold out' == 'OutOfStock'",
+    ),
+    **dict.fromkeys(
+        [("dead letter", "role's run"), ("replay", "role's run")],
+        not_applicable("The role's run fails and leaves no dead letter. A retry of the asking run resumes it."),
     ),
     **dict.fromkeys(
         [("run_until_idle", "routed"), ("burst", "routed")],

@@ -29,7 +29,9 @@ async def show(console: Console, request: Request, problem: str = "", status: in
             request,
             "start_choice.html",
             title="Start",
-            workflows=sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)}),
+            workflows=without_roles(
+                sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)})
+            ),
             capabilities=without_roles(status.capability for status in overview.capabilities if status.agents),
             command=["caps", "ls"],
             redis=["SMEMBERS", console.mesh.keys.caps()],
