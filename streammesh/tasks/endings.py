@@ -12,8 +12,8 @@ from streammesh.store.lenient_replies import fields_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: An agent or a client may need the record shortly after a script has ended the task.
-MIN_RETENTION_S = 60
+#: A script still reads the record after it has set the TTL, and on Redis 7.0 a key can expire meanwhile.
+MIN_RETENTION_S = 1
 
 
 def ending_fields(declared: Iterable[tuple[str, str, float | None]]) -> dict[str, str]:

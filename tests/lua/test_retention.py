@@ -13,7 +13,7 @@ from tests.lua.shard import KEEP, Shard, dead, fail
 from tests.lua.test_states import WALKS
 from tests.support.state_tables import Arrow
 
-MINUTE, HOUR, DAY = 60, 3600, 86400
+HOUR, DAY = 3600, 86400
 ENDS = [
     (begin, end, script)
     for begin, end, script in WALKS
@@ -37,13 +37,17 @@ def test_script_that_cancels_or_expires_a_task_applies_its_retention(shard: Shar
     assert is_kept_for(shard, 30 * DAY)
 
 
-@pytest.mark.parametrize(("declared", "kept"), [(None, HOUR), (0, MINUTE), (600, 600), (30 * DAY, 30 * DAY)])
+@pytest.mark.parametrize(("declared", "kept"), [(None, HOUR), (45, 45), (30 * DAY, 30 * DAY)])
 def test_cancelled_task_has_the_latest_declared_retention(shard: Shard, declared: int | None, kept: int) -> None:
     retain(shard, DAY)
     retain(shard, declared)
     shard.new("a")
     shard.run("task_cancel", "", "ada", "a")
     assert is_kept_for(shard, kept)
+
+
+def test_retention_of_zero_is_stored_as_one_second() -> None:
+    assert ending_fields([("x", "", 0)]) == {"x": "", "x retention": "1000"}
 
 
 def test_retention_of_the_cancelling_call_wins(shard: Shard) -> None:
