@@ -78,7 +78,9 @@ GAPS: dict[tuple[str, str], Gap] = {
     ),
     **dict.fromkeys(
         [("retention", "role"), ("retention", "role's run")],
-        refused("`@agent.on` takes no `retention=`. The asking run's journal keeps the answer.", TypeError, "retention"),
+        refused(
+            "`@agent.on` takes no `retention=`. The asking run's journal keeps the answer.", TypeError, "retention"
+        ),
     ),
     ("rejection", "role"): broken(
         "The task ends without a retry or a dead letter, but `answers.refused` has only the reason of a `Reject`.",

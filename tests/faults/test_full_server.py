@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, TaskContext, sync
+from streammesh import Agent, Ballot, Mesh, Run, TaskContext, sync
 from streammesh.agent.runs import commit_throttle
 from streammesh.errors import ServerFull
 from streammesh.store.headroom import MIN_HEADROOM_BYTES, HeadroomUse, Pressure
@@ -355,3 +355,25 @@ async def test_published_messages_start_their_work_without_using_up_the_headroom
     async with serving(mesh, agent):
         await eventually(lambda: len(seen) == 21)
     assert peak[0] < end
+
+
+@pytest.mark.parametrize("share", [0.1, 0.55])
+async def test_accepted_panel_gets_the_runs_of_its_roles(own: Server, mesh: Mesh, share: float) -> None:
+    agent = shop()
+
+    @agent.votes()
+    async def decide(run: Run, ballot: Ballot) -> str:
+        return str(await run.call("double", n=await run.ask("How many?")))
+
+    @agent.workflow("review")
+    async def review(run: Run) -> str:
+        return (await run.vote("How many?", ["2", "4"], roles=["shop"])).require()
+
+    run = await mesh.start("review")
+    fill(own, share)
+    async with serving(mesh, agent):
+        (question,) = await eventually(mesh.inbox.questions)
+        await mesh.inbox.answer(question.id, 2)
+        assert await run.result(timeout=30) == "4"
+        with pytest.raises(ServerFull):
+            await mesh.start("review")
