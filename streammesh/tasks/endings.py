@@ -18,7 +18,7 @@ MIN_RETENTION_S = 1
 
 def ending_fields(declared: Iterable[tuple[str, str, float | None]]) -> dict[str, str]:
     """Return the hash fields for each (capability, on_failure, retention). An empty value deletes its field."""
-    fields = {}
+    fields: dict[str, str] = {}
     for capability, on_failure, retention in declared:
         kept = "" if retention is None else str(int(max(retention, MIN_RETENTION_S) * 1000))
         fields |= {capability: on_failure, f"{capability} retention": kept}
