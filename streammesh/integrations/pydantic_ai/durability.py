@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import re
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Executor
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,7 +18,7 @@ from pydantic_ai.capabilities import AbstractCapability, WrapModelRequestHandler
 from pydantic_ai.external_events import ExternalEventWaiter
 from pydantic_ai.models import Model, ModelRequestContext
 
-from streammesh import current_run
+from streammesh import add_log_fields, current_run
 from streammesh.errors import ConfigError, StepFailed
 from streammesh.integrations.llm.retries import ToolRetries
 from streammesh.integrations.llm.versions import is_current
@@ -107,6 +109,8 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
                 f"the agent {self.name!r} runs inside the step {step.name}, so it starts over after a crash, skips its "
                 f"permit and cannot ask for approvals; declare the {fix}"
             )
+        elif not self.in_durable_context:
+            _warn_in_plain_role(self.name)
         return _now if self.in_durable_context else None
 
     async def durable_sleep(self, seconds: float) -> None:
@@ -182,6 +186,17 @@ class MeshDurability(durable_exec.BaseDurabilityCapability[Any]):
         # Release 0.3 always answered True, without a record.
         run = current_run()
         return run is None or not is_current(run) or run.patched(patch_id)
+
+
+def _warn_in_plain_role(agent_name: str) -> None:
+    """Warn if the caller is the task of a role. The log fields are the only public source of the current capability."""
+    add_log_fields(work := logging.makeLogRecord({}))
+    if role := re.match(r"streammesh\.(.+?)\.(on|votes)\.", getattr(work, "capability", "")):
+        request = "ballot: Ballot" if role[2] == "votes" else "message: Message"
+        warn_once(
+            f"the agent {agent_name!r} is not durable in the role {role[1]!r}, so a retry or a crash repeats its "
+            f"requests and tools; make the role a workflow, as in `async def f(run: Run, {request})`"
+        )
 
 
 def _now() -> datetime:

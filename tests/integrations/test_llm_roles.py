@@ -1,0 +1,38 @@
+"""An LLM agent that answers for a role."""
+
+import pytest
+
+from streammesh import Agent, Ballot, Message, Run
+from streammesh.integrations.llm import warn_once
+from streammesh.testing import working
+
+pytestmark = pytest.mark.full
+
+
+async def test_durable_agent_warns_once_and_only_in_a_plain_role(mesh, apps, caplog):
+    warn_once._warn.cache_clear()
+    llm, legal, risk = apps.durable(apps.scripted()), Agent("legal"), Agent("risk")
+
+    @legal.votes()
+    @legal.on("review")
+    async def plain(request: Ballot | Message) -> str:
+        await llm.run("Sign?")
+        return "yes"
+
+    @risk.votes()
+    async def durable(run: Run, ballot: Ballot) -> str:
+        return await plain(ballot)
+
+    @risk.capability("draft")
+    async def draft() -> None:
+        await llm.run("Draft")
+
+    async with working(mesh, legal, risk):
+        await mesh.call("draft")
+        for _ in range(2):
+            assert (await mesh.vote("Sign?", ["yes", "no"], roles=["legal", "risk"], quorum=2)).winner == "yes"
+            assert (await mesh.collect("review", roles=["legal"])).responses == (("legal", "yes"),)
+    voting, answering = (message for message in caplog.messages if "is not durable in the role" in message)
+    assert "'legal'" in voting
+    assert "async def f(run: Run, ballot: Ballot)" in voting
+    assert "async def f(run: Run, message: Message)" in answering
