@@ -290,8 +290,9 @@ class A2aHandler(RequestHandler):
                 elif isinstance(item, Chunk):
                     name = f"stream/{item.step}" if item.step else "stream"
                     artifact = a2a.Artifact(artifact_id=name, name="stream", parts=convert.parts_of(item.value))
-                    append, cursor = appending.get(item.step, bool(after)), {"cursor": item.cursor}
-                    yield a2a.TaskArtifactUpdateEvent(**ids, artifact=artifact, append=append, metadata=cursor)
+                    append = appending.get(item.step, bool(after))
+                    about = {"cursor": item.cursor} | ({"speaker": item.speaker} if item.speaker else {})
+                    yield a2a.TaskArtifactUpdateEvent(**ids, artifact=artifact, append=append, metadata=about)
                     appending[item.step] = True
                 elif isinstance(item, CallView):
                     if not ids:
