@@ -33,7 +33,7 @@ SUBJECTS = {
     "workflows.md": ("Workflow code", "Run runs.saga.Saga current_run step_name treat_as remote_workflow"),
     "runs.md": (
         "Runs and questions",
-        "RunHandle RunRecord RunState TokenUsage runs.inbox.Inbox Question AnswerDetails",
+        "RunHandle RunRecord RunState TokenUsage TeamUsage runs.inbox.Inbox Question AnswerDetails",
     ),
     "schedules.md": ("Schedules", "Schedule ScheduleRecord scheduling.schedules.ScheduleOptions"),
     "messaging.md": ("Messaging", "Message Subscription AgentInfo Membership"),

@@ -39,6 +39,29 @@ class TokenUsage:
         return bool(self.requests or self.total_tokens)
 
 
+@dataclass(frozen=True, slots=True)
+class TeamUsage(TokenUsage):
+    """The usage of a run with its children and roles, from ``usage(children=True)``.
+
+    ``missing`` describes each part that could not be counted: a run that has expired, was erased or has not started, a
+    role that is not a workflow, or the generations before a `Run.continue_as_new`. A sum keeps the entries.
+    """
+
+    missing: tuple[str, ...] = ()
+
+    @property
+    def complete(self) -> bool:
+        """Whether nothing is ``missing``. Otherwise the counts are lower bounds."""
+        return not self.missing
+
+    def __add__(self, other: TokenUsage) -> TeamUsage:
+        total = TokenUsage.__add__(self, other)
+        missing = other.missing if isinstance(other, TeamUsage) else ()
+        return TeamUsage(total.requests, total.input_tokens, total.output_tokens, self.missing + missing)
+
+    __radd__ = __add__
+
+
 NO_USAGE = TokenUsage()
 
 

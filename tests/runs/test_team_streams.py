@@ -145,7 +145,8 @@ async def test_detached_child_speaks_across_continue_as_new_but_not_to_a_replace
 
     await serve(agent)
     run = await mesh.start("parent", first=True, id="p")
-    assert (await anext(stream := run.stream())).speaker == "aide"
+    stream = run.stream()
+    assert (await anext(stream)).speaker == "aide"
     await stream.aclose()
     await (mesh.start("parent", first=False, id="p", on_conflict="replace") if replaced else run.signal("go"))
     await eventually(is_second)
