@@ -99,3 +99,13 @@ def milliseconds(text: str) -> float:
             f"the stream entry's deadline {text[:40]!r} is invalid: expected Unix time in milliseconds"
         )
     return float(value)
+
+
+def epoch_ms(text: object) -> float | None:
+    """Convert an ISO timestamp to Unix time in ms, or return None if it is invalid."""
+    if not isinstance(text, str):
+        return None
+    try:
+        return datetime.fromisoformat(text).timestamp() * 1000
+    except ValueError:
+        return None
