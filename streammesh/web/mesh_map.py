@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from streammesh.inspection.recent_calls import Call, Traffic
 from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.agent_info import AgentInfo, queues_of
+from streammesh.wire.roles import is_role_capability, role_parts
 
 #: Lengths are in SVG units.
 CARD_WIDTH, CLIENTS_WIDTH, COLUMN_GAP, ROW_GAP, MARGIN = 204, 84, 76, 18, 18
 HEADER, ROW, CELL = 52, 22, 15
 CELLS_PER_LINE = 12
+#: The approximate width of a character in a row and in a title, and the room for the margins and a note.
+ROW_CHAR, TITLE_CHAR, BESIDE_TEXT = 7, 9, 92
 #: The number of columns of agents, and the maximum number of cards, of cells and rows per card, and of arrows.
 COLUMNS, MAX_CARDS, MAX_CELLS, MAX_ROWS, MAX_ARROWS = 3, 60, 60, 8, 150
 
@@ -24,7 +27,7 @@ Offer = tuple[str, bool]
 
 @dataclass(slots=True)
 class MapCard:
-    """The agents with one name. The card for clients has an empty name and no agents."""
+    """The agents with one name. An absent role's card has no agents, and the card for clients also has no name."""
 
     name: str
     agents: Sequence[AgentInfo] = ()
@@ -32,10 +35,19 @@ class MapCard:
     hidden_offers: int = 0
     x: int = MARGIN
     y: int = MARGIN
+    width: int = CLIENTS_WIDTH
 
     @property
-    def width(self) -> int:
-        return CARD_WIDTH if self.name else CLIENTS_WIDTH
+    def roles(self) -> dict[str, str]:
+        """The label of each role's capability, such as `legal votes deal`. These labels are never shortened."""
+        return {name: " ".join(parts) for name, _ in self.offers if (parts := role_parts(name))}
+
+    @property
+    def needed_width(self) -> int:
+        if not self.roles:
+            return CARD_WIDTH
+        longest = max(map(len, self.roles.values()))
+        return max(CARD_WIDTH, BESIDE_TEXT + max(ROW_CHAR * longest, TITLE_CHAR * len(self.name)))
 
     @property
     def cells(self) -> list[tuple[AgentInfo, int, int]]:
@@ -79,14 +91,20 @@ class MeshMap:
     hidden: int = 0
 
 
-def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> MeshMap:
-    """Place callers to the left of the agents that they call, and agents without recent calls below them."""
+def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic], absent: Collection[str] = ()) -> MeshMap:
+    """Place callers to the left of the agents that they call, and agents without recent calls below them.
+
+    `absent` are the capabilities of the roles that are asked but have no agent.
+    """
     by_name: defaultdict[str, list[AgentInfo]] = defaultdict(list)
     for agent in sorted(agents, key=lambda agent: (agent.name or agent.id, agent.epoch)):
         by_name[agent.name or agent.id].append(agent)
-    active = {name for call in calls for name in (call.caller, call.agent)}
-    names = sorted(by_name, key=lambda name: name not in active)[:MAX_CARDS]
-    cards = {name: _card(name, by_name[name], calls) for name in names}
+    missing = {role_parts(capability)[0] for capability in absent}
+    active = {name for call in calls for name in (call.caller, call.agent)} | missing
+    every_name = [*by_name, *sorted(missing - by_name.keys())]
+    names = sorted(every_name, key=lambda name: name not in active)[:MAX_CARDS]
+    cards = {name: _card(name, by_name[name], calls, absent) for name in names}
+    card_width = max((card.needed_width for card in cards.values()), default=CARD_WIDTH)
     drawn = [call for call in calls if call.agent in cards and (not call.caller or call.caller in cards)]
     drawn = sorted(drawn, key=lambda call: -calls[call].per_minute)[:MAX_ARROWS]
     if any(not call.caller for call in drawn):
@@ -96,7 +114,7 @@ def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Mesh
     bottoms = [MARGIN] * COLUMNS
 
     def place(card: MapCard, column: int) -> None:
-        card.x, card.y = left + column * (CARD_WIDTH + COLUMN_GAP), bottoms[column]
+        card.x, card.y, card.width = left + column * (card_width + COLUMN_GAP), bottoms[column], card_width
         bottoms[column] += card.height + ROW_GAP
 
     for column in range(COLUMNS):
@@ -117,15 +135,19 @@ def mesh_map(agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> Mesh
             place(cards[name], bottoms.index(min(bottoms)))
     arrows = [_arrow(call, calls[call], cards[call.caller], cards[call.agent]) for call in drawn]
     width = max((card.x + card.width for card in cards.values()), default=0) + COLUMN_GAP // 2 + 8
-    return MeshMap(list(cards.values()), arrows, width, max(bottoms) - ROW_GAP + MARGIN, len(by_name) - len(names))
+    return MeshMap(list(cards.values()), arrows, width, max(bottoms) - ROW_GAP + MARGIN, len(every_name) - len(names))
 
 
-def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic]) -> MapCard:
+def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic], absent: Collection[str]) -> MapCard:
     offers = sorted({(workflow, True) for agent in agents for workflow in offered_by(agent)})
     offers += sorted({(capability, False) for agent in agents for capability in queues_of(agent)})
-    used = {(call.target, call.is_run) for call in calls if call.agent == name}
+    unserved = [(capability, False) for capability in absent if role_parts(capability)[0] == name]
+    offers += unserved
+    used = {*unserved, *((call.target, call.is_run) for call in calls if call.agent == name)}
     used |= {(call.workflow, True) for call in calls if call.caller == name}
     shown = sorted(offers, key=lambda offer: offer not in used)[:MAX_ROWS]
+    # One agent can include a whole panel.
+    shown += [offer for offer in offers if offer in used and is_role_capability(offer[0])][:MAX_CELLS]
     return MapCard(name, agents, [offer for offer in offers if offer in shown], len(offers) - len(shown))
 
 

@@ -11,7 +11,7 @@ from typing import Literal
 Verb = Literal["on", "votes"]
 
 #: The gateways of all releases hide this prefix, so a wildcard never exposes a message handler.
-_ROLE_CAPABILITY = re.compile(r"streammesh\..+\.(on|votes)\.")
+_ROLE_CAPABILITY = re.compile(r"streammesh\.(.+?)\.(on|votes)\.(.*)")
 
 
 def role_capability(role: str, verb: Verb, subject: str) -> str:
@@ -23,6 +23,11 @@ def role_capability(role: str, verb: Verb, subject: str) -> str:
 
 def is_role_capability(name: str) -> bool:
     return _ROLE_CAPABILITY.match(name) is not None
+
+
+def role_parts(name: str) -> tuple[str, ...]:
+    """Return the role, verb and subject in a capability's name, or () if it is not a role's."""
+    return found.groups() if (found := _ROLE_CAPABILITY.match(name)) else ()
 
 
 def without_roles(capabilities: Iterable[str]) -> tuple[str, ...]:

@@ -57,6 +57,23 @@ async def test_map_page_shows_calls_made_by_clients_workflows_and_handlers(
     assert (page.text.count('class="arrow '), "shop checkout@2 charge bank 0.2" in page.words) == (4, True)
 
 
+@pytest.mark.sharded
+async def test_map_names_roles_in_full_and_shows_one_without_an_agent(
+    mesh: Mesh, serve: Serve, browser: Browser
+) -> None:
+    desk, roles = Agent("desk"), [f"information-security-{n}" for n in range(9)]
+    for role in roles:
+        expert = Agent(role)
+        expert.votes("supplier-contract")(lambda ballot: "yes")
+        desk.include(expert)
+    await serve(desk)
+    await mesh.vote("Sign?", ["yes", "no"], topic="supplier-contract", roles=[*roles, "legal"], quorum=9)
+    page = await browser.get("/map")
+    assert all(f"{role} votes supplier-contract" in page.words for role in roles)
+    assert "legal asked, but not running" in page.words
+    assert ("legal votes supplier-contract no agent" in page.words, page.words.count("no agent")) == (True, 1)
+
+
 def test_cards_of_fifty_agents_in_a_cycle_do_not_overlap() -> None:
     agents = [AgentInfo(f"a{n % 30}.{n}", f"a{n % 30}", n, ("x", "y"), (), "ready", 4, 1) for n in range(50)]
     calls = {Call(f"a{n}", "", f"a{(n + 1) % 20}", "x", False): Traffic(1) for n in range(20)}

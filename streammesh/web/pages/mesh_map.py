@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streammesh.inspection.absent_roles import absent_roles
 from streammesh.inspection.recent_calls import WINDOW_S, Call, Traffic, recent_calls
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.web.console import Console
@@ -21,11 +22,13 @@ async def show(console: Console, request: Request) -> Response:
         SHARED.set(SharedReads(mesh.store.read_together))
         return await recent_calls(mesh.store, mesh.keys, overview.agents, console.now)
 
+    absent = await absent_roles(mesh.store, mesh.keys, overview)
     return await console.page(
         request,
         "mesh_map.html",
         title="Map",
-        drawn=mesh_map(overview.agents, await console.read("recent calls", sample, SAMPLE_INTERVAL_S)),
+        drawn=mesh_map(overview.agents, await console.read("recent calls", sample, SAMPLE_INTERVAL_S), absent),
+        absent=absent,
         queues={status.capability: status for status in overview.capabilities},
         minutes=WINDOW_S // 60,
         command=["agents", "ls"],
