@@ -33,6 +33,7 @@ FIELDS = (
     "started_at",
     "finished_at",
     "due",
+    "follows",
     "reason",
     "error",
     "progress",

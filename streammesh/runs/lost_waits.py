@@ -36,7 +36,8 @@ class LostWaits:
     ) -> list[tuple[str, str]]:
         """Check a shard's next batch of runs, end their lost waits, and return (run, lost target) pairs.
 
-        ``live`` lists the live agents. A run that one of them holds needs no wake-up.
+        ``live`` lists the live agents. A run that one of them holds needs no wake-up. A pair without a run names
+        a role's task that has been queued for a while.
         """
         flat = await self._store.run(
             "run_audit", [self._keys.prefix(shard)], [KEYS_PER_CHECK, int(interval * 1000), COMMANDS_PER_CHECK, *live]

@@ -45,6 +45,7 @@ from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import error_type_of
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import LONGEST_SPAN, seconds
+from streammesh.wire.roles import role_parts
 
 #: The states of a task, run or auction that has not finished.
 _OPEN = frozenset(
@@ -109,19 +110,32 @@ class Results:
     async def _poll(self, ids: list[str]) -> list[Answer]:
         answers = await asyncio.gather(*(background_task(self.ask(id)) for id in ids))
         with contextlib.suppress(MeshError):
-            await self._warn_if_unserved([answer.id for answer in answers if answer.state == TaskState.QUEUED])
+            await self.warn_if_unserved([answer.id for answer in answers if answer.state == TaskState.QUEUED])
+            await self.warn_if_unserved(await self._role_tasks(answers))
         return [answer for answer in answers if not is_open(answer.state)]
 
-    async def _warn_if_unserved(self, queued: list[str]) -> None:
-        """Warn once per capability if no live agent can run a task that this client is waiting for."""
+    async def _role_tasks(self, answers: Sequence[Answer]) -> list[str]:
+        """Return the queued tasks of the open votes and collections among ``answers``."""
+        votes = [answer.id[5:] for answer in answers if answer.id.startswith("vote ") and is_open(answer.state)][:100]
+        lists = await self._store.commands(("HGET", self._keys.vote(id), "tasks") for id in votes)
+        tasks = [id for words in lists if isinstance(words, str) for id in words.split()[1::2]][:1000]
+        states = await self._store.commands(("HGET", self._keys.task(id), "state") for id in tasks)
+        return [id for id, state in zip(tasks, states, strict=True) if state == TaskState.QUEUED]
+
+    async def warn_if_unserved(self, queued: list[str]) -> None:
+        """Warn once per capability if no live agent can run a task that this client or a run is waiting for."""
         tasks = [id for id in queued if " " not in id][:100]
-        for id, name in zip(
-            tasks, await self._store.commands(("HGET", self._keys.task(id), "capability") for id in tasks), strict=True
-        ):
-            if isinstance(name, str) and name not in self._checked:
-                self._checked.add(name)
-                if problem := await self._describe_unserved(name):
-                    _log.warning("task %s is waiting: %s", id, problem)
+        names = await self._store.commands(("HGET", self._keys.task(id), "capability") for id in tasks)
+        for name, id in {name: id for name, id in zip(names, tasks, strict=True) if isinstance(name, str)}.items():
+            if name in self._checked:
+                continue
+            self._checked.add(name)
+            role = role_parts(name)
+            if problem := await self._describe_unserved(name):
+                _log.warning("task %s%s is waiting: %s", id, f" of the role {role[0]}" if role else "", problem)
+            elif role:
+                # The role is only busy, but may lose its agents later.
+                self._checked.discard(name)
 
     async def _describe_unserved(self, name: str) -> str:
         """Return a message, with a spelling suggestion, if no live agent offers the capability. Otherwise return ''."""

@@ -75,12 +75,15 @@ async def roles_of(mesh: Mesh) -> dict[str, dict]:
     return {row["role"]: row for row in (await first_step(mesh)).get("roles", ())}
 
 
-async def waiting_for_the_boss(mesh: Mesh):
-    run = await mesh.start("review", id="deal", roles=["legal", "risk", "boss"])
+async def waiting_for_the_boss(mesh: Mesh, roles=("legal", "risk", "boss")):
+    run = await mesh.start("review", id="deal", roles=roles)
 
     async def is_asked():
-        states = [row["state"] for row in (await roles_of(mesh)).values()]
-        return states == ["succeeded", "failed", "waiting"] and (await roles_of(mesh))["boss"].get("run")
+        rows = await roles_of(mesh)
+        boss = rows.pop("boss", {})
+        if "run" in boss and all(row["state"] in ("succeeded", "failed") for row in rows.values()):
+            return await mesh.store.command("HGET", mesh.keys.task(boss["task"]), "state") == "delayed" and boss["run"]
+        return None
 
     seat = mesh.run(await eventually(is_asked))
     await reaches(seat, "parked")
@@ -110,6 +113,8 @@ async def test_rows_show_an_open_vote_and_outlast_its_tasks_and_keys(mesh: Mesh,
             ("tasks", 200),
             ("runs", 200),
         ]
+        task = await browser.get(f"/tasks/{(await roles_of(mesh))['boss']['task']}")
+        assert (f"Answered by {seat.id}" in task.words, "Due" in task.words) == (True, False)
         await expire(mesh, "task")
         await clock.jump(hours=3)
         await mesh.inbox.answer(seat.id, "sign")

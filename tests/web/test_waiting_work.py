@@ -20,6 +20,7 @@ from tests.inspection.test_autoscaling_metrics import make_overdue
 from tests.ops.test_monitoring import promtool
 from tests.support.eventually import eventually
 from tests.web.browser import Browser
+from tests.web.test_panels import team, waiting_for_the_boss
 
 pytestmark = pytest.mark.leaves_work
 VIDEO = "video.*,streammesh.video.*"
@@ -84,6 +85,11 @@ async def ask_the_role(mesh):
         await eventually(is_parked)
 
 
+async def ask_a_person(mesh):
+    async with working(mesh, *team()):
+        await waiting_for_the_boss(mesh, ["boss"])
+
+
 TASKS, RUNS, TIMERS = "NoAgent TasksLate", "NoWorkflowAgent RunsLate", "NothingRuns TimersLate"
 #: Kind -> what creates the work, the alerts with no agent, and the alerts with the other pool alive.
 KINDS = {
@@ -106,6 +112,7 @@ KINDS = {
     "schedule": (lambda mesh: mesh.schedule("often", task="video.encode", every=60), TIMERS, TASKS),
     "topic for a task": (lambda mesh: mesh.publish("uploads"), "NothingRuns TopicLate", "TopicLate"),
     "topic for a run": (lambda mesh: mesh.publish("releases"), "NothingRuns TopicLate", "TopicLate"),
+    "role that waits for a person": (ask_a_person, "", ""),
     "role": (ask_the_role, TASKS, TASKS),
 }
 

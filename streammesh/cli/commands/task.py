@@ -94,7 +94,7 @@ async def ls(
 def _row(out: Output, record: TaskRecord, now: int) -> tuple[str, ...]:
     fields = record.fields
     detail = fields.get("error", "")
-    if record.state == "delayed" and fields.get("due"):
+    if record.state == "delayed" and fields.get("due") and not fields.get("follows"):
         detail = " ".join(filter(None, [f"due {out.moment(fields['due'], now)}", detail]))
     attempt = fields.get("attempt", "-")
     return (

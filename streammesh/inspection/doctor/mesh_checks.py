@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 from itertools import zip_longest
 from typing import Any
 
+from streammesh.inspection.absent_roles import absent_roles
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.archive_check import examine_archive
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
@@ -25,6 +26,7 @@ from streammesh.scheduling.schedules import Schedules
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import GROUP, LANES, Keys
+from streammesh.wire.roles import role_parts
 from streammesh.wire.times import duration
 
 #: How many keys per shard are scanned for unregistered task streams.
@@ -89,6 +91,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     (
         sweep,
         incidents,
+        roles,
         runs,
         storage,
         archive,
@@ -101,6 +104,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     ) = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
+        _roles(store, keys, overview),
         _runs(store, keys, overview),
         examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
@@ -118,6 +122,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *sweep,
         *incidents,
         *_work(overview),
+        *roles,
         *runs,
         *storage,
         *archive,
@@ -271,6 +276,23 @@ def _work(overview: Overview) -> list[Finding]:
     if dead := {status.capability: status.dead for status in overview.capabilities if status.dead}:
         found.append(Finding("dead letters", "note", _largest(dead), "streammesh dead ls"))
     return found or [Finding("work", "ok", "every waiting task has an agent, and there are no dead letters")]
+
+
+async def _roles(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
+    """Find the roles that votes have closed without. `_work` reports those that are still awaited."""
+    awaited = {status.capability for status in overview.capabilities if status.waiting}
+    return [
+        Finding(
+            "absent role",
+            "note",
+            f"the role {role} has no live agent for {subject}, and a {'vote' if verb == 'votes' else 'collection'} "
+            "closed without it in the last hour",
+            f'start an agent named {role} with @agent.{verb}("{subject}"), or correct roles=',
+        )
+        for role, verb, subject in (
+            role_parts(name) for name in await absent_roles(store, keys, overview) if name not in awaited
+        )
+    ]
 
 
 def _other_versions(name: str, offered: Collection[str]) -> str:

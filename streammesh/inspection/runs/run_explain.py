@@ -212,8 +212,17 @@ class RunExplainer:
         )
         tasks = role_tasks({"tasks": vote} if isinstance(vote, str) else {})
         missing = [role for role in tasks if role not in fields_of(ballots)]
-        parts = [f"role {role}, {await self._task(tasks[role])}" for role in missing[:_MAX_CHILDREN]]
+        parts = [f"role {role}, {await self._role(tasks[role])}" for role in missing[:_MAX_CHILDREN]]
         return f": {in_words(parts, len(missing) - len(parts))}" if parts else ""
+
+    async def _role(self, task: str) -> str:
+        """Explain the run that answers for a role, or else the role's task."""
+        state, run = await self._store.command("HMGET", self._keys.task(task), "state", "follows")
+        if run and state == "delayed":
+            with suppress(RunNotFound):
+                cause = await self.explain(run)
+                return f"whose run {run} is {cause.state}: {cause.text}"
+        return await self._task(task)
 
     async def _task(self, id: str) -> str:
         try:

@@ -34,6 +34,7 @@ LABELED_FIELDS = frozenset(
         "started_at",
         "finished_at",
         "due",
+        "follows",
         "deadline",
         "priority",
         "failures",
