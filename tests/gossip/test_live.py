@@ -8,6 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh
 from streammesh.agent.collaboration import gossip
+from streammesh.testing import working
 from tests.support.eventually import eventually
 
 pytestmark = pytest.mark.anyio
@@ -53,3 +54,14 @@ async def test_ten_agents_converge(url: str, namespace: str, monkeypatch: pytest
             for agent in agents:
                 agent.stop()
             await asyncio.gather(*began)
+
+
+@pytest.mark.parametrize(("gossip", "warnings"), [(None, 1), (False, 1), (True, 0)])
+async def test_set_warns_once_while_gossip_is_off(mesh, caplog, gossip, warnings):
+    agent = Agent("ranker", gossip=gossip)
+    agent.on("quote")(lambda message: 1)
+    async with working(mesh, agent):
+        agent.gossip.set("model", "v1")
+        agent.gossip.set("model", "v2")
+        assert agent.gossip.get("model") == "v2"
+    assert caplog.text.count("gossip=True") == warnings

@@ -62,6 +62,7 @@ class GossipLoop:
         self._card = card
         #: False once the names of the capabilities and workflows have not fit in a frame.
         self._lists_names = True
+        self._has_warned = False
         self.hurry = hurry
         self._interval = GOSSIP_INTERVAL_S
         self._cursors = {mesh.keys.gossip(me): "0-0"}
@@ -83,10 +84,20 @@ class GossipLoop:
     def set(self, key: str, value: Any) -> None:
         """Publish a value to all agents, under a key in this agent's namespace.
 
+        While gossip is off, the value stays in this agent, and the first call logs a warning.
+
         Raises `InvalidName`, `InvalidPayload`, or `PayloadTooLarge` if the namespace would exceed about 7 kB.
         """
         self.state.set(_check_user_key(key), value)
         self._changed.set()
+        if not (self.active or self._has_warned):
+            self._has_warned = True
+            _log.warning(
+                "agent=%s does not share the key %r while gossip is off%s; create each agent with gossip=True",
+                self._me,
+                key,
+                f", as it is by default below {MIN_AGENTS_FOR_GOSSIP} agents" if self._wanted is None else "",
+            )
 
     def delete(self, key: str) -> bool:
         """Delete a key from this agent's namespace. Return False if it did not exist."""
@@ -94,7 +105,7 @@ class GossipLoop:
         return self.state.delete(_check_user_key(key))
 
     def get(self, key: str, owner: str | None = None) -> Any:
-        """Return the value that ``owner`` (by default, this agent) has published, or None if none has arrived."""
+        """Return the value that the agent with the ID ``owner`` (by default, this one) has published, or None."""
         return self.state.get(key, owner)
 
     def cards(self) -> dict[str, dict[str, Any]]:
