@@ -26,7 +26,7 @@ CODE = re.compile(
     re.VERBOSE,
 )
 
-agent = Agent("editor", slots=1)
+agent = Agent("editor", slots=4)
 
 
 @agent.capability("assemble-digest", timeout=60)

@@ -34,10 +34,11 @@ def descendants(agents: Iterable[Declaring]) -> list[Declaring]:
 def add_listeners(mine: dict[str, Callable[..., Any]], theirs: Mapping[str, Callable[..., Any]]) -> None:
     """Merge the handlers for messages or ballots that are addressed to a process, and not to one of its roles."""
     for subject, function in theirs.items():
-        mine[subject] = function if mine.get(subject, function) is function else partial(_ambiguous, subject)
+        mine[subject] = function if mine.get(subject, function) is function else partial(ambiguous, subject)
 
 
-async def _ambiguous(subject: str, _: object) -> None:
+async def ambiguous(subject: str, _: object) -> None:
+    """Stand in for several roles, when a process must give one answer."""
     raise ConfigError(
         f"several included agents handle {subject!r} in this process; ask them with roles=, or run them in separate "
         "processes"

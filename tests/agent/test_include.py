@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 from itertools import permutations
 
 import pytest
 
-from streammesh import Agent, Message, Run, Work, injected
-from streammesh.errors import ConfigError
+from streammesh import Agent, Ballot, Message, Run, Work, injected
+from streammesh.errors import ConfigError, RemoteError, TooFewAnswers
+from streammesh.runtime.resource_use import current_use
 from streammesh.testing import working
+from tests.support.eventually import eventually
 
 
 class Pool:
@@ -152,3 +156,130 @@ def test_a_cycle_or_two_handlers_with_one_name_cannot_be_included():
         billing.include(team("all", support))
     with pytest.raises(ConfigError, match="already has a handler for 'billing'"):
         support.include(team("billing"))
+
+
+@dataclass
+class Release:
+    version: int
+
+
+def panel(declare, roles=("legal", "risk"), pool=True):
+    host = Agent("panel")
+    for role in roles:
+        declare(agent := team(role, pool=True) if pool else Agent(role))
+        host.include(agent)
+    return host
+
+
+async def test_roles_share_a_function_with_their_own_resources(mesh):
+    def decide(ballot: Ballot, pool: Pool = injected) -> str:
+        return pool.database
+
+    def name(message: Message, pool: Pool = injected) -> str:
+        return pool.database
+
+    def declare(agent):
+        agent.votes()(decide)
+        agent.on("name")(name)
+        agent.on(f"name-{agent.name}")(name)
+
+    roles = ["legal", "risk"]
+    async with working(mesh, panel(declare)):
+        assert (await mesh.vote("Who?", roles, roles=roles)).choices == {role: (role,) for role in roles}
+        assert [await mesh.request(f"name-{role}") for role in roles] == roles
+        with pytest.raises(RemoteError, match="ask them with roles="):
+            await mesh.request("name")
+        with pytest.raises(TooFewAnswers, match="ask them with roles="):
+            await mesh.collect("name")
+
+
+@pytest.mark.parametrize("only", [None, {"legal"}])
+async def test_each_role_gets_a_broadcast_typed_and_in_a_message_thread(mesh, caplog, only):
+    seen, together = [], threading.Barrier(2, timeout=30)
+
+    def reload(message: Message[Release], pool: Pool = injected) -> None:
+        together.wait()
+        seen.append((pool.database, message.payload, "messages" in threading.current_thread().name))
+
+    host = panel(lambda agent: agent.on("reload", retries=1)(reload))
+    host._pool = only
+    async with working(mesh, host):
+        await mesh.broadcast("reload", {"version": 2})
+        await eventually(lambda: len(seen) == 2)
+    assert sorted(seen) == [("legal", Release(2), True), ("risk", Release(2), True)]
+    assert only or caplog.text.count("ignores retries=") == 1
+
+
+@pytest.mark.leaves_work
+async def test_a_failing_role_keeps_no_other_from_its_message(mesh, caplog):
+    seen = []
+
+    def declare(agent):
+        @agent.on("reload")
+        async def reload(message: Message) -> None:
+            seen.append(message.payload.pop())
+            if agent.name != "risk":
+                raise OSError(f"{agent.name} has no weights")
+
+    async with working(mesh, panel(declare, ("legal", "risk", "sales"))):
+        await mesh.send("panel", "reload", ["v2"])
+        await eventually(lambda: all(f"{role} has no weights" in caplog.text for role in ("legal", "sales")))
+    assert seen == ["v2"] * 3
+
+
+async def test_roles_with_the_same_function_and_resources_act_as_one(mesh):
+    seen = []
+
+    async def reload(message: Message) -> int:
+        seen.append(message.payload)
+        return len(seen)
+
+    async def workflow(run: Run, message: Message) -> None:
+        seen.append("workflow")
+
+    host, boss = panel(lambda agent: agent.on("reload")(reload)), Agent("boss")
+    boss.on("reload")(workflow)
+    host.include(boss)
+    async with working(mesh, host):
+        await mesh.broadcast("reload", "all")
+        await eventually(lambda: seen)
+        assert await mesh.request("reload", "one") == 2
+
+
+async def test_a_shared_function_answers_a_request_if_its_roles_share_a_lifespan_function(mesh):
+    async def load() -> AsyncIterator[Pool]:
+        yield Pool("shared")
+
+    def name(message: Message, pool: Pool = injected) -> str:
+        return pool.database
+
+    async with working(mesh, panel(lambda agent: (agent.lifespan(load), agent.on("name")(name)), pool=False)):
+        assert await mesh.request("name") == "shared"
+
+
+async def test_a_handler_with_a_typed_payload_takes_its_turn(mesh):
+    agent = Agent("gpu")
+
+    @agent.lifespan(at_once=1)
+    async def load() -> AsyncIterator[Pool]:
+        yield Pool("gpu")
+
+    @agent.on("reload")
+    async def reload(message: Message[Release], pool: Pool) -> bool:
+        [turns] = current_use.get().turns
+        return turns.busy
+
+    async with working(mesh, agent):
+        assert await mesh.request("reload", {"version": 2}) is True
+
+
+async def test_only_slots_that_were_given_and_are_ignored_cause_a_warning(mesh, caplog):
+    host, middle = Agent("panel", slots=4), Agent("default")
+    middle.include(Agent("nested", slots=1))
+    for other in (middle, Agent("same", slots=4), Agent("given", slots=32)):
+        host.include(other)
+    host.on("quote")(lambda message: 1)
+    async with working(mesh, host):
+        warnings = [message for message in caplog.messages if "ignores slots" in message]
+    assert [message.split("'")[3] for message in warnings] == ["given", "nested"]
+    assert "at_once" in warnings[0]

@@ -204,6 +204,19 @@ async def test_a_pool_without_the_handlers_loads_nothing(mesh):
     assert pids("load") == []
 
 
+async def test_a_broadcast_reaches_the_worker_of_each_included_role(mesh):
+    host = Agent("panel")
+    for role in map(Agent, ("legal", "risk")):
+        role.lifespan(model_app.read, isolation="process")
+        role.lifespan(model_app.load, isolation="process", at_once=1)
+        role.on("ask", isolation="process")(model_app.ask)
+        host.include(role)
+    async with working(mesh, host):
+        await mesh.broadcast("ask")
+        await eventually(lambda: len(pids("call")) == 2)
+    assert sorted(pids("call")) == sorted({*pids("load")})
+
+
 async def test_a_test_without_isolation_opens_the_lifespan_in_the_agent(mesh):
     tasks = [await mesh.enqueue("infer"), await mesh.enqueue("embed", text="a")]
     await run_until_idle(mesh, make(), isolation=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +17,7 @@ from streammesh.errors import BoundaryError, PayloadError
 from streammesh.messaging.message import FORWARDED, Message
 from streammesh.messaging.messages import RESERVED
 from streammesh.runtime.guarded_call import Raised
+from streammesh.runtime.protected_tasks import unlisted
 from streammesh.serialization.codec import fitting
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.lineage import Lineage, lineage
@@ -30,7 +31,10 @@ _log = logging.getLogger("streammesh.agent")
 
 
 class MessageHandlers:
-    """An agent's handlers by message type. Synchronous handlers run in ``threads``."""
+    """An agent's handlers by message type. Synchronous handlers run in ``threads``.
+
+    If a message needs no reply and its type is in ``shared``, it goes to each of the included roles' handlers there.
+    """
 
     def __init__(
         self,
@@ -40,6 +44,7 @@ class MessageHandlers:
         clock: ServerClock,
         threads: MessageThreads,
         ignored: IgnoredOptions,
+        shared: Mapping[str, Sequence[Callable[..., Any]]] | None = None,
     ) -> None:
         self._mesh = mesh
         self._me = me
@@ -47,6 +52,7 @@ class MessageHandlers:
         self._clock = clock
         self._threads = threads
         self._ignored = ignored
+        self._shared = shared or {}
 
     def __contains__(self, type: object) -> bool:
         return type in self._listeners
@@ -89,10 +95,30 @@ class MessageHandlers:
         current_work.set(IN_MESSAGE)
         warning_timer = asyncio.get_running_loop().call_later(SLOW_HANDLER_WARNING_S, self._warn_slow, fields)
         try:
+            if not request and kind in self._shared:
+                await self._tell_each(fields, line, left)
+                return "replied null"
             reply: str = await self._threads.call(listener, message, left=left, finish=partial(_encode_reply, listener))
             return reply
         finally:
             warning_timer.cancel()
+
+    async def _tell_each(self, fields: Mapping[str, str], line: Lineage, left: Callable[[], bool] | None) -> None:
+        """Call the roles concurrently, each with its own copy of the payload. Raise one error, and log the others."""
+        calls = [
+            unlisted(self._threads.call(listener, Message.of(fields, line, self._mesh), left=left))
+            for listener in self._shared[fields["type"]]
+        ]
+        ends = zip(calls, await asyncio.gather(*calls, return_exceptions=True), strict=True)
+        errors = [
+            end if isinstance(end, Exception) else Raised(end)
+            for call, end in ends
+            if call.cancelled() or call.exception()
+        ]
+        for error in errors[1:]:
+            self.failed(fields, error)
+        if errors:
+            raise errors[0]
 
     def _warn_slow(self, fields: Mapping[str, str]) -> None:
         _log.warning(
