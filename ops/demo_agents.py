@@ -78,10 +78,7 @@ class LoggedModel(WrapperModel):
         with (self.data / "calls.jsonl").open("a") as log:
             log.write(json.dumps(asdict(call)) + "\n")
         response = await super().request(messages, *args, **kwargs)
-        if str(prompt).startswith('{"task": "Vote'):
-            # The journal gets only the choice, so the call's ID takes another way.
-            (self.data / f"ballot-{panelist}-{call.id}").touch()
-        elif turn == self.held_turn:
+        if turn == self.held_turn:
             try:
                 (self.data / "held").symlink_to(call.id)  # Atomic, so only one call is ever held.
             except FileExistsError:
@@ -157,7 +154,8 @@ class Demo:
                 raise MeshError("the agents were not ready within two minutes")
             await asyncio.sleep(0.05)
         say(f"Started {PROCESSES} agent processes.")
-        handle = await self.mesh.start("panel", question=self.options.question, wait=self.options.wait, id=RUN)
+        question, wait = self.options.question, self.options.wait
+        handle = await self.mesh.start("panel", version=2, question=question, wait=wait, id=RUN)
         tie: Question | None = None
         while not (state := (await handle.head()).state).final:
             self.check_processes()
@@ -205,20 +203,19 @@ class Demo:
         elif line:
             say(f"{choice!r} is not an option. Type one of {', '.join(tie.options)}.")
 
-    async def recorded_ids(self, voters: Collection[str]) -> set[str]:
-        """Return the IDs of the model calls whose responses, or the ballots of ``voters``, are in a journal."""
-        records = await self.mesh.run(RUN).history()
-        for child in [record["run"] for record in records if record["what"] == "child"]:
-            records += await self.mesh.run(child).history()
-        ballots = {path.name.rpartition("-")[2] for name in voters for path in self.data.glob(f"ballot-{name}-*")}
-        return ballots | set(re.findall(r'"demo_call": "(\w+)"', json.dumps(records)))
+    async def recorded_ids(self) -> set[str]:
+        """Return the IDs of the model calls whose responses are in the journal of a role's run."""
+        journals = [await self.mesh.run(run.id).history() for run in await self.mesh.runs()]
+        return set(re.findall(r'"demo_call": "(\w+)"', json.dumps(journals)))
 
 
 def report(result: dict[str, Any], calls: list[Call], recorded: set[str]) -> bool:
     """Print the answers and the audit. Return True if the demo succeeded."""
     say()
     for name, answer in result["answers"].items():
-        say(f"{name} (voted for {result['votes'][name]}): {answer}")
+        say(f"{name}: {answer}")
+        vote = result["votes"].get(name)
+        say(f"  voted for {vote['choice']}: {vote['reason']}" if vote else "  failed to vote")
     if winner := result["winner"]:
         how = "by vote" if result["decided_by"] == "vote" else "by a person"
         say(f"\nAnswer, chosen {how}: {result['answers'][winner]}")
@@ -244,7 +241,7 @@ async def main(options: argparse.Namespace, data: Path) -> int:
             result = await demo.run()
         finally:
             stop_all(demo.processes.values(), 5)
-        succeeded = report(result, read_calls(data), await demo.recorded_ids(result["votes"]))
+        succeeded = report(result, read_calls(data), await demo.recorded_ids())
     if not demo.killed:
         say("No process was killed, because every panelist finished before the planned model call.")
     if options.keep:

@@ -60,7 +60,8 @@ class ChatCompletions(BaseHTTPRequestHandler):
         message: dict[str, Any] = {"role": "assistant", "content": f"The mock read: {last['content']}"}
         if last["role"] != "tool":
             voting = any(tool["function"]["name"] == "final_result" for tool in request["tools"])
-            name, values = ("final_result", {"response": "thorough"}) if voting else ("read_document", {"path": "a.md"})
+            verdict = {"choice": "thorough", "reason": "It is complete."}
+            name, values = ("final_result", verdict) if voting else ("read_document", {"path": "a.md"})
             function = {"name": name, "arguments": json.dumps(values)}
             message = {"role": "assistant", "tool_calls": [{"id": "1", "type": "function", "function": function}]}
         choices = [{"index": 0, "finish_reason": "stop", "message": message}]
@@ -89,6 +90,7 @@ def test_demo_calls_the_configured_model_over_http(tmp_path: Path, mock_url: str
     assert "SIGKILL to process" in done.stdout
     assert "chosen by vote: The mock read:" in done.stdout
     assert TIED["a.md"] in done.stdout
+    assert "voted for concise: It is complete." in done.stdout  # the three answers are identical
     assert "recorded in a journal: 9\n" in done.stdout
 
 
@@ -110,7 +112,7 @@ def test_demo_audit_fails_if_a_journaled_call_was_repeated(recorded: set[str], p
     calls = [Call(id, "same request", "concise", 1, 1) for id in ("first", "second")]
     result = {
         "answers": {"concise": "Yes."},
-        "votes": {"concise": "concise"},
+        "votes": {"concise": {"choice": "concise", "reason": "It is short."}},
         "winner": "concise",
         "decided_by": "vote",
     }
