@@ -124,13 +124,14 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
             if not ready:
                 ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
             else:
-                before, pending = pending, await _pending_work(mesh, agents, started_ms)
+                before, pending = pending, await _pending_work(mesh, agents)
                 last_progress = last_progress if pending == before else clock()
                 # Hold timers while work is progressing, so that a run's timeout does not overtake a short task.
                 may_fire = not pending or clock() - last_progress > STALL_TIMEOUT_S
                 fired_now = await _fire_everything(mesh, timers) if may_fire else 0
                 fired += fired_now
-                idle = not (pending or fired_now or await mesh.timers.waiting(of_runs=timers))
+                scheduled = not pending and await _start_overdue(mesh, started_ms)
+                idle = not (pending or fired_now or scheduled or await mesh.timers.waiting(of_runs=timers))
                 # Require two idle checks, because the first can miss a task that a handler has just enqueued.
                 if idle and idle_before:
                     break
@@ -138,7 +139,7 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
             if clock() - started > timeout:
                 delayed = await mesh.timers.waiting(of_runs=timers)
                 remaining = [
-                    *await _pending_work(mesh, agents, started_ms),
+                    *await _pending_work(mesh, agents),
                     *([f"{delayed} delayed"] if delayed else []),
                 ]
                 details = ", ".join(remaining) or "new work keeps arriving"
@@ -252,11 +253,18 @@ async def _fire_everything(mesh: Mesh, timers: bool) -> int:
     )
 
 
-async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...], started_ms: int) -> list[str]:
+async def _start_overdue(mesh: Mesh, due_by: int) -> bool:
+    """Start the occurrences that were due by this epoch ms and may start. Return whether any has."""
+    before = await mesh.schedules.overdue(due_by)
+    for name in before:
+        await mesh.schedules.fire(name)
+    return bool(before) and before != await mesh.schedules.overdue(due_by)
+
+
+async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
     """Describe the agents' pending work. Settled entries are deleted, so a stream's length is its backlog."""
-    # Work moves from an outbox, a schedule or a topic to a stream, so look in that order.
+    # Work moves from an outbox or a topic to a stream, so look in that order.
     outside = [await backlog() for backlog in [*mesh.testing_hooks.outside_backlogs]]
-    outside += [f"an occurrence of the schedule {name}" for name in await mesh.schedules.overdue(started_ms)]
     for topic in (topic for agent in agents for topic in agent.topics):
         if await mesh.topics.has_unread(topic.name, topic.target.name):
             outside.append(f"messages of the topic {topic.name} for {topic.target.name}")

@@ -14,7 +14,7 @@ from streammesh import Agent, Mesh, Run, RunState, TaskContext
 from streammesh.agent.liveness.maintenance import Maintenance
 from streammesh.errors import ConfigError, InvalidPayload, InvalidSchedule, ScheduleNotFound
 from streammesh.scheduling.schedules import Schedule, Schedules
-from streammesh.testing import working
+from streammesh.testing import run_until_idle, working
 from streammesh.testing.clock import MeshClock
 from tests.support.eventually import eventually
 from tests.support.library import library
@@ -483,3 +483,36 @@ async def test_manual_occurrence_does_not_make_a_schedule_wait_for_a_rolled_back
     record = await schedule.record()
     assert (record.fired, record.skipped) == (3, 0)
     await clear(mesh, schedule, [stranded, record.last])
+
+
+async def test_restarts_do_not_postpone_a_declaration_that_starts_now(mesh: Mesh, mesh_clock: MeshClock) -> None:
+    ticks = []
+    for _ in range(6):
+        agent = Agent("clock")
+
+        @agent.every(hours=24, start=await mesh_clock.now())
+        @agent.capability("tick")
+        async def tick() -> None:
+            ticks.append(1)
+
+        await agent.serve(mesh, burst=True)
+        await mesh_clock.jump(hours=10)
+    assert len(ticks) == 3
+    await mesh.schedules.named("tick").remove()
+
+
+@pytest.mark.parametrize(
+    ("terms", "hours", "count"),
+    [({"workflow": "note", "missed": "all"}, 3.5, 3), ({"task": "unserved", "missed": "all"}, 3.5, 0)],
+    ids=["catch-up", "unserved"],
+)
+@pytest.mark.leaves_work
+async def test_run_until_idle_starts_the_due_occurrences_that_can_start(
+    mesh: Mesh, mesh_clock: MeshClock, terms: dict[str, Any], hours: float, count: int
+) -> None:
+    agent, seen = calendar()
+    await mesh.schedule("hourly", every=3600, **terms)
+    await mesh.schedule("spread", workflow="note", every=10**7, start=await mesh_clock.now(), jitter=86_400)
+    await mesh_clock.jump(hours=hours)
+    await run_until_idle(mesh, agent)
+    assert len([id for id in seen if id.startswith("hourly")]) == count
