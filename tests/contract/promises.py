@@ -33,7 +33,7 @@ def promise(name: str) -> Callable:
 
 @promise("pause")
 async def pause(lab: Lab) -> None:
-    """No task of a paused capability starts. It runs as soon as the capability is resumed."""
+    """No task of a paused capability starts. It runs after the resume."""
     await lab.serve()
     await lab.pause()
     job = await lab.start()

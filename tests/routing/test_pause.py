@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from streammesh import Agent, TaskContext, injected
+from streammesh import Agent, TaskContext, Unique, injected
 from streammesh.agent.tasks import paused_tasks
 from streammesh.testing import working
 from tests.support.eventually import eventually
@@ -35,7 +35,7 @@ async def test_paused_tasks_keep_their_agent_and_order_and_start_with_the_resume
         @agent.capability("print")
         async def print_page(context: TaskContext, page: int) -> int:
             started.append((context.agent, page))
-            return context.failures
+            return context.attempt
 
         return agent
 
@@ -46,8 +46,22 @@ async def test_paused_tasks_keep_their_agent_and_order_and_start_with_the_resume
         await all_delayed(tasks)
         assert (started, (await tasks[0].record()).error) == ([], "its capability is paused")
         await mesh.resume("print")
-        assert await mesh.results(tasks, timeout=30) == [0] * 8
+        assert await mesh.results(tasks, timeout=30) == [1] * 8
+        assert (await tasks[0].record()).error == ""
         assert started == [(chosen.serving.id, page) for page in range(8)]
+
+
+async def test_a_held_task_has_not_started(mesh):
+    agent = Agent("search")
+    agent.capability("reindex")(lambda: None)
+    options = {"affinity": "ada", "unique": Unique("ada", until="started")}
+    async with working(mesh, agent):
+        await pause(mesh, agent, "reindex")
+        first = await mesh.enqueue("reindex", **options)
+        await all_delayed([first])
+        assert (await mesh.enqueue("reindex", **options)).id == first.id
+        await mesh.resume("reindex")
+        await first.result(30)
 
 
 class Model:

@@ -40,9 +40,11 @@ class RetryLater(NamedTuple):
 
     reason: str
     wait: int
+    #: Whether to take back the attempt, because no code has seen it.
+    unstarted: bool = False
 
     def args(self) -> Args:
-        return "again", self.reason, self.wait, ""
+        return "again", self.reason, self.wait, "unstarted" if self.unstarted else ""
 
 
 class Rejection(NamedTuple):

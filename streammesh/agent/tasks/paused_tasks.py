@@ -44,7 +44,7 @@ class PausedTasks:
                 self.pause(self.capabilities)
 
         claim.on_settled = remember
-        return RetryLater("its capability is paused", PAUSED_DELAY_MS)
+        return RetryLater("its capability is paused", PAUSED_DELAY_MS, unstarted=True)
 
     def pause(self, paused: frozenset[str]) -> None:
         """Set the paused capabilities."""
