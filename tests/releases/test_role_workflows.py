@@ -35,7 +35,12 @@ async def test_the_other_side_ends_although_an_old_agent_takes_every_turn_of_the
         turns = background.create_task(take_turns())
         vote = await mesh.votes.open_for_roles(Motion.make("Sign?", ["yes", "no"]), ["person"])
         (question,) = await eventually(mesh.inbox.questions)
-        await eventually(lambda: mesh.tasks("delayed"))
+        task = mesh.task((await mesh.run(question.run).head()).fields["answers"])
+
+        async def waits():
+            return (await task.record()).state == "delayed"
+
+        await eventually(waits)
         words = ("vote", "cancel", vote) if ended == "vote" else ("run", "terminate", question.run, "--yes")
         env |= {"STREAMMESH_REDIS_URL": mesh.url, "STREAMMESH_NAMESPACE": mesh.namespace}
         command = release_python("-m", "streammesh", *words)

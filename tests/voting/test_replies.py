@@ -145,5 +145,5 @@ async def test_a_process_gets_its_payload_in_the_declared_type(mesh):
     async with working(mesh, agent):
         assert await mesh.request("count", {"item": "lamp"}) == 1
         assert (await mesh.vote("Sign?", OPTIONS, payload={"item": "lamp"})).winner == "sign"
-        with pytest.raises(RemoteError, match="invalid payload.*item"):
+        with pytest.raises(RemoteError, match=r"invalid payload.*item"):
             await mesh.request("count", {})

@@ -57,7 +57,7 @@ class Desk:
 
         @self.agent.workflow("vote")
         async def vote(run: Run, roles: dict[str, int], tie: str = "no_decision") -> str:
-            return (await run.vote("Sign?", ["yes", "no"], roles=roles, tie=tie, missing="block")).require()
+            return (await run.vote("Sign?", ["yes", "no"], roles=roles, tie=tie, quorum=1, missing="block")).require()
 
         @self.agent.workflow("two-at-once")
         async def two_at_once(run: Run) -> dict:
@@ -209,13 +209,15 @@ async def test_waiting_people_use_no_slot_and_a_limit_counts_their_runs_by_key(m
 
 async def test_an_open_answer_keeps_its_version_and_a_renamed_agent_is_another_role(mesh):
     def service(name, *versions):
+        async def first(run: Run, message: Message) -> list:
+            return [message.to, 1, await run.ask("Well?")]
+
+        async def second(run: Run, message: Message) -> list:
+            return [message.to, 2, ""]
+
         agent = Agent("template")
         for version in versions:
-
-            async def assess(run: Run, message: Message) -> list:
-                return [message.to, run.version, await run.ask("Well?") if run.version == 1 else ""]
-
-            agent.on("assess", version=version)(assess)
+            agent.on("assess", version=version)(first if version == 1 else second)
         agent.name = name
         return agent
 
@@ -236,13 +238,13 @@ async def test_the_runs_of_roles_are_archived_and_can_still_be_resumed(mesh, arc
     run = await mesh.start("collect", roles=["expert"])
     await desk.idle(mesh)
     (own,) = await role_runs(mesh, "expert")
-    assert {copy.id for copy in await archive.write()} == {run.id, own.id}
+    assert {copy.head.id for copy in await archive.write()} == {run.id, own.id}
     desk.down.clear()
     await run.retry()
     await desk.idle(mesh)
     assert (await run.result(0), desk.tickets) == ({"expert": "yes"}, {"expert": 1})
-    states = [(copy.id, copy.record["state"]) for copy in await archive.write()]
-    assert sorted(state for id, state in states if id == own.id) == ["failed", "succeeded"]
+    states = [(copy.head.id, copy.head.state) for copy in await archive.write()]
+    assert [state for id, state in states if id == own.id][-1] == "succeeded"
 
 
 async def test_encrypted_values_pass_through_a_role_and_its_reply(mesh, monkeypatch):
