@@ -148,7 +148,8 @@ def _card(name: str, agents: Sequence[AgentInfo], calls: Mapping[Call, Traffic],
     shown = sorted(offers, key=lambda offer: offer not in used)[:MAX_ROWS]
     # One agent can include a whole panel.
     shown += [offer for offer in offers if offer in used and is_role_capability(offer[0])][:MAX_CELLS]
-    return MapCard(name, agents, [offer for offer in offers if offer in shown], len(offers) - len(shown))
+    rows = [offer for offer in offers if offer in shown]
+    return MapCard(name, agents, rows, len(offers) - len(rows))
 
 
 def _columns(calls: Sequence[Call]) -> dict[str, int]:

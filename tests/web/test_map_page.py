@@ -70,6 +70,7 @@ async def test_map_names_roles_in_full_and_shows_one_without_an_agent(
     await mesh.vote("Sign?", ["yes", "no"], topic="supplier-contract", roles=[*roles, "legal"], quorum=9)
     page = await browser.get("/map")
     assert all(f"{role} votes supplier-contract" in page.words for role in roles)
+    assert " more" not in page.words
     assert "legal asked, but not running" in page.words
     assert ("legal votes supplier-contract no agent" in page.words, page.words.count("no agent")) == (True, 1)
 

@@ -107,7 +107,8 @@ async def read_panels(store: Store, keys: Keys, votes: Sequence[Asked]) -> list[
     for n, stored in zip(lacking, found, strict=True):
         results[n] = {**stored, **results[n]}
     panels = [_panel(vote, result) for vote, result in zip(votes, results, strict=True)]
-    ids, tasks = [role.task for panel in panels for role in panel.roles if role.task], {}
+    ids = [role.task for panel in panels for role in panel.roles if role.task]
+    tasks: dict[str, Sequence[str | None]] = {}
     for start in range(0, len(ids), 1000):
         batch = ids[start : start + 1000]
         replies = await store.commands([("HMGET", keys.task(id), *_TASK_FIELDS) for id in batch])
