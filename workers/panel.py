@@ -3,8 +3,8 @@
     STREAMMESH_DOCUMENTS=docs streammesh dev --app workers.panel:agent
     streammesh run start panel@2 question="Is voting a distributed consensus protocol?"
 
-Needs the `pydantic-ai` extra. Set `PANEL_MODEL` to a model name such as `openai:gpt-5`. Without it, the panelists use
-the script in `scripted_model`, which is not an LLM.
+Needs the `pydantic-ai` extra. Set `PANEL_MODEL` to a model with tool calls and JSON schema output, such as
+`openai:gpt-5`. Without it, the panelists use the script in `scripted_model`, which is not an LLM.
 """
 
 import os
@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 import pydantic
 import pydantic_ai
-from pydantic_ai.models import Model
+from pydantic_ai import NativeOutput
+from pydantic_ai.models import Model, infer_model
 
 from streammesh import Agent, Ballot, Message, Reject, Run
 from streammesh.integrations.pydantic_ai import MeshDurability, as_tool
@@ -72,7 +73,8 @@ def panelist(name: str, llm: pydantic_ai.Agent[None, str]) -> Agent:
     @role.votes("best-answer")
     async def vote(run: Run, ballot: Ballot[Answers]) -> Verdict:
         prompt, texts = f"{ballot.question}\n{ballot.payload.model_dump_json()}", ballot.payload.by_panelist
-        verdict = (await llm.run(prompt, instructions=instructions, output_type=Verdict)).output
+        # The server enforces this schema. A small model would ignore an output tool.
+        verdict = (await llm.run(prompt, instructions=instructions, output_type=NativeOutput(Verdict))).output
         # Votes for identical answers count together.
         first = next(option for option in ballot.options if texts[option] == texts[verdict.choice])
         return verdict.model_copy(update={"choice": first})
@@ -88,7 +90,7 @@ async def break_tie(run: Run, ballot: Ballot[str]) -> str:
     return str(await run.ask(f"{ballot.question}\n{ballot.payload}", options=ballot.options, to="panel"))
 
 
-def create_agent(model: Model | str) -> Agent:
+def create_agent(model: Model) -> Agent:
     """Return a mesh agent that can do the work of all roles. Run as many copies as you like."""
     agent, roles = Agent("panel"), list(STYLES)
     # The search is a mesh task, so any agent can run it. `read_document` is a step in the calling process.
@@ -118,7 +120,7 @@ def create_agent(model: Model | str) -> Agent:
     return agent
 
 
-agent = create_agent(os.environ.get("PANEL_MODEL") or scripted_model.MODEL)
+agent = create_agent(infer_model(os.environ.get("PANEL_MODEL") or scripted_model.MODEL))
 
 if __name__ == "__main__":
     agent.run()

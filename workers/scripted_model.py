@@ -35,12 +35,12 @@ async def respond(messages: list[ModelMessage], info: AgentInfo) -> ModelRespons
     def call(tool: str, **arguments: str) -> ModelResponse:
         return ModelResponse(parts=[ToolCallPart(tool, arguments)])
 
-    if info.output_tools:  # only a ballot asks for structured output
+    if info.model_request_parameters.output_object:  # only a ballot asks for structured output
         ballot = json.loads(prompt.partition("\n")[2])
         quotes = {author: text.partition(" (source: ")[0] for author, text in ballot["by_panelist"].items()}
         best = max(quotes, key=lambda author: (quotes[author] != NO_ANSWER, score(quotes[author], ballot["question"])))
         reason = f"Keywords in common with the question: {score(quotes[best], ballot['question'])[0]}."
-        return call(info.output_tools[0].name, choice=best, reason=reason)
+        return ModelResponse(parts=[TextPart(json.dumps({"choice": best, "reason": reason}))])
     if "search_documents" not in results:
         return call("search_documents", query=prompt)
     if not (paths := cast(list[str], results["search_documents"])):

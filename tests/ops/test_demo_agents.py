@@ -58,11 +58,10 @@ class ChatCompletions(BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         last = request["messages"][-1]
         message: dict[str, Any] = {"role": "assistant", "content": f"The mock read: {last['content']}"}
-        if last["role"] != "tool":
-            voting = any(tool["function"]["name"] == "final_result" for tool in request["tools"])
-            verdict = {"choice": "thorough", "reason": "It is complete."}
-            name, values = ("final_result", verdict) if voting else ("read_document", {"path": "a.md"})
-            function = {"name": name, "arguments": json.dumps(values)}
+        if "response_format" in request:
+            message["content"] = json.dumps({"choice": "thorough", "reason": "It is complete."})
+        elif last["role"] != "tool":
+            function = {"name": "read_document", "arguments": json.dumps({"path": "a.md"})}
             message = {"role": "assistant", "tool_calls": [{"id": "1", "type": "function", "function": function}]}
         choices = [{"index": 0, "finish_reason": "stop", "message": message}]
         body = json.dumps({"id": "1", "object": "chat.completion", "created": 1, "model": "mock", "choices": choices})

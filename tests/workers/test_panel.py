@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from pydantic_ai import ModelHTTPError, ModelRetry
-from pydantic_ai.messages import ModelMessage, ModelResponse
+from pydantic_ai.messages import ModelMessage, ModelResponse, TextPart
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
 from streammesh import Mesh
@@ -88,8 +88,9 @@ async def test_tied_vote_has_no_winner_if_no_person_breaks_the_tie_in_time(mesh:
     assert (result["winner"], len(result["answers"])) == (None, 3)
 
 
+@pytest.mark.parametrize("failure", ["http", "prose"])
 async def test_a_failed_ballot_that_could_decide_fails_the_run_and_a_retry_asks_only_that_role(
-    mesh: Mesh, serve: Serve, tmp_path: Path
+    mesh: Mesh, serve: Serve, tmp_path: Path, failure: str
 ) -> None:
     write(tmp_path, TIED)
     requests: list[str] = []
@@ -97,7 +98,10 @@ async def test_a_failed_ballot_that_could_decide_fails_the_run_and_a_retry_asks_
 
     async def respond(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
         requests.append(str(info.instructions))
-        if info.output_tools and "the precise panelist" in requests[-1] and not retried:
+        voting = info.model_request_parameters.output_object
+        if voting and "the precise panelist" in requests[-1] and not retried:
+            if failure == "prose":
+                return ModelResponse(parts=[TextPart("I like them all.")])
             raise ModelHTTPError(402, "scripted")
         return await scripted_model.respond(messages, info)
 
