@@ -13,7 +13,7 @@ from streammesh.runs.engine.earlier_calls import StartedIds
 from streammesh.runs.engine.journal_records import Record, inherited_count, kind_of, read_record, sent_again, untyped
 from streammesh.runs.run_store import Journal
 from streammesh.runs.token_usage import TeamUsage, TokenUsage, UsageCounter, needs_result
-from streammesh.voting.roles import MAX_VOTE_ID_CHARS
+from streammesh.wire.roles import MAX_VOTE_ID_CHARS
 
 
 async def run_usage(journal: Journal, id: str) -> TokenUsage:

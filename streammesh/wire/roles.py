@@ -10,6 +10,9 @@ from typing import Literal
 #: The decorator that declares the handler.
 Verb = Literal["on", "votes"]
 
+#: Leaves room for the suffix of the tasks' IDs.
+MAX_VOTE_ID_CHARS = 120
+
 #: The gateways of all releases hide this prefix, so a wildcard never exposes a message handler.
 _ROLE_CAPABILITY = re.compile(r"streammesh\.(.+?)\.(on|votes)\.(.*)")
 

@@ -82,7 +82,7 @@ class Panel:
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """What a journal has about a vote among roles. `earlier` are the results of that vote which retries discarded."""
+    """The journal's data on a vote among roles. `earlier` has the results of that vote which retries discarded."""
 
     id: str
     roles: Sequence[str]
