@@ -24,7 +24,7 @@ WEIGHTS = {"legal": 2, "risk": 1, "sales": 1, "boss": 1}
 EXPERTS = ("legal", "risk")
 POOLS = (*EXPERTS, "desk")
 OPTIONS = ("sign", "reject")
-#: What an expert does, in order: a model call, a tool and another model call.
+#: The steps of an expert: a model call, a tool and another model call.
 STEPS = ("plan", "search", "judge")
 WORK_S = 0.05
 
