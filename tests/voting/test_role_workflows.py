@@ -231,6 +231,84 @@ async def test_an_open_answer_keeps_its_version_and_a_renamed_agent_is_another_r
     assert await new.result(0) == {"legal": ["legal", 2, ""], "risk": ["risk", 2, ""]}
 
 
+async def test_a_retry_starts_a_new_run_if_the_failed_version_is_gone(mesh):
+    async def broken(run: Run, message: Message) -> str:
+        raise ValueError("a bug")
+
+    async def fixed(run: Run, message: Message) -> str:
+        return "fine"
+
+    before, after, desk = Agent("legal"), Agent("legal"), Desk().agent
+    before.on("assess")(broken)
+    after.on("assess", version=2)(fixed)
+    run = await mesh.start("collect", roles=["legal"])
+    await run_until_idle(mesh, desk, before)
+    assert await run.retry() == "ok"
+    await run_until_idle(mesh, desk, after)
+    assert await run.result(0) == {"legal": "fine"}
+
+
+async def test_a_plain_replica_does_not_replace_the_answer_of_a_person(mesh):
+    desk, plain, queue = Desk(), Agent("person"), "streammesh.person.votes.default"
+    plain.votes()(lambda _: "yes")
+    run = await mesh.start("vote", roles={"person": 1})
+    await desk.idle(mesh)
+    await mesh.pause(queue)
+    await answer(mesh, "no")
+    await desk.idle(mesh)
+    await mesh.resume(queue)
+    await run_until_idle(mesh, plain)
+    await desk.idle(mesh)
+    assert await run.result(0) == "no"
+
+
+@pytest.mark.parametrize("in_a_task", [False, True])
+async def test_a_failed_vote_lets_a_running_step_finish_but_does_not_wait_for_a_person(mesh, in_a_task):
+    desk, slow, gate, calls = Desk(), Agent("slow"), asyncio.Event(), []
+    desk.down.add("expert")
+
+    async def think() -> None:
+        calls.append("began")
+        await gate.wait()
+        calls.append("ended")
+
+    slow.capability("think")(think)
+
+    @slow.votes()
+    async def decide(run: Run, ballot: Ballot) -> str:
+        await (run.call("think") if in_a_task else run.step(think))
+        return await run.ask("Sign?")
+
+    @slow.workflow("both")
+    async def both(run: Run) -> str:
+        return (await run.vote("Sign?", ["yes", "no"], roles=["expert", "slow"])).require()
+
+    async with working(mesh, desk.agent, slow):
+        await pause(mesh, desk.agent, EXPERT)
+        run = await mesh.start("both")
+        await eventually(lambda: calls)
+        await mesh.resume(EXPERT)
+        await eventually(lambda: mesh.tasks("failed"))
+        ((_, vote),) = await mesh.votes.listed()
+        assert vote["state"] == "open"
+        gate.set()
+        await reaches(run, "failed")
+        await reaches(mesh.run((await role_runs(mesh, "slow", "votes.default"))[0].id), "cancelled")
+    assert calls == ["began", "ended"]
+
+
+async def test_hear_all_waits_for_a_person_although_the_quorum_is_out_of_reach(mesh):
+    desk = Desk()
+    desk.down.add("expert")
+    async with working(mesh, desk.agent):
+        voting = asyncio.create_task(mesh.vote("Sign?", ["yes", "no"], roles=["expert", "person"], hear_all=True))
+        await eventually(lambda: mesh.tasks("failed"))
+        await answer(mesh, "no")
+        decision = await asyncio.wait_for(voting, 30)
+    assert (decision.outcome, decision.choices) == ("no_quorum", {"person": ("no",)})
+    assert (await mesh.votes.recount(decision.id)).agrees
+
+
 @pytest.mark.leaves_work  # The archive's state has no expiry.
 async def test_the_runs_of_roles_are_archived_and_can_still_be_resumed(mesh, archive):
     desk = Desk()
