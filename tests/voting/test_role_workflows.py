@@ -262,8 +262,8 @@ async def test_a_plain_replica_does_not_replace_the_answer_of_a_person(mesh):
     assert await run.result(0) == "no"
 
 
-@pytest.mark.parametrize("in_a_task", [False, True])
-async def test_a_failed_vote_lets_a_running_step_finish_but_does_not_wait_for_a_person(mesh, in_a_task):
+@pytest.mark.parametrize(("in_a_task", "hangs"), [(False, False), (True, False), (True, True)])
+async def test_a_failed_vote_waits_briefly_for_a_running_step_and_not_for_a_person(mesh, mesh_clock, in_a_task, hangs):
     desk, slow, gate, calls = Desk(), Agent("slow"), asyncio.Event(), []
     desk.down.add("expert")
 
@@ -291,10 +291,10 @@ async def test_a_failed_vote_lets_a_running_step_finish_but_does_not_wait_for_a_
         await eventually(lambda: mesh.tasks("failed"))
         ((_, vote),) = await mesh.votes.listed()
         assert vote["state"] == "open"
-        gate.set()
+        await mesh_clock.jump(seconds=21) if hangs else gate.set()
         await reaches(run, "failed")
         await reaches(mesh.run((await role_runs(mesh, "slow", "votes.default"))[0].id), "cancelled")
-    assert calls == ["began", "ended"]
+    assert calls == (["began"] if hangs else ["began", "ended"])
 
 
 async def test_hear_all_waits_for_a_person_although_the_quorum_is_out_of_reach(mesh):
