@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
@@ -175,8 +176,15 @@ class Lab:
         (self.folder / "outage").unlink()
 
     async def pause(self) -> None:
-        for agent in self._serving:
-            await pause(self.mesh, agent, self.kind.capability)
+        (agent,) = self._serving
+        await pause(self.mesh, agent, self.kind.capability)
+        # A read that began before the pause may still find a task, which then counts as running.
+        loops = [shard for claimer in agent.serving.parts.task_claimers for shard in claimer.shards]
+        since = time.monotonic()
+        for claimer in agent.serving.parts.task_claimers:
+            claimer.wake()
+        await eventually(lambda: all(loop.tick > since for loop in loops))
+        await self.catch_up()
 
     async def resume(self) -> None:
         await self.mesh.resume(self.kind.capability)

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
-from streammesh.agent.claiming.outcome import Outcome, Release, RetryLater
+from streammesh.agent.claiming.outcome import Outcome, RetryLater
 from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
@@ -32,11 +32,12 @@ class PausedTasks:
         self._delayed: dict[str, str] = {}
         self._waking: set[asyncio.Task[None]] = set()
 
+    def holds(self, claim: TaskClaim) -> bool:
+        """Return whether the task must wait. One that has just left its queue runs, or it would lose its position."""
+        return claim.capability in self.capabilities and claim.stream == self._mesh.keys.inbox(self._me, claim.shard)
+
     def outcome(self, claim: TaskClaim) -> Outcome:
-        """Return the outcome of a task whose capability is paused."""
-        if claim.stream != self._mesh.keys.inbox(self._me, claim.shard):
-            # The pause arrived during the read that found this task.
-            return Release()
+        """Return the outcome of a task that must wait."""
 
         def remember() -> None:
             self._delayed[claim.id] = claim.capability
