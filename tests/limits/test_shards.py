@@ -251,3 +251,21 @@ async def test_task_that_started_before_its_limit_was_declared_frees_its_unique_
         go_on.set()
         assert second.created
         await second.cancel()
+
+
+@pytest.mark.parametrize("route", [{"to": "ann"}, {"to": "absent"}, {"affinity": "chat-1"}], ids=str)
+async def test_routed_call_of_a_run_fails_in_every_shard(mesh: Mesh, route: dict[str, str]) -> None:
+    asker = Asker()
+
+    @asker.agent.workflow("routed")
+    async def routed(run: Run) -> str:
+        with pytest.raises(StepFailed) as raised:
+            await run.call("ask", {"n": 1}, **route)
+        return str(raised.value)
+
+    ids = {mesh.keys.shard_of(f"r{n}"): f"r{n}" for n in range(100)}
+    assert len(ids) == mesh.keys.shards
+    async with working(mesh, asker.agent), asyncio.timeout(30):
+        for run in [await mesh.start("routed", id=id) for id in ids.values()]:
+            assert "if its capability has limits; remove to= and affinity=" in await run.result()
+    assert asker.begun == []

@@ -27,7 +27,7 @@ from streammesh.tasks.results import has_ended
 from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import LANES
-from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
+from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN, NAMED
 from streammesh.wire.task_options import RECORD_OPTIONS
 from streammesh.wire.text_checks import truncated
 
@@ -37,6 +37,7 @@ FORWARDED_FIELDS = frozenset(["deadline", "hops", "via", "traceparent", "by", *R
 #: killed before it enqueues the proxy.
 FIRST_CHECK_S, NEXT_CHECK_S = 2, 600
 CLOSE_TIMEOUT_S = 1.0
+ROUTED = "a task cannot be sent to a specific agent if its capability has limits; remove to= and affinity="
 
 _ENDED = frozenset(str(state) for state in TaskState if state.final)
 _log = logger("streammesh.agent")
@@ -73,6 +74,9 @@ class ForwardedTasks:
         marker = MARKER.format(id)
         if error != marker and not await self._mesh.queue.limited.has(claim.capability):
             return None
+        if claim.attempt == 1 and self._is_routed_call(claim):
+            # The proxy would run on any agent. In the first shard, `run_commit` fails the step in the same way.
+            return Rejection(ROUTED, keep)
         # The proxy may be on another primary, which can fail over alone.
         flat = await self._mesh.store.read_outcome(self._keys.prefix(), ("HGETALL", self._keys.task(id)), has_ended)
         work = TaskRecord(id, fields_of(flat))
@@ -88,6 +92,11 @@ class ForwardedTasks:
         # Enqueue the proxy only after this task is deferred. Otherwise its wakeup could come too early and be lost.
         claim.on_settled = lambda: self._run_in_background(self._send(claim, id))
         return RetryLater(marker, 1000 * (NEXT_CHECK_S if flat else FIRST_CHECK_S))
+
+    def _is_routed_call(self, claim: TaskClaim) -> bool:
+        """Return whether `Run.call` has sent the task to an agent."""
+        routed = NAMED in claim.fields or claim.stream == self._keys.inbox(self._me, claim.shard)
+        return routed and "run" in claim.fields
 
     async def _outcome_of(self, work: TaskRecord, keep: int, shard: int) -> Outcome:
         match work.state:
