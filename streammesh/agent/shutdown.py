@@ -157,6 +157,8 @@ async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
             sweep = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
             for shard in range(mesh.keys.shards):
                 await sweep.drain(shard, parts.id)
+            # The program may keep using this client, whose cache no longer follows the feed.
+            await mesh.roster.look()
     except (MeshError, TimeoutError) as error:
         _log.warning("agent=%s could not deregister: %s", parts.id, error_text(error))
 

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from streammesh import Agent, Membership, Mesh
+from streammesh.errors import NoCapableAgent
+from streammesh.testing import working
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 
@@ -81,3 +83,12 @@ async def test_cached_peers_need_no_redis_read(mesh: Mesh, serve: Serve) -> None
         with pytest.raises(StopIteration) as returned:
             mesh.peers("read").send(None)
         assert len(returned.value.value) == 3
+
+
+async def test_client_routes_nothing_to_its_own_agent_that_has_left(mesh: Mesh, monkeypatch) -> None:
+    # A short burst can end before the feed has delivered its last changes.
+    monkeypatch.setattr(mesh.roster, "take", Membership.read)
+    async with working(mesh, reader()):
+        assert [peer.willing for peer in await mesh.peers(fresh=True)] == [True]
+    with pytest.raises(NoCapableAgent):
+        await mesh.enqueue("read", {}, affinity="ada")
