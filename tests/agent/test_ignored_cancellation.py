@@ -398,10 +398,11 @@ async def test_handler_that_honors_a_timeout_can_clean_up_and_raise_its_own_erro
 async def test_explain_reports_that_a_task_waits_for_a_subtask_while_all_slots_are_busy(
     mesh: Mesh, serve: Serve
 ) -> None:
-    agent = Agent("narrow", slots=1)
+    agent, children = Agent("narrow", slots=1), asyncio.Queue()
 
     @agent.capability("child")
-    async def child() -> str:
+    async def child(ctx: TaskContext) -> str:
+        children.put_nowait(ctx.id)
         return "done"
 
     @agent.capability("parent")
@@ -420,8 +421,8 @@ async def test_explain_reports_that_a_task_waits_for_a_subtask_while_all_slots_a
     await task.cancel()
     with pytest.raises(TaskCancelled):
         await task.result(30)
-    # Behind the first one, which nobody waits for any more.
-    assert await mesh.call("child", timeout=30) == "done"
+    # The child gets the free slot, although its parent no longer waits for it.
+    assert await mesh.task(await children.get()).result(30) == "done"
 
 
 async def test_task_still_times_out_if_its_handler_calls_uncancel_and_reraises(mesh: Mesh, serve: Serve) -> None:
