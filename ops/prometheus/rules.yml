@@ -226,6 +226,14 @@ groups:
         annotations:
           summary: "Redis at {{ $labels.server }} uses more than 90% of maxmemory, and rejects new work at 100%"
           cure: "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users"
+      - alert: StreammeshReplicaMissing
+        expr: |
+          max by (mesh, server) (streammesh_redis_replicas_missing{mesh="mesh"}) > 0
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Redis at {{ $labels.server }} lacks a replica, so work has stopped, or can stop at the next failure"
+          cure: "restart or replace the replica; streammesh doctor shows whether work continues"
       - alert: StreammeshKeysUnreadable
         expr: |
           max by (mesh) (streammesh_unreadable_keys{mesh="mesh"}) > 0

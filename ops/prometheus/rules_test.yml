@@ -48,6 +48,8 @@ tests:
       - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="b"}', values: '10000x80' }
       - { series: 'streammesh_redis_memory_used_bytes{mesh="mesh",server="c"}', values: '0+500x80' }
       - { series: 'streammesh_redis_memory_limit_bytes{mesh="mesh",server="c"}', values: '0x80' }
+      # A replica restarts.
+      - { series: 'streammesh_redis_replicas_missing{mesh="mesh",server="a"}', values: '0x68 1 1 0x10' }
     alert_rule_test:
       - { eval_time: 70m, alertname: StreammeshNoAgent, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshBacklogGrows, exp_alerts: [] }
@@ -75,6 +77,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshQuestionsWait, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshMemoryFills, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshMemoryFull, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshReplicaMissing, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshKeysUnreadable, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshNoNumbers, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshTasksLate, exp_alerts: [] }
@@ -406,6 +409,18 @@ tests:
             exp_annotations:
               summary: "Redis at a uses more than 90% of maxmemory, and rejects new work at 100%"
               cure: "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users"
+  - name: StreammeshReplicaMissing fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_redis_replicas_missing{mesh="mesh",server="a"}', values: '1x10' }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: StreammeshReplicaMissing
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh, server: a }
+            exp_annotations:
+              summary: "Redis at a lacks a replica, so work has stopped, or can stop at the next failure"
+              cure: "restart or replace the replica; streammesh doctor shows whether work continues"
   - name: StreammeshKeysUnreadable fires
     interval: 1m
     input_series:

@@ -272,6 +272,14 @@ ALERTS = (
         "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users",
     ),
     Alert(
+        "StreammeshReplicaMissing",
+        "max by (mesh, server) (streammesh_redis_replicas_missing{}) > 0",
+        "2m",
+        "critical",
+        "Redis at {{ $labels.server }} lacks a replica, so work has stopped, or can stop at the next failure",
+        "restart or replace the replica; streammesh doctor shows whether work continues",
+    ),
+    Alert(
         "StreammeshKeysUnreadable",
         "max by (mesh) (streammesh_unreadable_keys{}) > 0",
         "5m",

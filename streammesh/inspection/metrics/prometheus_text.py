@@ -12,6 +12,7 @@ from streammesh.inspection.doctor.storage_check import StorageHealth, read_stora
 from streammesh.inspection.metrics.runnable_work import RunnableWork, is_complete, read_runnable_work
 from streammesh.inspection.outbox_reports import OutboxStatus, read_outboxes
 from streammesh.inspection.overview import MeshOverview, Overview
+from streammesh.inspection.replicas import read_replicas
 from streammesh.inspection.runs.run_listing import RunNumbers
 from streammesh.inspection.runs.run_statistics import RUN_BOUNDS, RUN_ENDS, run_totals
 from streammesh.inspection.server_memory import ServerMemory, read_server_memory
@@ -105,6 +106,7 @@ async def read_metrics(store: Store, keys: Keys, overview: Overview, runs: RunNu
     found += storage_metrics(await read_storage_health(store, keys, overview))
     found += outbox_metrics(await read_outboxes(store, keys, overview.now_ms))
     found += memory_metrics(await read_server_memory(store, keys))
+    found += replica_metrics(await read_replicas(store, keys), store.confirmations.default.replicas)
     return [*found, *await _questions(store, keys, overview.now_ms)]
 
 
@@ -116,6 +118,16 @@ def memory_metrics(servers: Sequence[ServerMemory]) -> list[Metric]:
         samples = [("", {"server": key}, float(value)) for key, value in values.items() if value is not None]
         found.append(_metric(name, "gauge", help_text, samples))
     return found
+
+
+def replica_metrics(replicas: Mapping[str, int], wanted: int) -> list[Metric]:
+    """Build the metrics of each primary's replicas. ``wanted`` is the number in this client's durability level."""
+    counts = [("", {"server": name}, float(count)) for name, count in replicas.items()]
+    missing = [("", labels, max(0.0, wanted - count)) for _, labels, count in counts if wanted]
+    return [
+        _metric("redis_replicas", "gauge", "Replicas that are online and have reported in the last 5 seconds.", counts),
+        _metric("redis_replicas_missing", "gauge", "Replicas that the durability level in this URL lacks.", missing),
+    ]
 
 
 def outbox_metrics(outboxes: Sequence[OutboxStatus]) -> list[Metric]:
