@@ -183,6 +183,7 @@ class Services:
         - ``"primary"``: On the primary, subject to its persistence settings.
         - ``"replica"``: On one replica.
         - ``"replicas:2"``: On two replicas. To survive every failover, a write must reach all replicas.
+        - ``"majority:2"``: On two replicas, or on one if the other has been missing for five seconds.
         - ``"disk"``: On the primary's disk.
         - ``"disk:1"``: On the disks of the primary and one replica.
 

@@ -59,6 +59,7 @@ _PRODUCER_SCRIPTS = (
     "value_put",
     "value_release",
     "storage_note",
+    "replica_shortage",
 )
 _PRODUCER_COMMANDS = """
 del eval evalsha exists get hdel hexists hget hgetall hincrby hmget hset hsetnx incr lindex llen lrange ltrim persist

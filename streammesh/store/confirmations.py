@@ -12,9 +12,11 @@ from redis.exceptions import ResponseError
 
 from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.connections import CALL_TIMEOUT
-from streammesh.store.link import Link, Reply
+from streammesh.store.link import Link, Reply, ServerLinks
 from streammesh.store.scripts import load_script
 from streammesh.store.server_errors import forbidden, out_of_memory
+from streammesh.store.server_of_key import Servers
+from streammesh.store.shortages import Shortages
 from streammesh.text.printable import logger
 from streammesh.wire.durability import Durability
 
@@ -36,7 +38,7 @@ class Confirmations:
     """Confirms writes. ``default`` names the default durability level.
 
     ``settings`` returns each server's configuration. ``ask_each`` sends a command to each server. ``waits`` stands for
-    ``unconfirmed=wait``.
+    ``unconfirmed=wait``. ``probe_links`` connect only while a level of the form `majority:N` lacks a replica.
     """
 
     def __init__(
@@ -44,6 +46,8 @@ class Confirmations:
         default: str,
         settings: Callable[[], Awaitable[Mapping[str, Mapping[str, str]]]],
         ask_each: Callable[..., Awaitable[Mapping[str, Reply]]],
+        servers: Servers,
+        probe_links: ServerLinks,
         *,
         waits: bool = False,
     ) -> None:
@@ -57,6 +61,7 @@ class Confirmations:
         self._degraded_until: dict[str, float] = {}
         #: Shard prefix -> why its work waits, and the monotonic time at which that was logged.
         self._waiting: dict[str, tuple[str, float]] = {}
+        self.shortages = Shortages(servers, probe_links, self.count)
 
     @property
     def writes_ahead(self) -> bool:
@@ -98,7 +103,7 @@ class Confirmations:
         level = await self.effective_level(level)
         waiting = bool(self._waiting) and link.confirming.locked()
         degraded = waiting or time.monotonic() < self._degraded_until.get(prefix, -math.inf)
-        wait = level.wait(int(1000 * (DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)))
+        wait = self._wait(prefix, level, DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)
         commands = [*([command] if command else []), *([_mark(prefix), wait] if wait else [])]
         replies = await link.pipeline(commands, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S) if commands else []
         reply = replies[0] if command else None
@@ -106,7 +111,9 @@ class Confirmations:
             return reply, True
         # The script has run even if WAIT was rejected. Raising here would make the caller repeat finished work.
         rejected = isinstance(replies[-1], ResponseError) or (self.waits and isinstance(replies[-2], ResponseError))
-        reached = not rejected and level.reached(replies[-1])
+        reached = not rejected and (
+            level.reached(replies[-1]) or await self._has_majority(prefix, link, level, replies[-1], wait)
+        )
         if not reached and not degraded:
             self._degraded_until[prefix] = time.monotonic() + 1.0
         if reached and self._waiting and level == self.default:
@@ -115,20 +122,38 @@ class Confirmations:
 
     async def confirm_again(self, prefix: str, link: Link, level: Durability) -> bool:
         """Return whether the server's writes reach ``level`` within the full timeout. If not, log the reason."""
-        wait, mark = level.wait(int(1000 * CONFIRM_TIMEOUT_S)), _mark(prefix)
+        wait, reason = self._wait(prefix, level, CONFIRM_TIMEOUT_S), ""
         assert wait is not None
-        send = partial(link.pipeline, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S)
-        marked, reply = await send([mark, wait])
-        if isinstance(marked, ResponseError) and out_of_memory(marked):
-            marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
-        reason = ""
-        if error := next((result for result in (marked, reply) if isinstance(result, ResponseError)), None):
-            reason = f'the server refuses to confirm durability={level.name} with "{error}"'
-        elif not level.reached(reply):
-            count = reply[1] if level.disk else reply
+        reply = await _mark_and_wait(prefix, link, wait)
+        if isinstance(reply, ResponseError):
+            reason = f'the server refuses to confirm durability={level.name} with "{reply}"'
+        elif not (level.reached(reply) or await self._has_majority(prefix, link, level, reply, wait)):
+            count = level.count(reply)
             reason = f"durability={level.name} is not reached: {count} of {level.replicas} replicas have the writes"
-        self._note(prefix, reason)
+        if self.waits:
+            self._note(prefix, reason)
         return not reason
+
+    async def count(self, prefix: str, link: Link, level: Durability) -> int:
+        """Return how many replicas confirm a new write within the full timeout. Raises untranslated errors."""
+        wait = level.wait(int(1000 * CONFIRM_TIMEOUT_S))
+        assert wait is not None
+        if isinstance(reply := await _mark_and_wait(prefix, link, wait), ResponseError):
+            raise reply
+        return level.count(reply)
+
+    def _wait(self, prefix: str, level: Durability, seconds: float) -> tuple[Any, ...] | None:
+        if level.majority:
+            return "WAIT", self.shortages.needed(prefix, level), int(1000 * seconds)
+        return level.wait(int(1000 * seconds))
+
+    async def _has_majority(self, prefix: str, link: Link, level: Durability, count: int, wait: Sequence[Any]) -> bool:
+        """Return whether ``count`` replicas, which are not all, suffice. ``wait`` is the command that counted them."""
+        if not level.majority:
+            return False
+        # A shorter or smaller wait says nothing about the other replicas.
+        complete = wait == level.wait(int(1000 * CONFIRM_TIMEOUT_S))
+        return await self.shortages.suffice(prefix, link, level, count, waited_for_all=complete)
 
     def _note(self, prefix: str, reason: str) -> None:
         if not reason:
@@ -146,6 +171,15 @@ class Confirmations:
 def _mark(prefix: str) -> tuple[Any, ...]:
     """WAIT covers only this connection's last write. There may have been none, or it went to another server."""
     return "SET", f"{prefix}confirmed", "", "PX", 60_000
+
+
+async def _mark_and_wait(prefix: str, link: Link, wait: Sequence[Any]) -> Reply:
+    """Return the reply to ``wait``, or the error with which the server refuses either command."""
+    send, mark = partial(link.pipeline, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S), _mark(prefix)
+    marked, reply = await send([mark, wait])
+    if isinstance(marked, ResponseError) and out_of_memory(marked):
+        marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
+    return marked if isinstance(marked, ResponseError) else reply
 
 
 def _check_disk(where: str, config: Mapping[str, str], level: Durability) -> None:

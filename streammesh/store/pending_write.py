@@ -1,4 +1,4 @@
-"""With ``unconfirmed=wait``, waits for a write that has missed its first confirmation.
+"""With ``unconfirmed=wait`` or ``majority:N``, waits for a write that has missed its first confirmation.
 
 Only the connection that carried a write can confirm it. Any other connection may lead to a new primary, whose replicas
 confirm a history without that write. The reply then counts as lost, which every script tolerates.
@@ -48,6 +48,10 @@ class PendingWrite(Exception):
         finally:
             turn.release()
         return self._confirmed
+
+    def grace_left(self) -> float:
+        """Return the seconds until the replicas that are left may confirm the write, or 0."""
+        return self._confirmations.shortages.grace_left(self._prefix, self._level)
 
     async def _confirm(self) -> bool | None:
         if self._link.since != self._connected_at:

@@ -18,12 +18,13 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
     r1f2e~1764322000123-0          a raw XADD without an ID: four hex digits of the stream key, (.shard), the entry ID
 
 The registry, membership, control, broadcast and limits are in shard 0. Scripts receive a shard's prefix (``{mesh}:``)
-and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for future keys
+and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for new keys
 (see `inspection/acl_roles.py`).
 
     {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, epoch (the last one assigned)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
+    {mesh}:by-producer:shortage    HASH    how many replicas confirm writes while some are missing, and since when; TTL
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
     {mesh}:mail:<agent>            STREAM  group `agents`: messages for one agent; read even if all its slots are busy

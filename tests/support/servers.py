@@ -150,6 +150,12 @@ class Server:
         """Send SIGKILL. Writes since the last fsync may be lost."""
         self._signal_and_wait(signal.SIGKILL)
 
+    def freeze(self) -> None:
+        os.kill(self.pid, signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        os.kill(self.pid, signal.SIGCONT)
+
     def _signal_and_wait(self, signum: signal.Signals) -> None:
         if self._process is not None:
             self._process.send_signal(signum)

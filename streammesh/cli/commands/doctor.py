@@ -81,7 +81,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
         if acl:
             findings += await examine_roles(mesh.store, mesh.keys)
         else:
-            findings += await examine_server(mesh.store)
+            findings += await examine_server(mesh.store, mesh.keys)
             findings += await examine_memory(mesh.store, mesh.keys)
             findings += await examine_mesh(mesh.store, mesh.keys)
             findings += await probe_storage(mesh.store)

@@ -1,4 +1,4 @@
-"""Read-only checks of the Redis server and this process for `streammesh doctor`."""
+"""Checks of the Redis server and this process for `streammesh doctor`. Only a test confirmation writes a key."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from importlib import metadata
 from typing import Literal
 
 from streammesh.errors import ConfigError, Forbidden, MeshError
+from streammesh.inspection.replicas import replicas_in_sync
 from streammesh.inspection.server_memory import FULL_SHARE, ServerMemory, memory_text
 from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
 from streammesh.store.topology.topology_url import Address
 from streammesh.wire.durability import Durability
+from streammesh.wire.keys import Keys
 
 Verdict = Literal["ok", "note", "fault"]
 
@@ -65,10 +67,11 @@ def examine_client() -> list[Finding]:
     return found
 
 
-async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
+async def examine_server(store: Store, keys: Keys | None = None, *, brief: bool = False) -> list[Finding]:
     """Check each server's version, role, memory, durability, connections, clock and latency.
 
-    `brief` skips the clock and latency, and reads settings only if `INFO` suggests a problem.
+    `brief` skips the clock and latency, and reads settings only if `INFO` suggests a problem. With the
+    `keys` of a mesh, each of its primaries must confirm a write.
     """
     if not store.is_real_server:
         return [Finding("server", "note", f"{store.where} exists only in this process", "use it only for tests")]
@@ -84,7 +87,7 @@ async def examine_server(store: Store, *, brief: bool = False) -> list[Finding]:
             Finding("version", "fault", text, cure) for text, cure in known_bugs(info, store.confirmations.default)
         ]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
-        found += _replicas(info, store.confirmations.default, waits=store.confirmations.waits)
+        found += await _replicas(store, keys, server, info)
         found += [] if brief else await _default_user(store, server, info)
     found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
     return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
@@ -234,24 +237,37 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
     return found
 
 
-def _replicas(info: dict[str, str], wanted: Durability, *, waits: bool) -> list[Finding]:
-    """Check that enough replicas are connected for the durability level."""
-    if "connected_slaves" not in info and wanted.replicas:
-        return [Finding("replicas", "note", "unknown: the server does not report its replicas")]
-    count = int(info.get("connected_slaves", 0))
-    if count < wanted.replicas:
-        effect = "no work starts, and calls raise Unconfirmed" if waits else "calls raise Unconfirmed"
-        return [
-            Finding(
-                "replicas",
-                "fault",
-                f"{count} connected, and durability={wanted.name} needs {wanted.replicas}: {effect}",
-                "reconnect the missing replicas",
+async def _replicas(store: Store, keys: Keys | None, server: Address | None, info: dict[str, str]) -> list[Finding]:
+    """Check that enough replicas are connected for the durability level, and that they confirm a write."""
+    wanted, count = store.confirmations.default, replicas_in_sync(info)
+    if not wanted.replicas:
+        return [Finding("replicas", "ok", f"{count} connected")] if count else []
+    prefixes = [keys.prefix(shard) for shard in range(keys.shards)] if keys else []
+    state, unknown = f"{count} connected", ""
+    if prefix := next((prefix for prefix in prefixes if store.servers.owner(prefix) == server), None):
+        try:
+            confirming = await store.confirming_replicas(prefix)
+            count, state = (
+                confirming,
+                f"{info.get('connected_slaves', 'some')} connected, {confirming} confirmed a write",
             )
-        ]
-    return (
-        [Finding("replicas", "ok", f"{count} connected: durability=replicas:{count} can be confirmed")] if count else []
-    )
+        except MeshError as error:
+            unknown = f"{state}, but a test write failed: {error}"
+    if count is None:
+        return [Finding("replicas", "note", "unknown: the server does not report its replicas")]
+    if count >= wanted.replicas:
+        retry = "check again with the URL of an agent"
+        return [Finding("replicas", "note", unknown, retry) if unknown else Finding("replicas", "ok", state)]
+    if 0 < wanted.majority <= count:
+        effect = "work continues, but another failure can stop it"
+    else:
+        effect = "no work starts, and " * store.confirmations.waits + "calls raise Unconfirmed"
+    cure = "reconnect the missing replicas"
+    if int(info.get("connected_slaves", 0)) > count:
+        cure = "check each replica's log: it may be frozen or still syncing" + ", or lack appendonly yes" * wanted.disk
+    where = f" at {store.server_name(server)}" if len(store.servers.all()) > 1 else ""
+    text = f"{state}{where}, and durability={wanted.name} needs {wanted.replicas}: {effect}"
+    return [Finding("replicas", "fault", text, cure)]
 
 
 def _failover_risk(servers: Iterable[dict[str, str]], wanted: Durability, *, waits: bool) -> list[Finding]:
@@ -259,13 +275,17 @@ def _failover_risk(servers: Iterable[dict[str, str]], wanted: Durability, *, wai
     count = max([wanted.replicas, *(int(info.get("connected_slaves", 0)) for info in servers)])
     if not count:
         return []
-    cure = f"if that must not happen, put durability=replicas:{count}&unconfirmed=wait in every URL"
+    level = "majority" if count > 1 else "replicas"
+    cure = f"if that must not happen, put durability={level}:{count}&unconfirmed=wait in every URL"
     if not (waits and wanted.replicas):
         text = "with this URL, agents act on writes that no replica has, so a failover can repeat finished work"
     elif wanted.replicas < count:
         text = f"writes wait for {wanted.replicas} of {count} replicas, so promoting another can repeat finished work"
+    elif wanted.majority:
+        return [Finding("failover", "ok", "with this URL, work waits for every replica, or a majority if one is down")]
     else:
-        return [Finding("failover", "ok", "with this URL, work waits until every replica has its cause")]
+        hint = f"; durability=majority:{count} also works while a server is down" * (count > 1 and not wanted.disk)
+        return [Finding("failover", "ok", f"with this URL, work waits until every replica has its cause{hint}")]
     return [Finding("failover", "note", text, cure)]
 
 
