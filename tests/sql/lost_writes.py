@@ -3,6 +3,7 @@
     python -m tests.sql.lost_writes --seed 3 --purchases 2000 --faults 40 [--cluster]
     python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replicas:2&unconfirmed=wait'
     python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replica&unconfirmed=wait' --cluster
+    python -m tests.sql.lost_writes --faults 10 --durability 'majority:2&unconfirmed=wait' --dead primary
 
 Each committed purchase and each occurrence of a schedule must have one charge, one booking and one receipt. Nothing
 else may have any, and a subscription must book its purchases in commit order. The seed chooses purchases and faults.
@@ -10,6 +11,7 @@ All agents are also down across a renewal, and a member who has cancelled in tim
 
 With --durability, every fault is a failover, by default on Sentinel. The work then includes races with a timeout and
 sagas, which must each end one way. A step without a key must never run again once the next step has started.
+With majority:2, there are also planned failovers, a frozen primary that wakes, and times with only two servers.
 """
 
 import argparse
@@ -30,7 +32,7 @@ from streammesh.sql import Database
 from streammesh.sync import Mesh
 from tests.sql.kill import Supervised
 from tests.support.postgres import Postgres
-from tests.support.write_losses import SYNCED, LossyCluster, LossySentinels, LossyServer
+from tests.support.write_losses import SYNCED, ElectingCluster, LossyCluster, LossySentinels, LossyServer
 
 TABLES = """
 CREATE TABLE purchases (purchase TEXT PRIMARY KEY);
@@ -108,6 +110,10 @@ class Shop:
 
 
 def _servers_and_faults(folder, cluster, durability):
+    if durability.startswith("majority"):
+        if cluster:
+            return ElectingCluster(folder), ["planned", "freeze", "crash"]
+        return LossySentinels(folder), ["planned", "freeze", "long_crash", "stale_replica", "isolation"]
     if durability:
         return (
             (LossyCluster(folder, SYNCED), ["failover"])
@@ -144,7 +150,7 @@ def _downtime_across_a_renewal(sql, shop, url, processes, wait_for):
         mesh.enqueue("decide", {"subject": "downtime", "outcome": "over"}, delay=0.01).result(timeout=50)
 
 
-def run(folder, *, seed, purchases, faults, cluster=False, durability="", patience=60.0):
+def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="", patience=60.0):
     """Return a report whose ``violations`` should be empty. ``patience`` limits each wait without progress."""
     chance = random.Random(f"faults {seed}")
     redis, kinds = _servers_and_faults(folder, cluster, durability)
@@ -203,6 +209,9 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", patien
                 for total in (middle, last):
                     # Agents that wait for a replica book nothing.
                     buy_until(total, 1 if durability else patience)
+        if dead:
+            buy_until(purchases - purchases // (4 * faults + 2))
+            redis.kill_for_good(dead, chance)
         buy_until(purchases)
         shop.confirm()
         for customer in CUSTOMERS:
@@ -276,6 +285,7 @@ if __name__ == "__main__":
     parser.add_argument("--faults", type=int, default=40)
     parser.add_argument("--cluster", action="store_true", help="use three primaries, of which one at a time goes back")
     parser.add_argument("--durability", default="", help="the level in the agents' URL, and any options that follow it")
+    parser.add_argument("--dead", choices=["primary", "replica"], help="with majority:2, kill this server at the end")
     parser.add_argument("--patience", type=float, default=60, help="how many seconds to wait without progress")
     parser.add_argument("--logs", type=Path, help="an empty folder for the logs and the data of Redis")
     options = vars(parser.parse_args())

@@ -45,6 +45,17 @@ def test_failovers_are_harmless_with_the_settings_for_money(tmp_path, seed, leve
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
+@pytest.mark.parametrize("dead", ["primary", "replica"])
+@pytest.mark.parametrize("cluster", [False, True], ids=["sentinel", "cluster"])
+def test_a_majority_finishes_the_work_after_failovers_and_a_server_that_stays_dead(tmp_path, seed, cluster, dead):
+    options = {"cluster": cluster, "durability": "majority:2&unconfirmed=wait", "dead": dead}
+    report = lost_writes.run(tmp_path, seed=seed, purchases=150, faults=5, **options)
+    assert report["violations"] == []
+    assert report["mails"] >= 100
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("cluster", [False, True], ids=["server", "cluster"])
 def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
     report = lost_writes.run(tmp_path, seed=seed, purchases=2000, faults=40, cluster=cluster)

@@ -3,7 +3,9 @@
 import shutil
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+
+import redis
 
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
@@ -110,6 +112,70 @@ class LossyCluster(Cluster):
         self.settled()
 
 
+def _promoted(replicas):
+    eventually_sync(lambda: any(ask(node, "ROLE", timeout=30)[0] == "master" for node in replicas), timeout=90)
+
+
+@contextmanager
+def _frozen_until_replaced(primary, replicas, chance):
+    """The primary wakes before all replicas have left it. The block runs before or after that."""
+    primary.freeze()
+    if early := chance.random() < 0.5:
+        yield
+    _promoted(replicas)
+    primary.thaw()
+    if not early:
+        yield
+
+
+class ElectingCluster(Cluster):
+    """Three primaries with two replicas each, which sync every write and elect a new primary by themselves."""
+
+    def __init__(self, folder):
+        super().__init__("valkey", folder / "nodes", replicas=2, timeout=3000, options=SYNCED)
+
+    def _group(self, chance):
+        """Return a primary that holds shards, and its replicas."""
+        primary = self.owner(chance.randrange(16384))
+        return primary, [node for node in self.nodes if ask(node, "ROLE", timeout=30)[2] == primary.port]
+
+    def _rejoined(self):
+        def whole():
+            time.sleep(0.2)
+            roles = [ask(node, "ROLE", timeout=30) for node in self.nodes]
+            return [len(role[2]) for role in roles if role[0] == "master"] == [2, 2, 2]
+
+        eventually_sync(whole, timeout=90, what="each primary has two replicas")
+        self.settled()
+
+    @contextmanager
+    def crash(self, chance):
+        old, replicas = self._group(chance)
+        yield
+        old.kill()
+        _promoted(replicas)
+        time.sleep(chance.choice([0, 9]))
+        old.start()
+        self._rejoined()
+
+    @contextmanager
+    def planned(self, chance):
+        _, replicas = self._group(chance)
+        ask(chance.choice(replicas), "CLUSTER", "FAILOVER")
+        yield
+        self._rejoined()
+
+    @contextmanager
+    def freeze(self, chance):
+        with _frozen_until_replaced(*self._group(chance), chance):
+            yield
+        self._rejoined()
+
+    def kill_for_good(self, role, chance):
+        primary, replicas = self._group(chance)
+        (primary if role == "primary" else chance.choice(replicas)).kill()
+
+
 class LossySentinels(Sentinels):
     """A primary and two replicas that sync every write. The sentinels notice each fault, and choose the new primary."""
 
@@ -145,14 +211,61 @@ class LossySentinels(Sentinels):
         eventually_sync(agree, timeout=90, what="the sentinels agree, and both replicas are connected")
 
     @contextmanager
-    def crash(self, chance):
+    def crash(self, chance, pause=0):
         """Lose only the writes that are on their way."""
         old = self.primary()
         yield
         old.kill()
         new = self._successor(old)
+        time.sleep(pause)
         old.start(replicaof=f"127.0.0.1 {new.port}")
         self._rejoined()
+
+    @contextmanager
+    def long_crash(self, chance):
+        """The other two servers work alone for a while."""
+        with self.crash(chance, pause=9):
+            yield
+
+    @contextmanager
+    def stale_replica(self, chance):
+        """One replica is cut off until the others work without it. It can connect again as the primary dies."""
+        stale = chance.choice(self._replicas(self.primary()))
+        ask(stale, "CONFIG", "SET", "masterauth", "wrong", timeout=30)
+        ask(stale, "CLIENT", "KILL", "TYPE", "master", timeout=30)
+        time.sleep(7)
+        with self.crash(chance):
+            yield
+            ask(stale, "CONFIG", "SET", "masterauth", "secret", timeout=30)
+
+    @contextmanager
+    def planned(self, chance):
+        def started():
+            time.sleep(0.1)
+            with suppress(redis.ResponseError):  # The sentinel does not know a good replica yet.
+                self.failover()
+                return True
+
+        old = self.primary()
+        eventually_sync(started, timeout=90)
+        yield
+        self._successor(old)
+        self._rejoined()
+
+    @contextmanager
+    def freeze(self, chance):
+        old = self.primary()
+        with _frozen_until_replaced(old, self._replicas(old), chance):
+            yield
+        self._successor(old)
+        self._rejoined()
+
+    def _replicas(self, primary):
+        return [node for node in self.nodes if node is not primary]
+
+    def kill_for_good(self, role, chance):
+        primary = self.primary()
+        (primary if role == "primary" else chance.choice(self._replicas(primary))).kill()
 
     @contextmanager
     def isolation(self, chance):
