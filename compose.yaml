@@ -5,7 +5,7 @@
 #   docker compose logs console                         print a login link for the console at http://127.0.0.1:8080
 #   docker compose exec reader streammesh info          show the state of the mesh
 #   docker compose --profile ha up -d --wait            add two replicas and three sentinels
-#   docker compose --profile cluster up -d --wait       use a six-node cluster; the single Valkey stays idle
+#   docker compose --profile cluster up -d --wait       use a nine-node cluster; the single Valkey stays idle
 #   docker compose --profile gateway up -d --wait --scale gateway=3     also serve the digest over HTTP, MCP and A2A
 #   docker compose up -d --wait --scale embedder=3 ask                  start only the profile `ask`, a document search
 #   docker compose exec ask streammesh run start ask question="Can a task run twice?" --wait
@@ -27,8 +27,8 @@
 #   STREAMMESH_MAXMEMORY       Valkey's maxmemory
 #   STREAMMESH_MEMORY          the memory limit of Valkey's container; set it to 2.5 times STREAMMESH_MAXMEMORY
 #   STREAMMESH_APPENDFSYNC     `everysec` is faster than the default `always`, but a power cut can lose writes
-#   STREAMMESH_DURABILITY      in the profiles ha and cluster, work waits while any server is down. With `replica` in
-#                              ha, or `primary` in both, it continues, but a failover can repeat finished work
+#   STREAMMESH_DURABILITY      the level in the profiles ha and cluster. With the default, `majority:2`, work resumes
+#                              seconds after any one server has died. With `replicas:2`, it waits for that server
 #
 # The login link works once, and always shows port 8080. You can also log in with this token:
 #
@@ -71,6 +71,9 @@ x-agent: &agent
     node-4: *chosen
     node-5: *chosen
     node-6: *chosen
+    node-7: *chosen
+    node-8: *chosen
+    node-9: *chosen
   stop_grace_period: 45s # longer than --grace below, so that an agent is not killed while it drains
   healthcheck: # checks the agent's ready file, which takes 20 ms and needs no Redis client
     test: [CMD, python, -m, streammesh.health, /tmp/ready]
@@ -219,6 +222,21 @@ services:
     hostname: node-6
     networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.36" } }
     volumes: ["node-6:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
+  node-7:
+    <<: *node
+    hostname: node-7
+    networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.37" } }
+    volumes: ["node-7:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
+  node-8:
+    <<: *node
+    hostname: node-8
+    networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.38" } }
+    volumes: ["node-8:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
+  node-9:
+    <<: *node
+    hostname: node-9
+    networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.39" } }
+    volumes: ["node-9:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
 
   reader:
     <<: *agent
@@ -343,6 +361,9 @@ volumes:
   node-4:
   node-5:
   node-6:
+  node-7:
+  node-8:
+  node-9:
   secret: # an in-memory volume for the generated passwords and the URL
     driver: local
     driver_opts: { type: tmpfs, device: tmpfs, o: "uid=999,gid=1000,mode=0755,size=64k" }

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Starts one of the six cluster nodes in compose.yaml. Initially, nodes 1 to 3 are primaries and 4 to 6 their replicas.
+# Starts one of the nine cluster nodes in compose.yaml. Initially, nodes 1 to 3 are primaries, with two replicas each.
 # Agents read the addresses from the file `url`.
 set -eu
 folder=${1:?usage: cluster_node.sh FOLDER [OPTION OF valkey-server]...}
 me=$(hostname)
 printf 'redis+cluster://streammesh:%s@node-1,node-2,node-3,node-4,node-5,node-6?durability=%s&unconfirmed=wait\n' \
-    "$(cat "$folder/password")" "${STREAMMESH_DURABILITY:-replica}" >"$folder/url.$me"
+    "$(cat "$folder/password")" "${STREAMMESH_DURABILITY:-majority:2}" >"$folder/url.$me"
 mv "$folder/url.$me" "$folder/url"
 REDISCLI_AUTH=$(cat "$folder/servers")
 export REDISCLI_AUTH
@@ -14,8 +14,11 @@ ask() { # NODE COMMAND...
     shift
     valkey-cli --no-auth-warning --user servers -h "$node" "$@" 2>&1
 }
+primary_of() { # NODE, which may have become a replica
+    ask "$1" cluster nodes | awk '/myself/ { print ($4 == "-" ? $1 : $4) }'
+}
 join() {
-    for number in "${me#node-}" 1 2 3 4 5 6; do # this node first
+    for number in "${me#node-}" 1 2 3 4 5 6 7 8 9; do # this node first
         until [ "$(ask "node-$number" ping)" = PONG ]; do sleep 0.2; done
         ask "$me" cluster meet "$(getent hosts "node-$number" | awk '{ print $1; exit }')" 6379
     done
@@ -26,8 +29,7 @@ join() {
     node-2) ask "$me" cluster addslotsrange 5461 10922 ;;
     node-3) ask "$me" cluster addslotsrange 10923 16383 ;;
     *)
-        primary=$(ask "node-$((${me#node-} - 3))" cluster myid)
-        until [ "$(ask "$me" cluster replicate "$primary")" = OK ]; do sleep 0.2; done
+        until [ "$(ask "$me" cluster replicate "$(primary_of "node-$(((${me#node-} - 1) % 3 + 1))")")" = OK ]; do sleep 0.2; done
         ;;
     esac
 }

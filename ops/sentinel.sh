@@ -6,7 +6,7 @@ folder=${1:?usage: sentinel.sh FOLDER}
 password=$(cat "$folder/password")
 servers=$(cat "$folder/servers")
 printf 'redis+sentinel://streammesh:%s@sentinel-1,sentinel-2,sentinel-3/mesh?sentinel_username=streammesh&sentinel_password=%s&durability=%s&unconfirmed=wait\n' \
-    "$password" "$password" "${STREAMMESH_DURABILITY:-replicas:2}" >"$folder/url.$(hostname)"
+    "$password" "$password" "${STREAMMESH_DURABILITY:-majority:2}" >"$folder/url.$(hostname)"
 mv "$folder/url.$(hostname)" "$folder/url"
 umask 077
 if [ ! -s sentinel.conf ]; then

@@ -108,7 +108,7 @@ def test_compose_has_one_service_for_each_agent_in_the_workers_package(agents: d
     ("profile", "servers"),
     [
         ("ha", {"replica-1", "replica-2", "sentinel-1", "sentinel-2", "sentinel-3"}),
-        ("cluster", {f"node-{number}" for number in range(1, 7)}),
+        ("cluster", {f"node-{number}" for number in range(1, 10)}),
     ],
 )
 def test_ha_and_cluster_profiles_add_redundant_servers(

@@ -186,14 +186,18 @@ def test_a_call_through_the_gateway_appears_in_the_console(project: Project) -> 
 
 @pytest.mark.parametrize(("profile", "primary"), [("ha", "valkey"), ("cluster", "node-1")])
 def test_example_workflow_survives_a_killed_redis_primary(project: Project, profile: str, primary: str) -> None:
-    """Another one takes over. Work resumes when the first one is back, as a replica."""
+    """Another one takes over. The work ends while the first one is down, which then returns as a replica."""
     project.choose(profile)
     project("up", "-d", "--wait", "--wait-timeout", "300")
     project.streammesh("doctor", good=(0, 1))
     project.streammesh("run", "start", "digest", "folder=/documents", "title=Parts", "--id", "parts", "-q")
     eventually_sync(lambda: '"done"' in project.streammesh("run", "show", "parts", "--json"), timeout=120)
     docker("kill", f"{project.name}-{primary}-1")
-    eventually_sync(lambda: "no work starts" in project.streammesh("doctor", good=range(9)), timeout=120)
+    eventually_sync(lambda: "work continues" in project.streammesh("doctor", good=range(9)), timeout=120)
+    said = json.loads(project.streammesh("run", "wait", "parts", "--timeout", "5m", "--json", good=(0, 1, 5)))
+    assert (said["state"], said["result"]["documents"]) == ("succeeded", DOCUMENTS), said
+    for _ in range(6):  # on any shard
+        assert project.streammesh("call", "count-terms", "text=one two", "--timeout", "30s")
     docker("start", f"{project.name}-{primary}-1")
     # Until it has all data, it confirms no write.
     ask = "REDISCLI_AUTH=$(cat /run/streammesh/password) valkey-cli --user streammesh role"
@@ -201,8 +205,6 @@ def test_example_workflow_survives_a_killed_redis_primary(project: Project, prof
         lambda: docker("exec", f"{project.name}-{primary}-1", "sh", "-c", ask).split()[:4:3] == ["slave", "connected"],
         timeout=60,
     )
-    said = json.loads(project.streammesh("run", "wait", "parts", "--timeout", "5m", "--json", good=(0, 1, 5)))
-    assert (said["state"], said["result"]["documents"]) == ("succeeded", DOCUMENTS), said
     assert project.streammesh("call", "count-terms", "text=one two", "--timeout", "30s")
     project("stop", "--timeout", "60")
 
