@@ -5,7 +5,7 @@ kind: Deployment
 metadata:
   name: streammesh-agents
 spec:
-  replicas: 2
+  # No `replicas`, because each apply would undo an autoscaler's work. Without an autoscaler, use `kubectl scale`.
   selector:
     matchLabels: { app.kubernetes.io/name: streammesh-agents }
   template:

@@ -1,5 +1,8 @@
 # Scales one worker pool by its runnable work, down to zero. `streammesh caps ls --keda` prints the trigger, and takes the
-# pool's --only and --except. The target is the number of slots of one pod.
+# pool's --only and --except. The target is the number of the pool's tasks that one pod runs concurrently.
+#
+# `format: prometheus` needs KEDA 2.14 or newer. Outside the Kubernetes namespace `default`, replace that name in the
+# trigger's URL and in --allow-host in console.yaml. KEDA connects from its own namespace, so the URL must name yours.
 #
 # Kubernetes may remove a busy pod. Only --grace and terminationGracePeriodSeconds let a long task finish.
 apiVersion: keda.sh/v1alpha1

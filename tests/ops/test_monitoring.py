@@ -100,3 +100,7 @@ def test_the_manifest_has_the_keda_trigger_that_the_command_prints(cli: Cli) -> 
     pool = cli.ok("caps", "ls", "--keda", "--only", "sum*,a&b", "--except", "summarize")
     assert "/metrics/pool?only=sum*&only=a%26b&except=summarize\n" in pool.out
     assert re.findall(r"'(.+)' matches no", pool.err) == ["a&b"]
+
+
+def test_applying_the_manifests_again_keeps_the_number_of_scaled_pods() -> None:
+    assert not re.search(r"(?m)^ *replicas:", (OPS / "kubernetes" / "agents.yaml").read_text(encoding="utf-8"))

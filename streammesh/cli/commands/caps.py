@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
@@ -14,7 +15,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
 from streammesh.registry import interfaces
-from streammesh.registry.agent_info import queues_of
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.wire.name_patterns import NamePatterns, matching
 
 if TYPE_CHECKING:
@@ -82,10 +83,23 @@ async def _print_trigger(mesh: Mesh, out: Output, pool: NamePatterns) -> None:
     for pattern in (*pool.only, *pool.excepted):
         if not matching(names, pattern):
             out.warn(f"{pattern!r} matches no capability or workflow that this mesh has seen; check its spelling")
-    if not (slots := [agent.slots for agent in agents if pool.select(queues_of(agent))]):
-        out.note("no live agent has this pool's capabilities; set targetValue to the slots of one pod")
     query = urlencode({"only": pool.only, "except": pool.excepted}, doseq=True, safe="*")
-    out.part(TRIGGER.format(query=query and f"?{query}", target=max(slots, default=8)))
+    out.part(TRIGGER.format(query=query and f"?{query}", target=_target(out, pool, agents)))
+
+
+def _target(out: Output, pool: NamePatterns, agents: Sequence[AgentInfo]) -> int:
+    """Return how many of the pool's tasks one agent runs concurrently. A higher target would leave a backlog."""
+    if not (members := [agent for agent in agents if pool.select(queues_of(agent))]):
+        out.note("no live agent has this pool's capabilities; set targetValue to the slots of one pod")
+        return 8
+    # Only an agent whose calls take turns has this field.
+    if limited := [agent.id for agent in members if "occupied" in agent.fields]:
+        out.warn(
+            f"agent {limited[0]} does not report the at_once of its resources, so the target assumes 1; set "
+            "targetValue to the number of tasks that one pod runs concurrently"
+        )
+        return 1
+    return max(agent.slots for agent in members)
 
 
 async def _require_known(mesh: Mesh, names: tuple[str, ...]) -> None:
