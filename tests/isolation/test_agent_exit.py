@@ -37,6 +37,31 @@ if __name__ == "__main__":
     agent.run()
 """
 
+POLL_OF_MACOS = """
+import pathlib, select
+
+class Poll:
+    def __init__(self, real=select.poll): self.real = real()
+    def __getattr__(self, name): return getattr(self.real, name)
+    def register(self, file, mask): self.real.register(file, mask) if mask else pathlib.Path("ignored").touch()
+
+select.poll = Poll
+"""
+
+#: Its workers import `sitecustomize` from the working directory, and no orphan killer ends them.
+AGENT_ON_MACOS = """
+import os
+from streammesh.isolation import orphan_killer
+orphan_killer._SHELL = "exit"
+os.environ["PYTHONPATH"] += os.pathsep + os.getcwd()
+"""
+
+
+def has_ended(pid: str) -> bool:
+    with suppress(OSError):
+        return not Path(f"/proc/{pid}/cmdline").read_bytes()
+    return True
+
 
 @pytest.fixture
 def agent(url: str, tmp_path: Path) -> Iterator[AtWork]:
@@ -65,11 +90,21 @@ def test_killing_an_agent_does_not_make_an_isolated_handler_report_a_subprocess_
     if forks:
         agent.mesh.call("forks", timeout=30)
     agent.process.kill()
+    eventually_sync(lambda: has_ended(pid))
+    assert not (tmp_path / "broken").exists()
 
-    def has_ended() -> bool:
-        with suppress(OSError):
-            return not Path(f"/proc/{pid}/cmdline").read_bytes()
-        return True
 
-    eventually_sync(has_ended)
+def test_a_busy_worker_notices_a_killed_agent_if_poll_ignores_an_empty_mask(url: str, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(POLL_OF_MACOS)
+    (tmp_path / "app.py").write_text(AGENT_ON_MACOS + SCRIPT)
+    with at_work(url, tmp_path, "app.py") as agent:
+        agent.mesh.enqueue("checks-process")
+        pid = eventually_sync(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
+        try:
+            eventually_sync((tmp_path / "ignored").exists)
+            agent.process.kill()
+            eventually_sync(lambda: has_ended(pid))
+        finally:
+            if not has_ended(pid):
+                os.killpg(int(pid), signal.SIGKILL)
     assert not (tmp_path / "broken").exists()
