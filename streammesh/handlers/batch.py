@@ -296,6 +296,11 @@ class _Gatherer:
         self._waiting_tasks += 1
         try:
             return await item.result
+        except Raised:
+            # The error's frames refer to the item. If its future kept the error, that cycle would keep their variables.
+            item.result = self.loop.create_future()
+            item.result.cancel()
+            raise
         finally:
             self._waiting_tasks -= 1
             if group.work is not None and not group.open:

@@ -56,6 +56,22 @@ def parts_of(error: BaseException, causes: int = MAX_CAUSES) -> dict[str, Any]:
         return {"kinds": [["builtins", "Exception"]], "attributes": {}, "members": {}, "args": []}
 
 
+def drop_tracebacks(*errors: BaseException) -> None:
+    """Free the variables of a failed call, such as tensors on a GPU, once its ``errors`` are serialized.
+
+    A reference cycle would keep them until a garbage collection. `traceback.clear_frames` would also close the
+    coroutines that an error has passed through, although a resource may still need them.
+    """
+    pending, seen = [*errors], set()
+    for error in pending:
+        if id(error) not in seen:
+            seen.add(id(error))
+            # An assignment fails for a frozen dataclass.
+            BaseException.with_traceback(error, None)
+            members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+            pending += (other for other in (error.__cause__, error.__context__, *members) if other is not None)
+
+
 def _frames_of(error: BaseException) -> list[list[Any]]:
     """Return the module, file, function and line of the traceback's last frames."""
     found = []

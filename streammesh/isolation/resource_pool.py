@@ -13,13 +13,14 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from streammesh.errors import ConfigError, WorkerDied
+from streammesh.errors import ConfigError, InvalidVote, WorkerDied
 from streammesh.handlers.around import ThreadHook
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.importable import place
 from streammesh.handlers.lifespan import Lifespan, Resources
 from streammesh.handlers.lifespan_scope import log_if_slow
 from streammesh.handlers.results import Unfit
+from streammesh.isolation.failure_streaks import FailureStreaks
 from streammesh.isolation.process_pool import (
     EXIT_TIMEOUT_S,
     Worker,
@@ -76,6 +77,7 @@ class ResourcePool(Workers):
         #: The number of calls that wait for a worker.
         self._wanted = 0
         self._error: Exception | None = None
+        self._streaks = {handler.capability: FailureStreaks() for handler in handlers}
 
     @property
     def failure(self) -> Exception | None:
@@ -159,8 +161,16 @@ class ResourcePool(Workers):
                 self._wanted -= 1
         return self._idle.pop()
 
-    def _release(self, worker: Worker, handler: Handler, key: str, head: Mapping[str, Any]) -> None:
-        super()._release(worker, handler, key, head)
+    def _release(self, worker: Worker, handler: Handler, key: str, head: Mapping[str, Any], tasks: list[str]) -> None:
+        streaks, end = self._streaks[handler.capability], head.get("batch_end", head["end"])
+        # Outcomes such as Reject, Retry, an invalid payload or an invalid ballot neither extend nor end a streak.
+        if end == "done":
+            streaks.succeeded(worker)
+        elif end == "raised" and head.get("name") != InvalidVote.__name__ and (calls := streaks.failed(worker, tasks)):
+            line = "agent=%s replacing worker process %d: %d calls of %s in a row have failed, so %s may be broken"
+            _log.warning(line, self.me, worker.pid, calls, handler.capability, self.turns.name)
+            head = {**head, "last": True}
+        super()._release(worker, handler, key, head, tasks)
         if head["last"]:
             self._forget(worker)
 
@@ -182,5 +192,7 @@ class ResourcePool(Workers):
 
     def _forget(self, worker: Worker) -> None:
         self._loaded.discard(worker)
+        for streaks in self._streaks.values():
+            streaks.forget(worker)
         self._changed.set()
         self.turns.set_open(bool(self._loaded))

@@ -211,8 +211,8 @@ async def in_thread(
         # The call is still in the pool's queue, and must not start later.
         call.abandon()
         raise too_many_threads(error) from None
+    result = asyncio.wrap_future(future)
     try:
-        result = asyncio.wrap_future(future)
         if result.done():
             # Python 3.14 would not yield here, but the thread's chunks and progress are still queued on the loop.
             result.exception()
@@ -222,6 +222,10 @@ async def in_thread(
         call.abandon()
         if left is not None and not future.done() and not future.cancel() and left(future):
             await end_of(future)
+        raise
+    except Raised:
+        # The futures hold the error, whose traceback holds this frame. That cycle would keep the call's variables.
+        del future, result
         raise
 
 
