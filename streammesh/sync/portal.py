@@ -35,6 +35,8 @@ _Result = TypeVar("_Result")
 EXIT_TIMEOUT_S = 2.0
 #: How long a script may take on the calling thread before the loop thread repeats it.
 DIRECT_TIMEOUT_S = 1.0
+#: On a slow link, a larger payload would miss that timeout and be sent twice.
+DIRECT_MAX_BYTES = 64 * 1024
 #: Opening the connection of `Portal.run_script` pays only for a client that keeps enqueueing.
 CALLS_BEFORE_LINK = 20
 #: How long a call may block an event loop that runs an agent.
@@ -308,7 +310,12 @@ class Portal:
         return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
 
     def run_script(self, name: str, keys: list[str], args: list[Any]) -> Any:
-        """Run an idempotent script on the calling thread. If that fails, repeat it on the loop, which has retries."""
+        """Run an idempotent script on the calling thread. If that fails, repeat it on the loop, which has retries.
+
+        The last argument is the payload. A large one goes straight to the loop.
+        """
+        if len(args[-1]) > DIRECT_MAX_BYTES:
+            return self._run_on_loop(name, keys, args)
         started_at, handling = time.monotonic(), sys.exception()
         try:
             idle = self.opened().idle_link
@@ -327,6 +334,9 @@ class Portal:
         # redis-py mistakes the TimeoutError of a signal handler for that of the socket, which cannot come this early.
         if alarm is not None and time.monotonic() - started_at < DIRECT_TIMEOUT_S:
             raise alarm
+        return self._run_on_loop(name, keys, args)
+
+    def _run_on_loop(self, name: str, keys: list[str], args: list[Any]) -> Any:
         return self.wait(lambda: self._mesh.store.run(name, keys, args, self._mesh.store.writes))
 
     def _end(self, loop: _Loop) -> None:

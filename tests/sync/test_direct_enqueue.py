@@ -14,7 +14,7 @@ from streammesh.errors import ConfigError, InvalidName, InvalidPayload
 from streammesh.store.embedded import Embedded
 from streammesh.store.scripts import load_script
 from streammesh.store.thread_link import ThreadLink
-from streammesh.sync.portal import CALLS_BEFORE_LINK
+from streammesh.sync.portal import CALLS_BEFORE_LINK, DIRECT_MAX_BYTES
 from tests.conftest import ended
 from tests.support.cutting_proxy import Line
 
@@ -61,6 +61,13 @@ async def test_sync_enqueue_does_not_use_the_event_loop_thread(client, mesh, ser
     await serve(agent)
     assert await asyncio.to_thread(by_name.result, 10) == [1, 1]
     assert await asyncio.to_thread(by_function.result, 10) == (2, 2)
+
+
+async def test_large_payload_avoids_the_short_timeout_of_the_calling_thread(client, mesh, monkeypatch):
+    monkeypatch.setattr(ThreadLink, "run", None)
+    task = await asyncio.to_thread(client.enqueue, "pair", n="x" * DIRECT_MAX_BYTES)
+    assert task.created
+    assert await queued(mesh) == 1
 
 
 async def test_options_are_not_mistaken_for_payload_fields(client, mesh):
