@@ -13,7 +13,7 @@ import pytest
 
 from streammesh import Agent, Mesh
 from streammesh.agent.claiming.counters import UpkeepCounters
-from streammesh.agent.liveness.disconnected_agents import VanishedAgents
+from streammesh.agent.liveness.disconnected_agents import UNSEEN_SEARCH_S, VanishedAgents
 from tests.support.eventually import eventually
 from tests.support.programs import program
 from tests.support.servers import Server
@@ -201,6 +201,88 @@ async def test_server_restart_does_not_make_agents_look_dead(tmp_path: Path, nam
                 assert await agents(mesh) == ["gone", "peer"]
     finally:
         server.stop()
+
+
+class Checker:
+    """Makes single checks for ``me``, and counts the full lists. The other agents are only names and connections."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self.mesh, self.full_lists = mesh, 0
+        self.checks = VanishedAgents(mesh, "me", UpkeepCounters())
+        send = self.checks._command
+
+        async def counted(*args: object) -> object:
+            self.full_lists += args[:3] == ("CLIENT", "LIST", "TYPE")
+            return await send(*args)
+
+        self.checks._command = counted  # type: ignore[method-assign]
+
+    async def connect(self, agent: str, role: str = "beat") -> int:
+        """Register the agent, open a connection for it and return the client ID."""
+        await self.mesh.store.command("ZADD", self.mesh.keys.agents, 1, agent)
+        link = self.mesh.store.link(role, self.mesh.keys.owner(agent))
+        await link.call("EXISTS", self.mesh.keys.agents)
+        return int(await link.call("CLIENT", "ID"))
+
+    async def kill(self, id: int) -> None:
+        assert await self.mesh.store.command("CLIENT", "KILL", "ID", id) == 1
+
+    async def check(self, times: int = 3) -> tuple[set[str], int]:
+        """Return the agents that any check missed, and the number of full lists."""
+        self.full_lists = 0
+        return {id for _ in range(times) for id in await self.checks._missing()}, self.full_lists
+
+
+@pytest.fixture
+async def checker(url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Checker]:
+    monkeypatch.setattr("streammesh.agent.liveness.disconnected_agents.SLOW_CHECK_S", 30.0)
+    async with Mesh.connect(url, namespace=namespace) as mesh:
+        checker = Checker(mesh)
+        await checker.checks._connect()
+        yield checker
+
+
+async def test_full_client_list_is_read_only_if_an_agent_joins_reconnects_or_is_missing(checker: Checker) -> None:
+    pooled, beat, other = [await checker.connect("a", role) for role in ("call", "beat", "read")]
+    assert await checker.check() == (set(), 1)
+    await checker.kill(pooled)
+    assert await checker.check() == (set(), 0)
+    await checker.connect("b")
+    assert await checker.check() == (set(), 1)
+    await checker.kill(beat)
+    assert await checker.check() == (set(), 1)
+    await checker.kill(other)
+    assert await checker.check(1) == ({"a"}, 1)
+    await checker.mesh.store.command("ZREM", checker.mesh.keys.agents, "a")
+    assert await checker.check() == (set(), 1)
+
+
+async def test_client_ids_from_before_a_failover_neither_hide_nor_invent_a_death(checker: Checker) -> None:
+    dead, alive = await checker.connect("dead"), await checker.connect("alive")
+    await checker.check(1)
+    await checker.kill(dead)
+    checker.checks._client_ids = {"dead": str(alive), "alive": str(dead)}
+    assert await checker.check(1) == ({"dead"}, 1)
+
+
+async def test_agent_without_named_connections_is_searched_for_rarely_and_never_missed(checker: Checker) -> None:
+    await checker.mesh.store.command("ZADD", checker.mesh.keys.agents, 1, "nameless")
+    assert await checker.check() == (set(), 1)
+    named = await checker.connect("nameless")
+    checker.checks._listed_at -= UNSEEN_SEARCH_S
+    assert await checker.check() == (set(), 1)
+    await checker.kill(named)
+    assert await checker.check(1) == ({"nameless"}, 1)
+
+
+async def test_more_agents_than_a_command_can_name_are_checked_with_the_full_list(
+    checker: Checker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streammesh.agent.liveness.disconnected_agents.MAX_ARGUMENTS", 4)
+    await checker.connect("a")
+    assert await checker.check() == (set(), 1)
+    await checker.connect("b")
+    assert await checker.check() == (set(), 3)
 
 
 async def test_disconnect_detection_turns_off_without_client_list_permission(tmp_path: Path, namespace: str) -> None:

@@ -7,6 +7,9 @@ each also checks at startup. An agent is declared dead only if all of these hold
 - It was missing from three consecutive checks, and sent no heartbeat in between.
 - The checking agent has not just lost its own connection.
 
+The full list grows with every client of the server, so a check normally lists one known connection of each agent. Only
+the full list can show that an agent is missing.
+
 A false positive costs one attempt: fencing still applies, and the agent rejoins with its next heartbeat. If CLIENT LIST
 is forbidden or omits names, only leases detect failures.
 """
@@ -19,12 +22,13 @@ import math
 import random
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any
 
 from streammesh.agent.claiming.counters import UpkeepCounters
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError, StoreUnavailable
+from streammesh.store.long_calls import MAX_ARGUMENTS
 
 #: The time between checks across the mesh, and before each check that confirms a missing agent.
 CHECK_INTERVAL_S, CONFIRM_DELAYS_S = 0.5, (0.2, 0.25)
@@ -35,6 +39,8 @@ STABLE_CONNECTION_S = 2.0
 #: How often the set of seen agents is refreshed, and how long it is kept. The long TTL lets an agent that starts days
 #: later still detect its dead predecessors.
 SEEN_REFRESH_S, SEEN_TTL_S = 15.0, 7 * 86_400.0
+#: How often the full list is searched for a registered agent that has never been seen, as if it cannot name itself.
+UNSEEN_SEARCH_S = 60.0
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -49,6 +55,10 @@ class VanishedAgents:
         self._link = mesh.store.link("look", mesh.keys.owner(me))
         self._named = re.compile(rf" name={re.escape(mesh.keys.owner(''))}([^:\s]+):")
         self._pace = CHECK_INTERVAL_S
+        #: From the last full list: the client ID of one connection of each agent, and the agents that were never seen.
+        self._client_ids: dict[str, str] = {}
+        self._unseen: Set[str] = set()
+        self._listed_at = -math.inf
         #: The key of the set of agents seen since this server started, and the monotonic time of the last write.
         self._seen, self._recorded_at = "", -math.inf
         #: The monotonic time at which Redis was last seen to be unavailable.
@@ -129,13 +139,27 @@ class VanishedAgents:
         began = time.monotonic()
         scored = await self._command("ZRANGE", self._mesh.keys.agents, 0, -1, "WITHSCORES")
         seen = set(await self._command("SMEMBERS", self._seen))
-        clients: str = await self._command("CLIENT", "LIST", "TYPE", "normal")
+        beats = dict(zip(scored[::2], scored[1::2], strict=True))
+        unseen = self._unseen if began - self._listed_at < UNSEEN_SEARCH_S else set()
+        others = (seen | (beats.keys() - unseen)) - {self._me}
+        if others <= self._client_ids.keys() and len(others) + 3 <= MAX_ARGUMENTS:
+            ids = [self._client_ids[id] for id in others]
+            clients: str = await self._command("CLIENT", "LIST", "ID", *ids) if ids else ""
+            # Compare names, because another server gives the same IDs to other clients.
+            connected = {self._me, *self._named.findall(clients)}
+            if not others <= connected:
+                # Start again, so that the extra round trip does not count as a slow check.
+                self._client_ids = {}
+                return await self._missing()
+        else:
+            clients = await self._command("CLIENT", "LIST", "TYPE", "normal")
+            self._client_ids, self._listed_at = self._one_connection_each(clients), began
+            connected = set(self._client_ids)
+            self._unseen = beats.keys() - seen - connected
         took = time.monotonic() - began
         self.looks += 1
         # Listing 1,000 connections takes about 2 ms. Scale the interval to use only a few percent of server time.
         self._pace = max(CHECK_INTERVAL_S, clients.count("\n") * 75e-6)
-        connected = set(self._named.findall(clients))
-        beats = dict(zip(scored[::2], scored[1::2], strict=True))
         if not connected <= seen or began - self._recorded_at > SEEN_REFRESH_S:
             await self._record_seen(sorted(connected & beats.keys()) or [self._me])
         if departed := seen - connected - beats.keys():
@@ -147,3 +171,11 @@ class VanishedAgents:
         gone = {id: beat for id, beat in beats.items() if id in seen and id not in connected}
         # If most agents vanish together, a network fault is more likely, so leave the decision to the leases.
         return {} if len(gone) > 2 and 2 * len(gone) > len(beats) else gone
+
+    def _one_connection_each(self, clients: str) -> dict[str, str]:
+        """Return a client ID for each agent in a CLIENT LIST reply. Prefer the heartbeat's, which is never idle."""
+        ids: dict[str, str] = {}
+        for line in clients.splitlines():
+            if (named := self._named.search(line)) and (named[1] not in ids or line.startswith("beat ", named.end())):
+                ids[named[1]] = line.partition(" ")[0].removeprefix("id=")
+        return ids
