@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import re
 import ssl
 
 from redis.exceptions import AuthenticationError, DataError, ResponseError
@@ -51,6 +52,7 @@ _WRONG_HOST = (
     "its certificate does not match the hostname in the URL: use the certificate's hostname, or set "
     "ssl_check_hostname=false"
 )
+_CONNECTION_LIMIT_FIX = "raise maxclients, choose a plan with more connections, or run fewer processes"
 #: Part of an OpenSSL message -> the cause and the fix.
 _TLS_HINTS = {
     "not valid for": _WRONG_HOST,
@@ -83,7 +85,8 @@ def translate_error(error: BaseException, where: str) -> MeshError:
             f"the server at {where} rejected the login: {message}; check the username and password in the URL, and "
             "the ACL"
         )
-    if message.startswith(_TRANSIENT_PREFIXES):
+    # Older versions of redis-py remove the error code.
+    if message.startswith((*_TRANSIENT_PREFIXES, "max number of clients")):
         return _temporary_refusal(where, message)
     if _out_of_descriptors(error):
         return StoreUnavailable(
@@ -96,7 +99,7 @@ def translate_error(error: BaseException, where: str) -> MeshError:
             f"({message})"
         )
     if mistake := _tls_mistake(error):
-        return ConfigError(f"no connection to the server at {where}: {mistake}")
+        return ConfigError(f"no connection to the server at {where}: {_announced_address(message, where) or mistake}")
     if isinstance(error, ProviderFailed):
         return StoreUnavailable(
             f"cannot log in to the server at {where}: {error}; call its get_credentials() yourself to see why"
@@ -124,16 +127,42 @@ def _temporary_refusal(where: str, message: str) -> StoreUnavailable:
             f"slot {slot} of the cluster at {where} is half moved; wait for the migration to end, or finish an "
             f"interrupted one with `redis-cli --cluster fix`. Aborting it loses the keys that have moved ({message})"
         )
-    return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}")
+    hint = f"; it is at its connection limit: {_CONNECTION_LIMIT_FIX}" if "max number of clients" in message else ""
+    return StoreUnavailable(f"the server at {where} is temporarily refusing commands: {message}{hint}")
 
 
 def _no_answer(error: BaseException, where: str, message: str) -> StoreUnavailable:
+    if "The first error was: " in message and ("connection limit" in message or "is it running?" in message):
+        # The error of a sentinel or node has its advice already.
+        return StoreUnavailable(f"no answer from the server at {where}: {message}")
     # A TLS port resets a plain connection, and a plain port never answers a TLS handshake.
     other = "rediss://" if "reset by peer" in message and where.startswith("redis:") else ""
     other = "redis://" if isinstance(error, TimeoutError) and where.startswith("rediss:") else other
     hint = f" Or does that port expect {other}?" if other else ""
+    if where.startswith("rediss") and "connecting to" in message and _closed_by_server(error):
+        # Redis cannot send its error before the TLS handshake, so it just closes the connection.
+        hint = f" It closed the new connection, as it does at its connection limit: {_CONNECTION_LIMIT_FIX}"
     return StoreUnavailable(
         f"no answer from the server at {where}: {message.rstrip('.') or type(error).__name__}; is it running?{hint}"
+    )
+
+
+def _closed_by_server(error: BaseException) -> bool:
+    return isinstance(error.__cause__ or error.__context__, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError)
+
+
+def _announced_address(message: str, where: str) -> str:
+    """Return the cause and fix if a certificate lacks an address that came from the cluster or the sentinels."""
+    found = re.search(r"not valid for '([^']+)'", message)
+    if not found or not where.startswith(("rediss+cluster:", "rediss+sentinel:")):
+        return ""
+    hosts = re.split(r"[/?]", where.partition("://")[2].rpartition("@")[2])[0].split(",")
+    if found[1] in (re.sub(r":\d+$", "", host).strip("[]") for host in hosts):
+        return ""
+    return (
+        f"a server is announced as {found[1]}, which its certificate does not name: have the servers announce their "
+        f"hostnames, or add map={found[1]}:PORT>HOSTNAME:PORT to the URL for each. ssl_check_hostname=false also "
+        "works, but accepts any certificate from a trusted authority"
     )
 
 

@@ -35,6 +35,7 @@ def check_fit(
     """
     version = info.get("valkey_version") or info.get("redis_version", "0")
     mode = info.get("server_mode") or info.get("redis_mode")
+    scheme = "rediss" if where.startswith("rediss") else "redis"
     if other := next((name for name in _INCOMPATIBLE_SERVERS if name in info), ""):
         raise ServerUnfit(
             f"the server at {where} is {_INCOMPATIBLE_SERVERS[other]} {info[other]}, which does not run scripts "
@@ -44,12 +45,12 @@ def check_fit(
         raise ServerUnfit(f"the server at {where} is version {version}; Redis 7.0 or Valkey 8 is needed")
     if mode == "sentinel":
         raise ServerUnfit(
-            f"the server at {where} is a sentinel and holds no data; use redis+sentinel://host:26379/service"
+            f"the server at {where} is a sentinel and holds no data; use {scheme}+sentinel://host:26379/service"
         )
     if mode == "cluster" and alone:
         raise ServerUnfit(
             f"the server at {where} is a node of a Redis Cluster and holds only some of the keys; use "
-            "redis+cluster://host:port"
+            f"{scheme}+cluster://host:port"
         )
     if info.get("role") == "slave" and not looking:
         raise ServerUnfit(f"the server at {where} is a read-only replica; use the URL of its primary")

@@ -11,16 +11,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import redis
 from redis.asyncio.connection import Connection, SSLConnection
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from streammesh import Mesh
 from streammesh.client.settings import from_env
-from streammesh.errors import ConfigError, InvalidURL
+from streammesh.errors import ConfigError, InvalidURL, ServerUnfit, StoreUnavailable
 from streammesh.store.connections import connections_for
 from streammesh.store.redis_internals import transport_of
+from streammesh.store.server_errors import translate_error
 from streammesh.store.sync_redis_client import blocking_client
 from tests.support.closed_port import CLOSED
+from tests.support.eventually import eventually
 from tests.support.servers import Server, find_binary, free_port
 from tests.support.steady_work import working
 from tests.support.topologies import ask
@@ -204,6 +207,53 @@ async def test_connections_share_a_context_until_a_certificate_file_changes(
             blocking.disconnect()
         assert len(built) == count
         authority.write_text(authority.read_text() + "\n")
+
+
+async def test_errors_name_the_connection_limit(secured: Server, certificates: Certificates) -> None:
+    plain, tls = at(secured, "redis"), at(secured, ssl_ca_certs=str(certificates.folder / "ca.crt"))
+    with redis.Redis(port=secured.port) as last:
+        last.config_set("maxclients", 1)
+        for url in (plain, tls, plain.replace("://", "+cluster://"), tls.replace("://", "+cluster://")):
+            with pytest.raises(StoreUnavailable, match=r"connection limit: raise maxclients.*processes$"):
+                await Mesh.connect(url, patience=0).open()
+        with pytest.raises(RedisConnectionError) as caught:
+            connections_for(tls).synchronous("test").connect()
+        assert "connection limit" in str(translate_error(caught.value, tls))
+    secured.kill()
+    with pytest.raises(StoreUnavailable, match=r"is it running\?$"):
+        await Mesh.connect(tls, patience=0).open()
+
+
+async def test_advice_for_a_single_server_keeps_tls(secured: Server, certificates: Certificates) -> None:
+    url = at(secured, ssl_ca_certs=str(certificates.folder / "ca.crt"))
+    for wrong in (url.replace("://", "+cluster://"), url.replace("://", "+sentinel://").replace("?", "/main?")):
+        with pytest.raises(ConfigError, match="rediss://"):
+            await Mesh.connect(wrong).open()
+
+
+@pytest.mark.full
+async def test_following_the_errors_connects_to_a_tls_cluster_that_announces_ip_addresses(
+    certificates: Certificates, namespace: str
+) -> None:
+    certificates.sign("DNS:localhost")
+    options = {"enabled": "yes", "port": str(free_port()), "announce-ip": "127.0.0.1"}
+    server = certificates.server(**{"tls-cluster": "yes"}, **{f"cluster-{name}": to for name, to in options.items()})
+    server.start()
+    try:
+        ask(server, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        await eventually(lambda: "cluster_state:ok" in str(ask(server, "CLUSTER", "INFO")), timeout=30)
+        port = server.directory.name
+        rest = f":{port}?ssl_ca_certs={certificates.folder / 'ca.crt'}"
+        with pytest.raises(ServerUnfit, match=r"use rediss\+cluster://"):
+            await opened(f"rediss://localhost{rest}", namespace)
+        with pytest.raises(ConfigError, match="does not match the hostname in the URL"):
+            await opened(f"rediss+cluster://127.0.0.1{rest}", namespace)
+        with pytest.raises(ConfigError, match=r"announced as 127\.0\.0\.1,.* map=.* ssl_check_hostname=false"):
+            await opened(f"rediss+cluster://localhost{rest}", namespace)
+        for fix in (f"map=127.0.0.1:{port}>localhost:{port}", "ssl_check_hostname=false"):
+            await opened(f"rediss+cluster://localhost{rest}&{fix}", namespace)
+    finally:
+        server.kill()
 
 
 async def test_missing_certificate_file_is_named_even_if_the_url_has_a_password():

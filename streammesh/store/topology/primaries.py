@@ -236,18 +236,18 @@ class Primaries:
     def _translate(self, error: Exception) -> Exception:
         if isinstance(error, ConfigError):
             return error
-        message = str(error)
+        message, scheme = str(error), self._where.partition("+")[0]
         if "No such master" in message:
             return ConfigError(
                 f"the sentinels of {self._where} do not monitor a service named {self._url.service!r}; list the "
                 "services with: redis-cli -p 26379 SENTINEL MASTERS"
             )
         if "cluster support disabled" in message:
-            return ConfigError(f"{self._where} is not a Redis Cluster; for a single server, use redis://")
+            return ConfigError(f"{self._where} is not a Redis Cluster; for a single server, use {scheme}://")
         if "unknown command" in message and self._url.kind == "sentinel":
             return ConfigError(
                 f"the server at {self._where} is not a sentinel; use the addresses of the sentinels (port 26379), or "
-                "redis:// for a single server"
+                f"{scheme}:// for a single server"
             )
         return translate_error(error, self._where)
 
