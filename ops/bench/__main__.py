@@ -27,6 +27,7 @@ from ops.bench import (
     fairness,
     fleet,
     gateway,
+    idle_traffic,
     large_values,
     limits,
     llm_agents,
@@ -60,6 +61,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "memory": room.memory,
     "sizing": sizing.measure,
     "idle": room.idle,
+    "hosted": idle_traffic.measure,
     "types": task_types.measure,
     "fairness": fairness.measure,
     "crash": crash.measure,
@@ -87,7 +89,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "flat": room.flat,
     "console": console.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release", "hosted"])
 #: The groups that can also measure another commit.
 COMPARING = {"release": release.measure, "everyday": everyday.measure, "calls": peers.calls}
 
