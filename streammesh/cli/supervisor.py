@@ -1,7 +1,8 @@
 """Supervise agent processes: forward signals, restart crashed processes and reload when files change.
 
 Each child is a `streammesh agent` in its own process group, so Ctrl-C reaches it only once, through the parent. A
-child's stdin is a pipe from the parent, so the child notices when the parent dies, and drains.
+child's stdin is a pipe from the parent, so the child notices when the parent dies, and drains. The parent's
+stdin is passed as another descriptor, so that a breakpoint takes input.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from typing import Any
 from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED, Ended
 from streammesh.cli.session import Session
 from streammesh.runtime import forced_exit
+from streammesh.runtime.debugger import STDIN_OPTION
 
 #: The restart delay doubles with each crash, and resets after a child has run for BACKOFF_RESET_S.
 MIN_BACKOFF_S = 0.5
@@ -125,10 +127,7 @@ class Supervisor:
     async def _keep_running(self, child: Child) -> int:
         while True:
             started = time.monotonic()
-            # A separate session keeps the terminal's Ctrl-C from reaching the child directly.
-            child.process = await asyncio.create_subprocess_exec(
-                *child.command, stdin=asyncio.subprocess.PIPE, env=child.environment, start_new_session=True
-            )
+            child.process = await _start(child)
             if self._stopping.is_set():
                 _send(child, signal.SIGTERM)
             code = await child.process.wait()
@@ -191,6 +190,24 @@ class Supervisor:
             for child in self._children:
                 child.reloading.set()
                 _send(child, signal.SIGTERM)
+
+
+async def _start(child: Child) -> asyncio.subprocess.Process:
+    python, *arguments = child.command
+    stdin = os.dup(0)
+    try:
+        # A separate session keeps the terminal's Ctrl-C from reaching the child directly.
+        return await asyncio.create_subprocess_exec(
+            python,
+            f"-X{STDIN_OPTION}={stdin}",
+            *arguments,
+            stdin=asyncio.subprocess.PIPE,
+            env=child.environment,
+            pass_fds=[stdin],
+            start_new_session=True,
+        )
+    finally:
+        os.close(stdin)
 
 
 def _watcher() -> Any:

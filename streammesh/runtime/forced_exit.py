@@ -28,6 +28,7 @@ from types import FrameType
 from typing import Any, Protocol
 
 from streammesh.runtime.attempt_threads import Submit, submit_counted
+from streammesh.runtime.debugger import exempt_from_debugger, in_debugger
 from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.to_thread_executor import LoopThreads
@@ -174,6 +175,7 @@ def watch_gil(seconds: float) -> Callable[[], None]:
 
     signal.setitimer(signal.ITIMER_VIRTUAL, limit)
     watchdog = threading.Thread(target=reset_timer, name="GIL watchdog", daemon=True)
+    exempt_from_debugger(watchdog)
     watchdog.start()
     return stop
 
@@ -186,9 +188,10 @@ def loop_timeout(lease: float) -> float:
 def watch_loop(loop: asyncio.AbstractEventLoop, seconds: float, pause: float = 1.0) -> Callable[[], None]:
     """Log and exit if the loop is blocked for ``seconds``, so that a supervisor restarts the process.
 
-    Time during which the process is suspended does not count. Returns a function that stops the watchdog.
+    Call it on the loop's thread. Time during which the process is suspended, or a debugger has stopped that thread,
+    does not count. Returns a function that stops the watchdog.
     """
-    stopped, responded, pid = threading.Event(), threading.Event(), os.getpid()
+    stopped, responded, pid, thread = threading.Event(), threading.Event(), os.getpid(), threading.get_ident()
 
     def respond() -> None:
         # The loop cannot work while another loop is set as the running one.
@@ -198,7 +201,7 @@ def watch_loop(loop: asyncio.AbstractEventLoop, seconds: float, pause: float = 1
     def check() -> None:
         blocked_s = 0.0
         while not stopped.wait(pause):
-            blocked_s = 0.0 if responded.is_set() else blocked_s + pause
+            blocked_s = 0.0 if responded.is_set() or in_debugger(thread) else blocked_s + pause
             if blocked_s >= seconds and os.getpid() == pid:
                 _log.critical(
                     "the event loop has been blocked for %.0f s; exiting, so that other agents take over", blocked_s

@@ -2,6 +2,7 @@
 
 A handler that keeps the event loop busy must not make the agent look dead, so this thread uses the loop only to deliver
 replies. If the loop is blocked for `MAX_STALLED_LEASES` leases, heartbeats stop so that other agents take over.
+They continue while a debugger has stopped the loop.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from streammesh.errors import Forbidden, MeshError
 from streammesh.health import MAX_AGE
 from streammesh.registry.registry import Beat, Card
 from streammesh.runs.engine.cpython.watchdog import Watchdog
+from streammesh.runtime.debugger import exempt_from_debugger, in_debugger
 from streammesh.store.thread_link import ThreadLink
 
 MAX_STALLED_LEASES = 6
@@ -78,6 +80,7 @@ class Heartbeat(threading.Thread):
         ready_file: Path | None = None,
     ) -> None:
         super().__init__(name=f"pulse {id}", daemon=True)
+        exempt_from_debugger(self)
         self._store = mesh.store
         self._keys = mesh.keys
         self._registry = mesh.registry
@@ -117,6 +120,8 @@ class Heartbeat(threading.Thread):
             # Stop a runaway workflow before this agent is declared dead, so that it does not block another agent next.
             self._watchdog.end = min(MAX_WORKFLOW_BLOCK_S, card.lease * MAX_STALLED_LEASES / 2)
             try:
+                if in_debugger(self._loop_thread):
+                    started = time.monotonic()
                 blocked_for = time.monotonic() - max(started, self._tick())
                 before, stalled = stalled, blocked_for > MAX_STALLED_LEASES * card.lease
                 if stalled:

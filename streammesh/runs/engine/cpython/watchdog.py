@@ -7,6 +7,7 @@ import time
 
 from streammesh.runs.engine.code_location import inside
 from streammesh.runs.engine.cpython.event_loop import RunLoop, driving
+from streammesh.runtime.debugger import in_debugger
 
 #: After a gap of this length without checks or CPU use, the process is assumed to have been suspended.
 SUSPENDED_S = 2.0
@@ -14,7 +15,7 @@ SUSPENDED_S = 2.0
 
 class Watchdog:
     """Watches ``thread``. A workflow that does not yield is reported after ``limit`` seconds. After ``end`` seconds it
-    is interrupted, and its run becomes stuck."""
+    is interrupted, and its run becomes stuck. A stop in a debugger restarts both periods."""
 
     def __init__(self, thread: int, limit: float = 1.0, end: float = 30.0) -> None:
         self._thread = thread
@@ -29,7 +30,7 @@ class Watchdog:
         loop, cpu_time, gap = driving.get(self._thread), time.process_time(), now - self._checked_at
         idle = gap - 2 * (cpu_time - self._cpu_time)
         self._checked_at, self._cpu_time = now, cpu_time
-        if loop is None:
+        if loop is None or in_debugger(self._thread):
             self._drive = None
             return None
         drive = (loop.run, id(loop), loop.drives)

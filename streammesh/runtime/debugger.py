@@ -1,0 +1,35 @@
+"""Lets a developer stop an agent at a breakpoint, which the watchdogs would otherwise take for a hang."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from contextlib import suppress
+
+#: Python's -X option with the descriptor of the supervisor's stdin. Unlike a variable, no subprocess inherits it.
+STDIN_OPTION = "streammesh_stdin"
+#: The module and function in which each debugger waits for its user. debugpy and PyCharm use pydevd.
+_PROMPTS = {("pdb", "interaction"), ("pydevd", "do_wait_suspend")}
+
+
+def in_debugger(thread: int) -> bool:
+    """Return whether a debugger has stopped ``thread``. Code that only runs under a debugger does not count."""
+    frame = sys._current_frames().get(thread)
+    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) not in _PROMPTS:
+        frame = frame.f_back
+    return frame is not None
+
+
+def exempt_from_debugger(thread: threading.Thread) -> None:
+    """Keep a thread running at a breakpoint, where pydevd stops all other threads. Call this before it starts."""
+    vars(thread).update(pydev_do_not_trace=True, is_pydev_daemon_thread=True)
+
+
+def use_supervisors_stdin() -> None:
+    """Let a debugger's prompt read the terminal. A supervised agent's descriptor 0 is a pipe that never has input."""
+    if descriptor := sys._xoptions.get(STDIN_OPTION):
+        # The application may have closed the descriptor during its import.
+        with suppress(OSError):
+            os.set_inheritable(int(descriptor), False)
+            sys.stdin = os.fdopen(int(descriptor), encoding="locale", closefd=False)
