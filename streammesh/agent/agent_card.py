@@ -55,7 +55,7 @@ class AgentCard:
         self.state = "starting"
         self._failure, self._failed_at = "", -math.inf
 
-    def claim_failed(self, error: Exception) -> None:
+    def claim_failed(self, error: BaseException) -> None:
         """Record that a claim loop keeps failing. The agent is not ready while the card shows this."""
         self._failure, self._failed_at = type(error).__name__, time.monotonic()
 

@@ -8,6 +8,7 @@ They continue while a debugger has stopped the loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
@@ -21,6 +22,7 @@ from typing import Any
 
 from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
 from streammesh.agent.claiming.timing import ServerClock
+from streammesh.agent.liveness.process_faults import MAX_FAULTS, is_process_fault
 from streammesh.agent.runs.local_steps import blocking_step
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
@@ -64,6 +66,7 @@ class Heartbeat(threading.Thread):
     - ``deliver`` is called on this thread with the reply (None on failure) and the renewals.
     - ``counted`` supplies the task statistics that each heartbeat carries.
     - Setting ``beat_now`` triggers an immediate heartbeat.
+    - ``on_fault`` is called on the event loop with the error that has ended this thread.
     """
 
     def __init__(
@@ -104,6 +107,7 @@ class Heartbeat(threading.Thread):
         self._pauses_mark = ""
         self._ended = False
         self._link: ThreadLink | None = None
+        self.on_fault: Callable[[BaseException], None] = lambda _: None
 
     def stop(self) -> None:
         """Ask the thread to stop. Call `join` to wait for it."""
@@ -111,7 +115,19 @@ class Heartbeat(threading.Thread):
         self._beat_now.set()
 
     def run(self) -> None:
+        try:
+            self._beat_until_stopped()
+        except BaseException as error:
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self.on_fault, error)
+        finally:
+            if self._link:
+                self._link.close()
+            self._write_ready("")
+
+    def _beat_until_stopped(self) -> None:
         failing = stalled = False
+        faults = 0
         # The loops start after this thread, and the agent's start may have waited long for Redis.
         started = time.monotonic()
         # A closed loop can no longer call `stop`.
@@ -134,24 +150,24 @@ class Heartbeat(threading.Thread):
                     self._report_blocking_run()
                 else:
                     self._beat(card, asked_at)
-                failing = False
+                failing, faults = False, 0
             except MeshError as error:
                 if not failing:
                     _log.warning("agent=%s heartbeat failed: %s", self._id, error)
-                failing = True
+                failing, faults = True, 0
                 self._counters.failed_beats += 1
                 if isinstance(error, Forbidden):
                     self._write_ready("")
-            except Exception:
+            except Exception as error:
+                faults = faults + 1 if is_process_fault(error) else 0
+                if faults >= MAX_FAULTS:
+                    raise
                 _log.exception("agent=%s unexpected error in the heartbeat thread", self._id)
             # The ready file must stay fresh, however long the lease is.
             interval = min(card.lease / 4, MAX_AGE / 3 if self._ready_file else card.lease)
             self._wait(self._test_interval or (min(1.0, card.lease / 8) if failing else interval))
-        if self._link:
-            if not failing:
-                self._report_remaining(self._link)
-            self._link.close()
-        self._write_ready("")
+        if self._link and not failing:
+            self._report_remaining(self._link)
 
     def _report_remaining(self, link: ThreadLink) -> None:
         """Send the remaining task statistics before the agent leaves."""
