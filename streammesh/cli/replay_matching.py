@@ -15,8 +15,9 @@ from streammesh.cli.run_filters import search_of
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
+from streammesh.runs.encrypted_values import is_unchecked
 from streammesh.runs.record import RunState
-from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run
+from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run, unchecked_warning
 from streammesh.runs.replay import journals_of
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
@@ -41,18 +42,19 @@ async def replay_matching(
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
     unreadable: dict[str, str] = {}
-    checked = 0
+    checked = sealed = 0
     hidden = out.quiet or not sys.stderr.isatty()
     with click.progressbar(length=len(ids), label="replaying", show_pos=True, file=sys.stderr, hidden=hidden) as bar:
         for start in range(0, len(ids), BATCH_SIZE):
             for run in await asyncio.gather(*(_read(mesh, id, unreadable) for id in ids[start : start + BATCH_SIZE])):
                 if run is not None:
                     checked += 1
+                    sealed += is_unchecked(run.records)
                     _add_mismatches(groups, check, run)
                 bar.update(1)
     if not listed:
         out.warn(f"no run of the mesh {mesh.namespace!r} at {mesh.store.where} matches; check --url and --namespace")
-    _report(out, check, checked, skipped, groups, unreadable)
+    _report(out, check, checked, sealed, skipped, groups, unreadable)
 
 
 def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
@@ -73,10 +75,10 @@ def replay_exported(out: Output, runs: list[StoredRun], check: ReleaseCheck) -> 
     names = {known.name for known in check.workflows.values()}
     skipped = Counter(run.records[0]["workflow"] for run in runs if run.records[0]["workflow"] not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
-    for run in runs:
-        if run.records[0]["workflow"] in names:
-            _add_mismatches(groups, check, run)
-    _report(out, check, len(runs) - skipped.total(), skipped, groups, {})
+    known = [run for run in runs if run.records[0]["workflow"] in names]
+    for run in known:
+        _add_mismatches(groups, check, run)
+    _report(out, check, len(known), sum(is_unchecked(run.records) for run in known), skipped, groups, {})
 
 
 def _add_mismatches(groups: dict[str, tuple[str, list[str]]], check: ReleaseCheck, run: StoredRun) -> None:
@@ -100,10 +102,12 @@ def _report(
     out: Output,
     check: ReleaseCheck,
     checked: int,
+    sealed: int,
     skipped: Counter[str],
     groups: dict[str, tuple[str, list[str]]],
     unreadable: dict[str, str],
 ) -> None:
+    """``sealed`` of the ``checked`` runs have encrypted values that this process cannot look into."""
     ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
     failed = len({id for _, ids in groups.values() for id in ids})
     unserved = skipped.total() if check.fails_on_skipped else 0
@@ -111,7 +115,8 @@ def _report(
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
         counts = {"ok": not (failed or unreadable or unserved or empty), "checked": checked, "skipped": dict(skipped)}
-        out.object({**counts, "mismatches": mismatches, **({"unreadable": unreadable} if unreadable else {})})
+        gaps = {name: gap for name, gap in (("unreadable", unreadable), ("encrypted_unchecked", sealed)) if gap}
+        out.object({**counts, "mismatches": mismatches, **gaps})
     else:
         for where, (error, ids) in ordered:
             more = f" and {len(ids) - SHOWN_IDS} more" if len(ids) > SHOWN_IDS else ""
@@ -119,6 +124,8 @@ def _report(
             out.line(f"  {error}")
         if not failed:
             out.line(f"{checked} of {checked} runs match the code" if checked else "no run was checked")
+    if sealed:
+        out.warn(unchecked_warning(sealed))
     if skipped:
         out.warn(f"skipped {skipped.total()} runs of workflows that this app lacks: {', '.join(sorted(skipped))}")
     for id, error in unreadable.items():

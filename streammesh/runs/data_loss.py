@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from streammesh.declarations.signature import Arguments
 from streammesh.errors import PayloadError
+from streammesh.runs.encrypted_values import losses_inside, lost_keys
 from streammesh.runs.engine.cpython.asyncio_tasks import Scope
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import Record, of_kind
@@ -20,6 +21,8 @@ from streammesh.runs.engine.made_fields import with_fields
 from streammesh.runs.engine.typed_journal_values import INPUT
 from streammesh.runs.signal_readers import readers_of
 from streammesh.runs.workflow import Workflow
+from streammesh.runtime.encryption_keys import has_keys
+from streammesh.serialization.ciphertext import Encryption
 from streammesh.serialization.dropped_fields import dropped_fields
 from streammesh.serialization.value_builders import Build
 from streammesh.serialization.value_errors import ValueMismatch
@@ -58,13 +61,15 @@ class LossCheck:
         # A failed run can be retried, and continue-as-new carries unread signals over.
         if ended not in ("succeeded", "cancelled"):
             found.update(self._in_unread_signals())
+        if has_keys():
+            found.update(map(DroppedValue._make, lost_keys(self._journal)))
         return tuple(sorted(found))
 
     def _in_read_value(self, place: str, build: Build, value: Any) -> Iterator[DroppedValue]:
         source = _names_in(place)[1]
         # The replay itself has dealt with an invalid value.
         with suppress(ValueMismatch, PayloadError):
-            yield from (DroppedValue(source + field) for field in dropped_fields(build, value))
+            yield from _in_value(source, build, value)
             # Generated fields are stored apart from the value.
             for made in self._execution.cursor.known.get(f"{place}/defaults", {}).get("payload", ()):
                 try:
@@ -105,9 +110,17 @@ class LossCheck:
         return written if written or was_read else [None]
 
 
+def _in_value(source: str, build: Build, value: Any) -> list[DroppedValue]:
+    """Raises ValueMismatch or PayloadError if the value is invalid."""
+    found = [DroppedValue(source + field) for field in dropped_fields(build, value)]
+    if Encryption.imported and has_keys():
+        found += map(DroppedValue._make, losses_inside(source, build(deepcopy(value))))
+    return found
+
+
 def _in_unread_value(kind: str, source: str, build: Build, value: Any) -> list[DroppedValue]:
     try:
-        return [DroppedValue(source + field) for field in dropped_fields(build, value)]
+        return _in_value(source, build, value)
     except (ValueMismatch, PayloadError) as error:
         outcome = "skipped" if kind == "signal" else "rejected"
         return [

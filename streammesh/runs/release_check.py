@@ -15,6 +15,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.replay import Replay, replay, replay_every_prefix
 from streammesh.runs.run_store import Journal
 from streammesh.runs.workflow import Workflow
+from streammesh.runtime.encryption_keys import FILE_VARIABLE, VARIABLE
 
 #: Mismatch messages end with the file and line in brackets.
 _LOCATION = re.compile(r"\[([^\[\]]+:\d+[^\[\]]*)\]\Z")
@@ -74,6 +75,14 @@ class ReleaseCheck(NamedTuple):
         except MeshError as error:
             found = _LOCATION.search(str(error))
             return {found[1]: str(error)[: found.start()].rstrip()} if found else {run.workflow: str(error)}
+
+
+def unchecked_warning(count: int) -> str:
+    """Say that the check could not look inside the encrypted values of ``count`` runs."""
+    return (
+        f"the encrypted values of {count} {'run' if count == 1 else 'runs'} were not checked, because this process has "
+        f"no encryption key; set {VARIABLE} or {FILE_VARIABLE}"
+    )
 
 
 def advice_on(loss: DroppedValue) -> str:

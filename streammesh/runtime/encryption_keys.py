@@ -40,6 +40,21 @@ def ciphers(needed: Iterable[str] = ()) -> Mapping[str, AESSIV]:
     return found
 
 
+def has_keys() -> bool:
+    """Return whether this process was given keys, even if it cannot use them."""
+    try:
+        return _configured() != ("", VARIABLE)
+    except MissingKey:
+        return True
+
+
+def usable_key_ids() -> frozenset[str]:
+    try:
+        return frozenset(ciphers())
+    except MissingKey:
+        return frozenset()
+
+
 def _configured() -> tuple[str, str]:
     """Return the text of the keys, and where it is from."""
     text, path = os.environ.get(VARIABLE, ""), os.environ.get(FILE_VARIABLE)

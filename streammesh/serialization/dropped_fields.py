@@ -13,6 +13,7 @@ from typing import Any
 
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
+from streammesh.serialization.ciphertext import Ciphertext
 from streammesh.serialization.pydantic_models import ARRAYS, fields_of, same
 from streammesh.serialization.value_errors import ValueMismatch
 
@@ -38,6 +39,13 @@ def dropped_fields(build: Callable[[Any], Any], stored: Any) -> set[str]:
     except PayloadError:
         written = _ABSENT
     return set() if written == stored else set(_Prober(build, built).search(stored, written, lambda part: part, ""))
+
+
+def ciphertexts_in(built: Any) -> Iterator[tuple[str, Ciphertext]]:
+    """Yield each `Encrypted` in a deserialized value, with its place in the form that `dropped_fields` uses."""
+    for place, part in _parts(built):
+        if isinstance(part, Ciphertext):
+            yield "".join(f".{key}" for key in place if isinstance(key, str)), part
 
 
 class _Prober:

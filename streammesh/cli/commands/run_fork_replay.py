@@ -215,12 +215,14 @@ def replay(
     """Check that the current workflow code can replay recorded journals without losing data.
 
     A filter checks all matching runs, by default the open ones, and groups mismatches by file and line.
-    No steps are executed, and nothing in the mesh is changed.
+    No steps are executed, and nothing in the mesh is changed. Encrypted values are checked only if this process has
+    encryption keys. A value whose key is not among them fails the check.
     """
     from streammesh.cli.app_loader import find_agent
     from streammesh.cli.replay_matching import replay_exported, replay_matching, runs_in_file
     from streammesh.errors import NonDeterminism
-    from streammesh.runs.release_check import ReleaseCheck, advice_on, read_run
+    from streammesh.runs.encrypted_values import is_unchecked
+    from streammesh.runs.release_check import ReleaseCheck, advice_on, read_run, unchecked_warning
 
     if (journal is None and id is None) != any(filters.values()):
         raise click.UsageError("give either one run (its ID or --journal), or a filter such as --state open")
@@ -238,6 +240,8 @@ def replay(
     if name not in agent.workflows:
         raise Ended(f"{app} has no workflow {name}; it declares: {', '.join(sorted(agent.workflows)) or 'none'}", 2)
     label, out = run.id or journal, session.output
+    if sealed := is_unchecked(run.records):
+        out.warn(unchecked_warning(1))
     try:
         report = check.replay(run)
         if report.losses:
@@ -255,6 +259,7 @@ def replay(
                 "ended": report.ended or None,
                 "asks": report.asks,
                 "remark": report.remark or None,
+                **({"encrypted_unchecked": 1} if sealed else {}),
             }
         )
     else:
