@@ -147,6 +147,14 @@ groups:
         annotations:
           summary: "Agents or clients cannot use the external storage"
           cure: "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors"
+      - alert: StreammeshEncryptionKeyMissing
+        expr: |
+          max by (mesh) (streammesh_agents_missing_keys{mesh="mesh"}) > 0
+        for: 2m
+        labels: { severity: "critical" }
+        annotations:
+          summary: "Tasks or runs are waiting for an encryption key that their agents lack"
+          cure: "streammesh doctor names the key, the work and the agents; give them the key"
       - alert: StreammeshOutboxNoRelay
         expr: |
           max by (mesh, database) (streammesh_outbox_relay_up{mesh="mesh"}) == 0

@@ -28,6 +28,8 @@ tests:
       - { series: 'streammesh_outbox_undeliverable{mesh="mesh",database="shop"}', values: '0x80' }
       - { series: 'streammesh_storage_failing_agents{mesh="mesh"}', values: '0x80' }
       - { series: 'streammesh_storage_errors_total{mesh="mesh"}', values: '0x68 3x11' }
+      # An agent got its key a moment late.
+      - { series: 'streammesh_agents_missing_keys{mesh="mesh"}', values: '0x68 1 1 0x9' }
       - { series: 'streammesh_limit_waiting{mesh="mesh",limit="openai"}', values: '4x80' }
       - { series: 'streammesh_limit_slots_used{mesh="mesh",limit="openai"}', values: '20x80' }
       # A healthy rate limit with short tasks: no scrape sees one running.
@@ -68,6 +70,7 @@ tests:
       - { eval_time: 70m, alertname: StreammeshArchiveLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshRunsFail, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshStorageFails, exp_alerts: [] }
+      - { eval_time: 70m, alertname: StreammeshEncryptionKeyMissing, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxNoRelay, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxLate, exp_alerts: [] }
       - { eval_time: 70m, alertname: StreammeshOutboxUndeliverable, exp_alerts: [] }
@@ -357,6 +360,18 @@ tests:
             exp_annotations:
               summary: "Agents or clients cannot use the external storage"
               cure: "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors"
+  - name: StreammeshEncryptionKeyMissing fires
+    interval: 1m
+    input_series:
+      - { series: 'streammesh_agents_missing_keys{mesh="mesh"}', values: '2x10' }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: StreammeshEncryptionKeyMissing
+        exp_alerts:
+          - exp_labels: { severity: critical, mesh: mesh }
+            exp_annotations:
+              summary: "Tasks or runs are waiting for an encryption key that their agents lack"
+              cure: "streammesh doctor names the key, the work and the agents; give them the key"
   - name: StreammeshRunsFail fires
     interval: 1m
     input_series:

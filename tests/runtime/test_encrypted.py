@@ -16,7 +16,7 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from streammesh import Agent, Encrypted, Run
-from streammesh.agent.tasks.key_check import warn_of_missing_key
+from streammesh.agent.tasks.key_check import log_missing_key
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, TaskError
 from streammesh.runtime.encryption_keys import FILE_VARIABLE, VARIABLE
 from streammesh.serialization import codec
@@ -85,7 +85,7 @@ def keys(tmp_path, monkeypatch):
     (file := tmp_path / "keys").write_text(OLD)
     monkeypatch.setenv(FILE_VARIABLE, str(file))
     # The warning is logged once for each agent ID, and the IDs repeat in every test.
-    warn_of_missing_key.cache_clear()
+    log_missing_key.cache_clear()
     return file
 
 

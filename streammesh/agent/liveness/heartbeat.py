@@ -24,6 +24,7 @@ from streammesh.agent.claiming.counters import CountedTasks, UpkeepCounters
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.agent.liveness.process_faults import MAX_FAULTS, is_process_fault
 from streammesh.agent.runs.local_steps import blocking_step
+from streammesh.agent.tasks.key_check import forget_missing_keys, missing_key_fields
 from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError
 from streammesh.health import MAX_AGE
@@ -121,6 +122,7 @@ class Heartbeat(threading.Thread):
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self.on_fault, error)
         finally:
+            forget_missing_keys(self._id)
             if self._link:
                 self._link.close()
             self._write_ready("")
@@ -211,6 +213,8 @@ class Heartbeat(threading.Thread):
         renewals = [self._renewal(shard, card) for shard in range(self._keys.shards)]
         if self._pauses_mark:
             card = replace(card, fields={**card.fields, "pauses_read": self._pauses_mark})
+        if missing_keys := missing_key_fields(self._id):
+            card = replace(card, fields={**card.fields, **missing_keys})
         reply, *renewed = link.run_all([self._registry.beat(self._id, card, *self._counted.report()), *renewals])
         beat = None if isinstance(reply, MeshError) else Beat.of(reply, asked_at)
         if beat is not None:

@@ -12,6 +12,7 @@ from typing import Any
 from streammesh.inspection.absent_roles import absent_roles
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.archive_check import examine_archive
+from streammesh.inspection.doctor.encryption_check import examine_encryption
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
 from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
@@ -119,6 +120,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *_unreadable(overview),
         *_agents(overview),
         *examine_versions(overview.agents),
+        *examine_encryption(overview.agents),
         *sweep,
         *incidents,
         *_work(overview),

@@ -191,6 +191,14 @@ ALERTS = (
         "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors",
     ),
     Alert(
+        "StreammeshEncryptionKeyMissing",
+        "max by (mesh) (streammesh_agents_missing_keys{}) > 0",
+        "2m",
+        "critical",
+        "Tasks or runs are waiting for an encryption key that their agents lack",
+        "streammesh doctor names the key, the work and the agents; give them the key",
+    ),
+    Alert(
         "StreammeshOutboxNoRelay",
         "max by (mesh, database) (streammesh_outbox_relay_up{}) == 0",
         "2m",

@@ -19,6 +19,7 @@ from streammesh.inspection.server_memory import ServerMemory, read_server_memory
 from streammesh.inspection.task_statistics import TaskStatistics
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.registry.agent_info import queues_of
+from streammesh.registry.missing_keys import missing_keys
 from streammesh.runs.archive.queue import ArchiveQueue, Backlog
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
@@ -263,6 +264,8 @@ def _add_mesh(add: Callable[..., None], overview: Overview, runs: RunNumbers) ->
     add("agent_slots_busy", "gauge", "Slots in use.", [({}, sum(agent.busy for agent in overview.agents))])
     oldest = max((agent.age for agent in overview.agents), default=0.0)
     add("agent_heartbeat_age_seconds", "gauge", "Longest time since a live agent's last heartbeat.", [({}, oldest)])
+    keyless = sum(bool(missing_keys(agent)) for agent in overview.agents)
+    add("agents_missing_keys", "gauge", "Live agents that leave work waiting for an encryption key.", [({}, keyless)])
     add("runs", "gauge", "Open runs.", (({"state": state}, count) for state, count in runs.states.items()))
     refused = overview.refused.items()
     add("flow_limits_refused_total", "counter", "Rejections by flow limits.", (({"limit": n}, c) for n, c in refused))
