@@ -156,10 +156,11 @@ def test_long_download_counts_as_progress_of_every_shard_on_its_connection() -> 
 
 @pytest.mark.slow
 @pytest.mark.anyio
+@pytest.mark.parametrize(("shards", "count"), [(1, 10), (2, 30)])
 async def test_agent_claims_and_stores_a_large_batch_at_5_mbit_per_second(
-    server: Server, url: str, namespace: str, caplog: pytest.LogCaptureFixture
+    server: Server, url: str, namespace: str, caplog: pytest.LogCaptureFixture, shards: int, count: int
 ) -> None:
-    agent, text = Agent("painter"), "x" * 400_000
+    agent, text = Agent("painter", slots=10), "x" * 400_000
 
     @agent.capability("echo")
     async def echo(ctx: TaskContext, text: str) -> list[Any]:
@@ -167,11 +168,11 @@ async def test_agent_claims_and_stores_a_large_batch_at_5_mbit_per_second(
 
     async with (
         SlowLink(server.port, 625_000) as link,
-        Mesh.connect(server.scratch, namespace=namespace) as near,
+        Mesh.connect(server.scratch, namespace=namespace, shards=shards) as near,
         Mesh.connect(link.url, namespace=namespace, patience=None) as far,
     ):
-        tasks = await near.enqueue_many("echo", [{"text": text}] * 10)
+        tasks = await near.enqueue_many("echo", [{"text": text}] * count)
         async with serving(far, agent):
-            assert [await task.result(90) for task in tasks] == [[1, text]] * 10
-        assert link.carried[DOWN] < 5_000_000
+            assert [await task.result(90) for task in tasks] == [[1, text]] * count
+        assert link.carried[DOWN] < count * 500_000
     assert "trying again" not in caplog.text

@@ -93,7 +93,7 @@ async def _examine(session: Session, *, acl: bool) -> tuple[list[Finding], int]:
                 "fault",
                 str(error),
                 "see the message"
-                if "MISCONF" in str(error) or "half moved" in str(error)
+                if any(cause in str(error) for cause in ("MISCONF", "half moved", "connection limit"))
                 else "start Redis, wait until it has loaded, or correct --url",
             ),
         ], 3
