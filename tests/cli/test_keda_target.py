@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncIterator
 
 from streammesh import Agent, Mesh
+from streammesh.registry.agent_info import AgentInfo, slots_for
 from streammesh.testing import working
 
 
@@ -30,9 +31,29 @@ async def target(cli, *options):
 
 async def test_a_model_worker_does_not_count_its_ordinary_slots(cli):
     model, plain = Agent("model"), Agent("plain", slots=12)
-    model.lifespan(load, at_once=1)
+    model.lifespan(load, at_once=3)
     model.capability("transcribe")(transcribe)
     plain.capability("notify")(notify)
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, model), working(mesh, plain):
         assert await target(cli, "--only", "notify") == (12, "")
-        assert (await target(cli, "--only", "transcribe"))[0] == (await target(cli))[0] == 1
+        assert (await target(cli, "--only", "transcribe"))[0] == (await target(cli))[0] == 3
+        assert "follows transcribe" in (await target(cli))[1]
+
+
+async def test_a_batch_counts_its_items_and_leaves_the_other_capabilities_their_slots(cli):
+    agent = Agent("model", slots=12)
+    agent.lifespan(load, at_once=1)
+    agent.capability("notify")(notify)
+
+    @agent.batch("embed", size=40)
+    async def embed(texts: list[dict], model: Model) -> list[int]:
+        return [0] * len(texts)
+
+    async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, agent):
+        assert await target(cli, "--only", "embed") == (40, "")
+        assert await target(cli, "--only", "notify") == (12, "")
+
+
+def test_the_slots_of_a_model_worker_of_0_6_are_unknown():
+    agent = AgentInfo.of("model.1", {"slots": "32", "occupied": "", "version": "0.6.0"}, whole_card=True)
+    assert slots_for(agent, "transcribe") is None

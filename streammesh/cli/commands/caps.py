@@ -15,7 +15,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
 from streammesh.registry import interfaces
-from streammesh.registry.agent_info import AgentInfo, queues_of
+from streammesh.registry.agent_info import AgentInfo, queues_of, slots_for
 from streammesh.wire.name_patterns import NamePatterns, matching
 
 if TYPE_CHECKING:
@@ -89,17 +89,19 @@ async def _print_trigger(mesh: Mesh, out: Output, pool: NamePatterns) -> None:
 
 def _target(out: Output, pool: NamePatterns, agents: Sequence[AgentInfo]) -> int:
     """Return how many of the pool's tasks one agent runs concurrently. A higher target would leave a backlog."""
-    if not (members := [agent for agent in agents if pool.select(queues_of(agent))]):
+    slots: dict[str, int] = {}
+    for agent in agents:
+        for name in pool.select(queues_of(agent)):
+            if (count := slots_for(agent, name)) is None:
+                out.warn(f"agent {agent.id} does not report its at_once, so 1 is assumed for {name}; check targetValue")
+            slots[name] = max(slots.get(name, 1), count or 1)
+    if not slots:
         out.note("no live agent has this pool's capabilities; set targetValue to the slots of one pod")
         return 8
-    # Only an agent whose calls take turns has this field.
-    if limited := [agent.id for agent in members if "occupied" in agent.fields]:
-        out.warn(
-            f"agent {limited[0]} does not report the at_once of its resources, so the target assumes 1; set "
-            "targetValue to the number of tasks that one pod runs concurrently"
-        )
-        return 1
-    return max(agent.slots for agent in members)
+    narrowest = min(sorted(slots), key=slots.__getitem__)
+    if slots[narrowest] < max(slots.values()):
+        out.note(f"the target follows {narrowest}, which has the fewest slots; a separate pool for it needs fewer pods")
+    return slots[narrowest]
 
 
 async def _require_known(mesh: Mesh, names: tuple[str, ...]) -> None:
