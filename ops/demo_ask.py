@@ -5,7 +5,7 @@
     ops/demo --ask "Who pays?" FOLDER --kill            kill a specialist in mid-answer, and compare the results
     ops/demo --ask "Who pays?" FOLDER --url URL         also stream an answer from an OpenAI-compatible server
 
-The agents are in workers/ask. The first question downloads a model of 90 MB and indexes the folder. The index is kept
+The agents are in workers/ask. The first question downloads a model of 23 MB and indexes the folder. The index is kept
 in ~/.cache/streammesh-ask, and later questions index only the changed files.
 
 The exit code is 0 if the folder was searched, even if nothing in it is relevant.
@@ -24,10 +24,14 @@ import subprocess
 import sys
 import tempfile
 import textwrap
+import threading
 from collections.abc import AsyncIterator
+from concurrent.futures import Future
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from huggingface_hub import get_hf_file_metadata, hf_hub_url
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemainingColumn
 
@@ -42,6 +46,7 @@ MAX_EMBEDDERS = 4
 MAX_QUESTION_CHARS = 2000
 LEASE = 3.0  # Seconds until the killed agent's work is reassigned. The default of 10 only makes the demo slower.
 OUTAGE_S = 5.0
+HUB_TIMEOUT_S = 4
 APPS = {"ask": "workflow:agent", "embedder": "embedder:agent", "writer": "writer:agent"}
 
 
@@ -64,12 +69,37 @@ def note(text: str) -> None:
     print(printable(text), file=sys.stderr, flush=True)
 
 
+def reach_hub() -> None:
+    """Raise an error unless the hub offers the model within seconds. A download would retry for much longer."""
+    timeout, reply = float(os.environ.get("HF_HUB_ETAG_TIMEOUT") or HUB_TIMEOUT_S), Future[object]()
+
+    def ask() -> None:
+        try:
+            reply.set_result(get_hf_file_metadata(hf_hub_url(encoder.MODEL, encoder.WEIGHTS), timeout=timeout))
+        except Exception as error:
+            reply.set_exception(error)
+
+    # The client's timeout covers neither its retries nor a DNS lookup.
+    threading.Thread(target=ask, daemon=True).start()
+    reply.result(timeout)
+
+
 def has_model() -> bool:
+    if not find_spec("onnxruntime"):
+        note(
+            "onnxruntime is not installed. On an Intel Mac, it needs Python 3.13 or older: delete .venv, and set PYTHON."
+        )
+        note("Answering by keywords alone.")
+        return False
     logging.getLogger("huggingface_hub").setLevel(logging.ERROR)
     try:
-        encoder.download()
+        if len(encoder.cached()) < len(encoder.FILES):
+            reach_hub()
+            note(f"Downloading {encoder.MODEL} (23 MB).")
+            encoder.download()
     except Exception as error:  # the hub's client passes on the errors of its HTTP library
         note(f"{encoder.MODEL} could not be downloaded ({type(error).__name__}). Answering by keywords alone.")
+        note("Check the connection and HTTPS_PROXY. On a slow network, set HF_HUB_ETAG_TIMEOUT=60.")
         return False
     return True
 
@@ -139,7 +169,7 @@ class Demo:
     async def search(self, run: RunHandle[Any]) -> dict[str, Any]:
         """Wait for the passages. If the run needs embedders, start them and show their progress."""
         columns = "Embedding", BarColumn(), MofNCompleteColumn(), "passages", TimeRemainingColumn()
-        progress = Progress(*columns, console=Console(stderr=True))
+        progress = Progress(*columns, console=Console(stderr=True), refresh_per_second=2)
         try:
             while await self.is_open(run) and "found" not in (status := await run.status()):
                 if (total := status.get("passages")) and not progress.tasks:
@@ -149,6 +179,7 @@ class Demo:
                     progress.start()
                 if total:
                     progress.update(progress.task_ids[0], completed=status["done"])
+                    await asyncio.sleep(0.5)  # leave the CPU to the embedders
             found: dict[str, Any] = (await run.status()).get("found") or await run.result()
             for bar in progress.tasks:
                 progress.update(bar.id, completed=bar.total)

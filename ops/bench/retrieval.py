@@ -1,4 +1,4 @@
-"""Counts how often the panel in workers/ask finds the right passage, and how often each specialist does alone.
+"""Counts how often the panel in workers/ask finds the right passage, and how often each searching role does alone.
 
     pip download --no-deps --no-binary flask flask==3.1.2 && tar xf flask-3.1.2.tar.gz
     python -m ops.bench.retrieval flask-3.1.2/docs
@@ -39,7 +39,7 @@ async def measure(labels: dict[str, Any], data: str) -> None:
         found = await (await mesh.start("ask", question=question)).result()
         return found["proposals"] | {"panel": ["{path}:{line}".format(**passage) for passage in found["passages"]]}
 
-    async with Mesh.connect(f"embedded://{data}") as mesh, working(mesh, *agents):
+    async with Mesh.connect(f"embedded://{data}") as mesh, working(mesh, *agents, timeout=120):
         for item in labels["questions"]:
             for name, sources in (await ask(item["question"])).items():
                 right = [is_right(source, item["answers"]) for source in sources[:3]]

@@ -6,10 +6,14 @@ import shutil
 import subprocess
 import sys
 import threading
+import time
+import tomllib
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).resolve().parents[2]
 REFUNDS = "# Refunds\n\nRefunds take five days."
@@ -82,6 +86,40 @@ def test_without_the_model_keywords_find_the_passages_for_the_writer(folder, key
     assert done.stdout.startswith("1. shop.md:5\n")
     assert "HTTP status 401" in done.stderr if code else f"Answer:\n I read: From shop.md:\n{REFUNDS}" in done.stdout
     assert "secret" not in done.stdout + done.stderr
+
+
+class Stalling(BaseHTTPRequestHandler):
+    """Never finishes its reply, and never pauses long enough for a read to time out."""
+
+    def do_HEAD(self):
+        with suppress(ConnectionError):
+            while self.wfile.write(b"H"):
+                time.sleep(0.1)
+
+
+def test_the_demo_does_not_wait_for_a_stalled_hub(folder):
+    with ThreadingHTTPServer(("127.0.0.1", 0), Stalling) as server:
+        threading.Thread(target=server.serve_forever).start()
+        hub = {"HF_ENDPOINT": f"http://127.0.0.1:{server.server_port}", "HF_HOME": str(folder.parent / "hub")}
+        try:
+            done = demo(folder, "Refunds?", **hub, HF_HUB_ETAG_TIMEOUT="1", no_proxy="*")
+        finally:
+            server.shutdown()
+    assert "Answering by keywords alone" in done.stderr
+    assert done.stdout.startswith("1. shop.md:5\n")
+
+
+@pytest.mark.parametrize(
+    ("machine", "python", "wheel"),
+    [("x86_64", "3.13", "1.23.2"), ("x86_64", "3.14", None), ("arm64", "3.13", "1.23.2")],
+)
+def test_the_demo_admits_the_last_onnxruntime_for_older_macs(machine, python, wheel):
+    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["demo"]
+    lines = [*extra, *(ROOT / "ops/constraints.txt").read_text().splitlines()]
+    mac = {"sys_platform": "darwin", "platform_machine": machine, "python_version": python}
+    wanted = [Requirement(line) for line in lines if line.startswith("onnxruntime")]
+    admitted = [wheel and wheel in item.specifier for item in wanted if not item.marker or item.marker.evaluate(mac)]
+    assert admitted == ([True] if wheel else [])
 
 
 @pytest.mark.parametrize(

@@ -1,15 +1,19 @@
 """The document search without its model. tests/ops/test_demo_ask.py runs it with the model."""
 
+import hashlib
 import os
 import random
+import sys
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from streammesh import Reject
 from streammesh.testing import working
 from tests.support.seeds import SEED
 from workers import document_folder
-from workers.ask import index, specialists, workflow
+from workers.ask import embedder, encoder, index, specialists, workflow
 
 
 @pytest.fixture(autouse=True)
@@ -80,3 +84,49 @@ async def test_questions_are_text_and_may_have_no_answer(mesh, tmp_path):
         }.items():
             found = await (await mesh.start("ask", question=question, keywords_only=True)).result(30)
             assert (len(found["passages"]), found["ballots"]) == (count, {"lexical": ["ferry.txt:1"] * count})
+
+
+def test_the_vectors_of_an_earlier_model_are_discarded(tmp_path):
+    text = "The ferry leaves at dawn."
+    (tmp_path / "ferry.txt").write_text(text)
+    index.scan()
+    with index.connect() as db:  # as release 0.6 left it
+        db.execute("UPDATE files SET digest = ?", [hashlib.sha256(text.encode()).hexdigest()])
+        db.execute("UPDATE passages SET vectors = 'old'")
+    assert len(index.scan()["unembedded"]) == 1
+    with index.connect() as db:
+        assert db.execute("SELECT vectors FROM passages").fetchall() == [(None,)]
+
+
+async def test_passages_are_embedded_once_and_the_critic_reads_only_proposals(mesh, tmp_path, monkeypatch):
+    read = []
+
+    def encode(self, text):
+        read.append(text)
+        return np.eye(3, dtype=np.float32)[0 if "ferry" in text else 1 if "bakery" in text else 2]
+
+    monkeypatch.setattr(encoder.Encoder, "__init__", lambda self: None)
+    monkeypatch.setattr(encoder.Encoder, "encode", encode)
+    (tmp_path / "a.txt").write_text("The ferry leaves at dawn. The ferry returns at dusk.")
+    (tmp_path / "b.txt").write_text("The bakery opens at six. The bakery closes at noon.")
+    roles = (getattr(specialists, role) for role in workflow.ROLES)
+    async with working(mesh, workflow.agent, embedder.agent, *roles):
+        found = await (await mesh.start("ask", question="Which ferry?")).result(30)
+        assert [passage["path"] for passage in found["passages"]] == ["a.txt"]
+        assert sum("bakery" in text for text in read) == 1
+        assert "The ferry returns at dusk." in read
+
+        found = await (await mesh.start("ask", question="Who painted the dawn?")).result(30)
+        assert (found["ballots"]["lexical"], found["ballots"]["sentence"], found["passages"]) == (["a.txt:1"], [], [])
+
+
+def test_telemetry_is_off_before_onnxruntime_is_imported(monkeypatch):
+    def find_spec(name, *_):
+        if name == "onnxruntime":
+            raise ImportError(f"telemetry off: {os.environ.get('ORT_DISABLE_TELEMETRY')}")
+
+    monkeypatch.setattr(os, "environ", {})
+    monkeypatch.delitem(sys.modules, "onnxruntime", raising=False)
+    monkeypatch.setattr(sys, "meta_path", [SimpleNamespace(find_spec=find_spec), *sys.meta_path])
+    with pytest.raises(ImportError, match="telemetry off: 1"):
+        encoder.Encoder()
