@@ -67,6 +67,7 @@ def typed(found: list[Block]) -> list[Line]:
 PAGES = [Page(path) for path in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))]
 #: Those that test_howtos.py runs, all in one process.
 HOWTOS = [page for page in PAGES if page.path.parent.name == "howto"]
+README = PAGES[0]
 QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
 #: tests/ops/test_containers.py follows the quickstart from this block on.
 QUICKSTART_COMPOSE = next(block for block in QUICKSTART.blocks if block.kind == "yaml")
@@ -234,12 +235,6 @@ def _count(line: Line) -> None:
 @held("python -m tests.chaos")
 def _chaos(line: Line) -> None:
     helped([sys.executable, "-m", line.words[2]], [word for word in line.words[3:] if word[0] == "-"])
-
-
-@held("pip install '.[all]'")
-def _install(line: Line) -> None:
-    """tests/releases/test_installation.py builds and installs the package."""
-    assert "all" in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 
 
 @held(". .venv/bin/activate")
@@ -426,6 +421,13 @@ def test_each_benchmark_ratio_agrees_with_its_two_figures() -> None:
     assert [pair for pair in ratios if pair[0] != pair[1]] == []
 
 
+def test_the_readmes_figures_are_on_the_benchmarks_page() -> None:
+    figure = re.compile(r"\d[\d,.]*\d")
+    headline = figure.findall(README.text.partition("## Benchmarks")[2].partition("\n## ")[0])
+    assert headline
+    assert set(headline) <= set(figure.findall(Page(ROOT / "docs" / "benchmarks.md").text))
+
+
 @every_page
 def test_every_code_block_has_a_known_language(page: Page) -> None:
     # Other tests run these blocks in Docker, Chromium, nginx and PostgreSQL.
@@ -446,7 +448,7 @@ def test_screenshot_is_under_150_kb_and_used_in_a_page(image: Path) -> None:
 
 
 def test_the_readme_is_short() -> None:
-    assert len(PAGES[0].text.splitlines()) <= 150
+    assert len(README.text.splitlines()) <= 150
 
 
 def test_the_manual_stays_within_its_budget() -> None:

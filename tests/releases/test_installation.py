@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import streammesh
-from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, save, type_into, typed
+from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, README, held_by, save, type_into, typed
 from tests.releases.release_code import PREVIOUS_RELEASE, ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
@@ -46,7 +46,9 @@ def venv(tmp_path: Path) -> Path:
 
 @pytest.mark.full
 @pytest.mark.parametrize("extras", ["embedded,web", pytest.param("all", marks=pytest.mark.slow)])
-def test_the_quickstart_runs_from_the_wheel(extras: str, venv: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_the_quickstart_and_the_readme_run_from_the_wheel(
+    extras: str, venv: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     wheel = build_wheel(ROOT, tmp_path_factory.mktemp("dist"))
     assert wheel.name == f"streammesh-{streammesh.__version__}-py3-none-any.whl"
     install(venv, f"{wheel}[{extras}]")
@@ -54,16 +56,18 @@ def test_the_quickstart_runs_from_the_wheel(extras: str, venv: Path, tmp_path_fa
     assert package.is_relative_to(venv)
     assert package_files(package) == package_files(ROOT / "streammesh")
 
-    # The folder's name is short because it will hold a Unix socket.
-    folder = tmp_path_factory.mktemp("app")
-    save(QUICKSTART_WITHOUT_DOCKER, folder)
     # A new user's machine has no server, so the one from the `embedded` extra must work.
     system = tmp_path_factory.mktemp("bin")
     programs = {path.name: path for directory in os.get_exec_path({}) for path in Path(directory).iterdir()}
     for name in programs.keys() - {"redis-server", "valkey-server"}:
         (system / name).symlink_to(programs[name])
     environment = CLEAN | {"PATH": os.pathsep.join((str(venv / "bin"), str(system))), "NO_COLOR": "1"}
-    assert type_into(Shell(folder, environment), typed(QUICKSTART_WITHOUT_DOCKER)) == {}
+    readme = [line for line in README.lines if not held_by(line) and line.words[0] != "redis-cli"]
+    for blocks, lines in ((QUICKSTART_WITHOUT_DOCKER, typed(QUICKSTART_WITHOUT_DOCKER)), (README.blocks, readme)):
+        # The folder's name is short because it will hold a Unix socket.
+        folder = tmp_path_factory.mktemp("app")
+        save(blocks, folder)
+        assert type_into(Shell(folder, environment), lines) == {}
 
 
 def package_files(package: Path) -> dict[Path, bytes]:
