@@ -86,10 +86,8 @@ def reach_hub() -> None:
 
 def has_model() -> bool:
     if not find_spec("onnxruntime"):
-        note(
-            "onnxruntime is not installed. On an Intel Mac, it needs Python 3.13 or older: delete .venv, and set PYTHON."
-        )
-        note("Answering by keywords alone.")
+        note("onnxruntime is not installed. Answering by keywords alone.")
+        note("On an Intel Mac, it needs Python 3.13 or older. Delete .venv, and set PYTHON=python3.13.")
         return False
     logging.getLogger("huggingface_hub").setLevel(logging.ERROR)
     try:
