@@ -13,6 +13,7 @@ from typing import IO
 import click
 
 from streammesh.errors import PayloadError
+from streammesh.posix_features import HAS_POSIX
 from streammesh.text.text_files import describe_read_error, read_text_file, select_encoding
 
 
@@ -22,7 +23,8 @@ def read_text(source: str, what: str) -> str:
         if source != "-":
             return read_text_file(_path(source))
         if sys.stdin.isatty():
-            click.echo(f"reading the {what} from the terminal; end it with Ctrl-D", err=True)
+            keys = "Ctrl-D" if HAS_POSIX else "Ctrl-Z and Enter"
+            click.echo(f"reading the {what} from the terminal; end it with {keys}", err=True)
         elif isinstance(sys.stdin, io.TextIOWrapper):
             select_encoding(sys.stdin)
         return sys.stdin.read().removeprefix("\ufeff")

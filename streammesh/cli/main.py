@@ -16,6 +16,7 @@ import click
 import streammesh
 from streammesh.cli.exit_codes import EXIT_CODES, Unread, report
 from streammesh.cli.session import GLOBALS, Session
+from streammesh.posix_features import HAS_POSIX
 
 #: Section -> command -> (module, summary). The root help and completion use this table without importing the modules.
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
@@ -148,7 +149,10 @@ def run(arguments: Sequence[str] | None = None) -> int:
     """Run a command line and return its exit code. Never raises."""
     session = Session()
     try:
-        code = root.main(args=arguments, prog_name="streammesh", standalone_mode=False, obj=session)
+        # On Windows, click would expand *, ~ and variables in every argument, including payloads and name patterns.
+        code = root.main(
+            args=arguments, prog_name="streammesh", standalone_mode=False, obj=session, windows_expand_args=False
+        )
         try:
             sys.stdout.flush()
         except BrokenPipeError:
@@ -169,6 +173,11 @@ def main() -> NoReturn:
         # A daemon may be started with closed standard streams.
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115 (open until exit)
+    if not HAS_POSIX and not os.environ.get("PYTHONIOENCODING"):
+        # Windows would use a legacy code page for pipes and files, which corrupts JSON.
+        for stream in (sys.stdin, sys.stdout, sys.stderr):
+            if isinstance(stream, io.TextIOWrapper):
+                stream.reconfigure(encoding="utf-8")
     for stream in (sys.stdout, sys.stderr):
         # Task data may contain characters that the terminal cannot encode, or lone surrogates.
         if isinstance(stream, io.TextIOWrapper):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 from functools import cached_property, partial
 from types import TracebackType
@@ -15,6 +14,7 @@ from streammesh.client.settings import from_env
 from streammesh.client.testing_hooks import TestingHooks
 from streammesh.errors import ConfigError, MeshMismatch
 from streammesh.migration import IN_PROGRESS
+from streammesh.posix_features import register_at_fork
 from streammesh.registry.registry import Registry
 from streammesh.registry.roster import Roster
 from streammesh.runs.run_store import Journal
@@ -519,4 +519,4 @@ def _unlock_services() -> None:
             service.lock = threading.RLock()
 
 
-os.register_at_fork(after_in_child=_unlock_services)
+register_at_fork(after_in_child=_unlock_services)

@@ -38,8 +38,6 @@ def _is_being_imported(module: str) -> bool:
 
 def check_importable(where: str, isolation: str, function: Callable[..., Any]) -> None:
     """Raise ConfigError unless a separate process can import the function."""
-    if sys.platform == "win32":
-        raise ConfigError(f"{where}: isolation={isolation!r} needs Linux or macOS; omit isolation")
     name = getattr(function, "__qualname__", "")
     bound = getattr(function, "__self__", None)
     if name and "<" not in name and (bound is None or isinstance(bound, type)):

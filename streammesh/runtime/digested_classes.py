@@ -16,6 +16,7 @@ from streammesh.runtime.value_kinds import COLLECTIONS, is_record, name_of, per_
 
 _NAMESPACES = ("argparse.Namespace", "collections.ChainMap", "collections.UserDict", "collections.UserList")
 _PACKAGE_DIR, _STDLIB_DIR = f"{Path(__file__).parents[1]}{os.sep}", f"{Path(os.__file__).parent}{os.sep}"
+_PACKAGES, _SITE_PACKAGES = f"-packages{os.sep}", f"{os.sep}site-packages{os.sep}"
 
 
 @per_class
@@ -43,13 +44,13 @@ def _file_of(cls: type) -> str:
 
 
 def _was_application_file(file: str, workflow_file: str) -> bool:
-    if file.startswith((_PACKAGE_DIR, "<")) or (file.startswith(_STDLIB_DIR) and "/site-packages/" not in file):
+    if file.startswith((_PACKAGE_DIR, "<")) or (file.startswith(_STDLIB_DIR) and _SITE_PACKAGES not in file):
         return False
     return file.endswith(".py") and _installed_package(file) in ("", _installed_package(workflow_file))
 
 
 def _installed_package(file: str) -> str:
-    return file.rpartition("-packages/")[2].partition("/")[0] if "-packages/" in file else ""
+    return file.rpartition(_PACKAGES)[2].partition(os.sep)[0] if _PACKAGES in file else ""
 
 
 def _is_recorded(file: str, module: str) -> bool:

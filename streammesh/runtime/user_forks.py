@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
+from streammesh.posix_features import register_at_fork
 from streammesh.runtime.protected_tasks import agent_loop
 
 _SIGNALS = (signal.SIGTERM, signal.SIGINT)
@@ -52,7 +53,7 @@ def _reset_in_child() -> None:
     _unblock_signals()
 
 
-os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_in_child)
+register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_in_child)
 
 
 #: Owner -> (file descriptor, inode).
@@ -74,4 +75,4 @@ def _close_files() -> None:
                 os.close(devnull)
 
 
-os.register_at_fork(after_in_child=_close_files)
+register_at_fork(after_in_child=_close_files)

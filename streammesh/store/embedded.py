@@ -11,7 +11,6 @@ that use ``embedded://DIR`` find it automatically.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import re
@@ -28,7 +27,11 @@ from typing import IO
 from urllib.parse import quote
 
 from streammesh.errors import ConfigError, StoreUnavailable
+from streammesh.posix_features import HAS_POSIX, require_posix
 from streammesh.store.server_binary import find_server
+
+if HAS_POSIX:
+    import fcntl
 
 _MAX_SOCKET_PATH = 100
 
@@ -40,6 +43,10 @@ class Embedded:
     """The embedded server of one directory. ``url`` is valid once `start` has returned."""
 
     def __init__(self, folder: str | Path, *, port: int = 0) -> None:
+        require_posix(
+            "the embedded server, which is used if no Redis URL is set,",
+            "run Redis in Docker or WSL, and set STREAMMESH_REDIS_URL=redis://127.0.0.1:6379",
+        )
         self.folder = Path(folder).expanduser().resolve()
         self.port = port
         path = self.folder / "valkey.sock"

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import NoReturn
 
 from streammesh.errors import ConfigError
+from streammesh.posix_features import register_at_fork
 from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.wire.rewording import error_message
 
@@ -72,4 +73,4 @@ def _stop_inherited_loop() -> None:
             loop.call_soon(os._exit, 0)
 
 
-os.register_at_fork(after_in_child=_stop_inherited_loop)
+register_at_fork(after_in_child=_stop_inherited_loop)

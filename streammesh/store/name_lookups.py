@@ -5,11 +5,12 @@ The C library holds locks during a lookup. A child that inherits them blocks for
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable
 from typing import TypeVar
+
+from streammesh.posix_features import register_at_fork
 
 T = TypeVar("T")
 
@@ -53,4 +54,4 @@ def _after_fork_in_child() -> None:
     _busy.clear()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork_in_child)

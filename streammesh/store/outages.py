@@ -7,7 +7,6 @@ server is silent, they are not even sent, because each would wait for its timeou
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
@@ -18,6 +17,7 @@ from typing import Any
 from redis.exceptions import RedisError, ResponseError
 
 from streammesh.errors import StoreUnavailable
+from streammesh.posix_features import register_at_fork
 from streammesh.store.connections import Connections
 from streammesh.store.patience import KnownOutage, in_agent
 from streammesh.store.redis_py_versions import as_moved
@@ -43,7 +43,7 @@ class _Outage:
 #: (URL, server) -> outage. It belongs to the process, so it outlives a client that failed to connect.
 known_outages: dict[tuple[str, Address | None], _Outage] = {}
 # The threads of the probes do not survive a fork.
-os.register_at_fork(after_in_child=known_outages.clear)
+register_at_fork(after_in_child=known_outages.clear)
 
 
 @dataclass(slots=True)

@@ -7,9 +7,10 @@ logged directly, for example that Redis is unavailable, it would wait for that s
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from queue import SimpleQueue
+
+from streammesh.posix_features import register_at_fork
 
 #: Loggers of modules that the client imports on first use.
 _LAZY_LOGGERS = ("streammesh.auctions", "streammesh.topics")
@@ -23,7 +24,7 @@ class _Relay(logging.Filter):
     def __init__(self) -> None:
         super().__init__()
         self._reset()
-        os.register_at_fork(after_in_child=self._reset)
+        register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
         self._records: SimpleQueue[logging.LogRecord] = SimpleQueue()

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, MeshError
+from streammesh.posix_features import register_at_fork
 from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
 from streammesh.store.outages import known_outages
@@ -84,7 +85,7 @@ def _after_fork_in_parent() -> None:
         _start_lock.release()
 
 
-os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_reset_start_lock)
+register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_reset_start_lock)
 
 
 def _selector() -> selectors.BaseSelector:

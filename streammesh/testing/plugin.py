@@ -72,6 +72,9 @@ check every test.
 Before you deploy a changed workflow, replay recorded journals with ``assert_replays(workflow, "press.jsonl")``. Pass a
 file written by `streammesh run history ID --json`, or the records from ``await handle.history()``.
 
+On Windows, the default in-memory server works too, and needs the ``memory`` extra. To test with Redis, run it in Docker
+or WSL and pass ``--mesh-url``. Handlers with ``isolation="process"`` run in the test's process there.
+
 If you use pytest-asyncio, set ``asyncio_mode = "auto"``. Its strict mode ignores async fixtures from other plugins.
 
 These fixtures run agents inside the test process, so they cannot simulate a crash. To test one, kill an agent that runs

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from streammesh import Agent, Mesh
     from streammesh import sync as plain
 from streammesh.integrations.under_test import in_test_worker
+from streammesh.posix_features import HAS_POSIX
 from streammesh.testing.leaks import _keys
 
 #: Far enough ahead to fire every timer.
@@ -70,24 +72,35 @@ async def run_until_idle(
     its agent. Concurrent local steps finish first. A correct workflow gives the same result either way.
 
     With ``isolation=False``, handlers with ``isolation="process"`` run in this process, where they see the test's
-    mocks and uncommitted rows.
+    mocks and uncommitted rows. On Windows they always do, and a warning is logged unless you pass that option.
 
     Raises `TimeoutError`, listing the remaining work, after ``timeout`` seconds. Agent startup errors propagate.
     """
-    with _switched(mesh, replay_every_step, isolation), await _django_transaction():
+    with _switched(mesh, agents, replay_every_step, isolation), await _django_transaction():
         return await _run_until_idle(mesh, agents, timeout, timers)
 
 
 @contextmanager
-def _switched(mesh: Mesh, replay_every_step: bool, isolation: bool) -> Iterator[None]:
+def _switched(mesh: Mesh, agents: tuple[Agent, ...], replay_every_step: bool, isolation: bool) -> Iterator[None]:
     hooks = mesh.testing_hooks
     before = hooks.replays_every_step, hooks.skips_isolation
     hooks.replays_every_step |= replay_every_step
-    hooks.skips_isolation = not isolation
+    hooks.skips_isolation = not (isolation and HAS_POSIX)
+    if isolation and not HAS_POSIX:
+        _warn_of_skipped_isolation(agents)
     try:
         yield
     finally:
         hooks.replays_every_step, hooks.skips_isolation = before
+
+
+def _warn_of_skipped_isolation(agents: tuple[Agent, ...]) -> None:
+    for agent in agents:
+        for name, handler in (agent.handlers | agent._role_handlers()).items():
+            if handler.isolation == "process":
+                logging.getLogger("streammesh.agent").warning(
+                    "%s runs in the test's process, because isolation='process' needs Linux, macOS or WSL", name
+                )
 
 
 async def _django_transaction() -> AbstractContextManager[None]:
@@ -199,7 +212,7 @@ async def working(
     The agents are ready when the block starts and are drained when it exits. Raises `TimeoutError` if an agent is not
     ready after ``timeout`` seconds. Agent startup errors propagate. The other options are as in `run_until_idle`.
     """
-    with _switched(mesh, replay_every_step, isolation), await _django_transaction():
+    with _switched(mesh, agents, replay_every_step, isolation), await _django_transaction():
         async with _working(mesh, agents, timeout):
             yield
 

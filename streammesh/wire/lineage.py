@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from streammesh.posix_features import register_at_fork
 from streammesh.wire.gateway_calls import OWNER_HEADER
 
 
@@ -83,7 +83,7 @@ def trace_of(flow: str) -> str:
 #: The lineage of the task or message that the current handler is processing, if any.
 lineage: ContextVar[Lineage | None] = ContextVar("streammesh_lineage", default=None)
 # A process pool's workers are forked from the first task that uses the pool, but serve all later tasks too.
-os.register_at_fork(after_in_child=lambda: lineage.set(None))
+register_at_fork(after_in_child=lambda: lineage.set(None))
 
 
 @contextmanager

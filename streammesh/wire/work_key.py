@@ -7,13 +7,13 @@ Other systems store keys, so these must never change.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from hashlib import sha256
 from typing import Protocol
 
 from streammesh.errors import ConfigError
+from streammesh.posix_features import register_at_fork
 
 #: The identity of a task that may or may not repeat a failed task of its retried run.
 IN_DOUBT = "?"
@@ -95,7 +95,7 @@ class WorkAttempt:
 
 #: The running attempt, or the reason why code that the mesh repeats has no key.
 current_work: ContextVar[WorkAttempt | str | None] = ContextVar("streammesh_work", default=None)
-os.register_at_fork(after_in_child=lambda: current_work.set(current_work.get() and _FORKED))
+register_at_fork(after_in_child=lambda: current_work.set(current_work.get() and _FORKED))
 
 
 def in_handler() -> bool:

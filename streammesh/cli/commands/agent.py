@@ -15,6 +15,7 @@ from streammesh.cli.exit_codes import CLEAN_EXIT, RECYCLED
 from streammesh.cli.param_types import DURATION, SIZE
 from streammesh.cli.session import Session, command
 from streammesh.cli.worker_pools import WorkerPool, names_of
+from streammesh.posix_features import require_posix
 from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
@@ -127,6 +128,7 @@ def agent(
     **options: Any,
 ) -> int:
     """Run an agent (worker) until it is stopped."""
+    require_posix("`streammesh agent`", "run it in WSL or in a container")
     # Supervised agents and worker processes inherit the format through the environment.
     os.environ["STREAMMESH_LOG_FORMAT"] = log_format
     if supervised:

@@ -21,6 +21,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import PortOption
 from streammesh.cli.session import Session, command
 from streammesh.errors import ConfigError
+from streammesh.posix_features import require_posix
 from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
@@ -69,6 +70,7 @@ def dev(
 
     Ctrl-C drains the agents and stops the server. The data is kept unless you use --ephemeral.
     """
+    require_posix("`streammesh dev`", "run it in WSL or in a container")
     from streammesh.cli.supervisor import Supervisor, child_of
 
     session.log("WARNING" if session.quiet else "INFO", LINE)

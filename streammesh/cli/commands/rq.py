@@ -17,6 +17,7 @@ import click
 
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, Session, command
+from streammesh.posix_features import require_posix
 from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ def bridge(
     burst: bool,
 ) -> int:
     """Run an agent that offers FUNCTION as a capability and executes it on RQ workers."""
+    require_posix("`streammesh rq bridge`", "run it in WSL or in a container")
     from streammesh.agent.agent import Agent
     from streammesh.rq.queues import capability_of
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import signal
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from importlib.util import find_spec
@@ -17,6 +16,7 @@ from streammesh.cli.exit_codes import Ended
 from streammesh.cli.input_files import read_text
 from streammesh.cli.param_types import BODY_SIZE, DURATION, PortOption
 from streammesh.cli.session import Session, command
+from streammesh.cli.stop_signals import stop_signals
 from streammesh.text.printable import LINE
 
 if TYPE_CHECKING:
@@ -133,9 +133,7 @@ def serve(session: Session, host: str, port: int, metrics_port: int | None, acce
     logging.getLogger("streammesh.gateway.access").setLevel("INFO" if access_log and not session.quiet else "WARNING")
 
     async def main() -> int:
-        received: asyncio.Queue[int] = asyncio.Queue()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, received.put_nowait, number)
+        received = stop_signals()
         async with AsyncExitStack() as stack:
             listening = stack.enter_context(listen(host, port, "gateway"))
             urls = {"gateway": _url_of(listening)}

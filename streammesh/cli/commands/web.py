@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,6 +15,7 @@ from streammesh.cli.exit_codes import Ended
 from streammesh.cli.input_files import read_text
 from streammesh.cli.param_types import PortOption
 from streammesh.cli.session import Session, command
+from streammesh.cli.stop_signals import stop_signals
 
 if TYPE_CHECKING:
     from socket import socket
@@ -79,10 +79,7 @@ def web(
     session.log("WARNING")
 
     async def main() -> int:
-        loop = asyncio.get_running_loop()
-        signals: asyncio.Queue[int] = asyncio.Queue()
-        for number in (signal.SIGINT, signal.SIGTERM):
-            loop.add_signal_handler(number, signals.put_nowait, number)
+        signals = stop_signals()
         with server.listen(host, port) as listening:
             async with session.mesh(looking=read_only) as mesh, console(mesh, rules, listening, base_path) as link:
                 out = session.output

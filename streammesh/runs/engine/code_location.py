@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Iterator
 from functools import lru_cache
@@ -14,7 +15,8 @@ from typing import Any
 from streammesh.wire.error_text import traceback_text
 from streammesh.wire.text_checks import utf8_safe
 
-_PACKAGE_DIR, _STDLIB_DIR = str(Path(__file__).parents[2]) + "/", str(Path(asyncio.__file__).parents[1]) + "/"
+_PACKAGE_DIR, _STDLIB_DIR = str(Path(__file__).parents[2]) + os.sep, str(Path(asyncio.__file__).parents[1]) + os.sep
+_PACKAGES, _SITE_PACKAGES = f"-packages{os.sep}", f"{os.sep}site-packages{os.sep}"
 _TASK_CREATOR_FILES = (asyncio.tasks.__file__, str(Path(__file__).with_name("cpython") / "stdlib_patches.py"))
 #: The packages of the frames between a workflow and the copying of its step's arguments.
 _STEP_PACKAGES = frozenset(f"streammesh.{name}" for name in ("runs", "runs.engine", "runs.step_arguments", "runtime"))
@@ -33,7 +35,7 @@ def _own(code: CodeType) -> bool:
 @lru_cache(1024)
 def _is_own_file(name: str) -> bool:
     # site-packages is a subdirectory of the standard library.
-    return not name.startswith((_PACKAGE_DIR, "<")) and (not name.startswith(_STDLIB_DIR) or "/site-packages/" in name)
+    return not name.startswith((_PACKAGE_DIR, "<")) and (not name.startswith(_STDLIB_DIR) or _SITE_PACKAGES in name)
 
 
 def is_application_file(name: str, workflow_file: str) -> bool:
@@ -42,7 +44,7 @@ def is_application_file(name: str, workflow_file: str) -> bool:
 
 
 def _installed_package(file: str) -> str:
-    return file.rpartition("-packages/")[2].partition("/")[0] if "-packages/" in file else ""
+    return file.rpartition(_PACKAGES)[2].partition(os.sep)[0] if _PACKAGES in file else ""
 
 
 def _innermost(lines: list[tuple[CodeType, int | None]]) -> str:
@@ -105,7 +107,7 @@ def end_of_traceback(error: BaseException, max_chars: int) -> str:
     if len(text) <= max_chars:
         return text
     frames = [(frame.f_code, line) for frame, line in walk_tb(error.__traceback__) if _own(frame.f_code)]
-    own = [entry for entry in frames if "-packages/" not in entry[0].co_filename][-1:] or frames[:1]
+    own = [entry for entry in frames if _PACKAGES not in entry[0].co_filename][-1:] or frames[:1]
     first = "".join(f'  File "{code.co_filename}", line {line}, in {code.co_name}\n' for code, line in own)
     first = (
         ""

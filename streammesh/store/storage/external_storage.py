@@ -17,6 +17,7 @@ from typing import NamedTuple, TypeVar
 from urllib.parse import unquote
 
 from streammesh.errors import StorageUnavailable
+from streammesh.posix_features import HAS_POSIX
 from streammesh.store.call_in_thread import in_own_thread
 from streammesh.store.storage.stream_to_thread import consume_in_thread
 
@@ -116,7 +117,9 @@ class DirectoryStorage(ExternalStorage):
     """Objects as files. The root is never created, and nothing is written to a mount point that has lost its marker."""
 
     def __init__(self, url: str, namespace: str) -> None:
-        self._root = Path(unquote(url.removeprefix("file://")))
+        path = unquote(url.removeprefix("file://"))
+        # In file:///C:/data, the slash before the drive is not part of the path.
+        self._root = Path(path[1:] if os.path.splitdrive(path[1:])[0] else path)
         super().__init__(url, url, namespace)
         # No key starts with a dot, so temporary files are never listed.
         self._temporary = self._root / self.folder / ".tmp"
@@ -238,16 +241,16 @@ class _OpenFile:
     """Closes its file when it is dropped. A thread may still be using it after the caller was cancelled."""
 
     def __init__(self, path: Path, start: int) -> None:
-        self._descriptor = os.open(path, os.O_RDONLY)
+        self._descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
         weakref.finalize(self, os.close, self._descriptor)
-        self._offset, self._size = start, os.fstat(self._descriptor).st_size
+        self._offset, self._size = os.lseek(self._descriptor, start, os.SEEK_SET), os.fstat(self._descriptor).st_size
 
     @property
     def at_end(self) -> bool:
         return self._offset >= self._size
 
     def read_block(self) -> bytes:
-        block = os.pread(self._descriptor, BLOCK_BYTES, self._offset)
+        block = os.read(self._descriptor, BLOCK_BYTES)
         self._offset += len(block)
         return block
 
@@ -260,6 +263,9 @@ def _opened(path: Path, start: int) -> _OpenFile | None:
 
 
 def _sync(folder: Path) -> None:
+    if not HAS_POSIX:
+        # Windows cannot open a directory.
+        return
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -29,7 +29,7 @@ def raise_overdue(thread: int) -> None:
     # One expression without Python bytecode, so the thread cannot advance between the check and the exception.
     frames = filter(None, map(dict.get, starmap(sys._current_frames, [()]), [thread]))
     places = filterfalse(UNINTERRUPTIBLE.__contains__, map(attrgetter("f_code"), frames))
-    raised = sum(map(_python().PyThreadState_SetAsyncExc, repeat(thread), map({}.get, places, repeat(Overdue))))
+    raised = sum(map(_set_async_exc(), repeat(thread), map({}.get, places, repeat(Overdue))))
     if raised and WAKE is not None and signal.getsignal(WAKE) is waking:
         signal.pthread_kill(thread, WAKE)
 
@@ -42,9 +42,10 @@ def raise_pending() -> None:
 
 
 @cache
-def _python() -> Any:
+def _set_async_exc() -> Any:
     import ctypes
 
-    python = ctypes.PyDLL(None)
-    python.PyThreadState_SetAsyncExc.argtypes = ctypes.c_ulong, ctypes.py_object
-    return python
+    # Indexing returns a new object, so these types do not affect other users of the function.
+    function = ctypes.pythonapi["PyThreadState_SetAsyncExc"]
+    function.argtypes = ctypes.c_ulong, ctypes.py_object
+    return function
