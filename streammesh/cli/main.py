@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import signal
@@ -161,7 +162,19 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except SystemExit as exit_request:
         return exit_request.code if isinstance(exit_request.code, int) else 1
     except BaseException as error:
-        return report(error, verbose=bool(session.verbose), color=session.colored)
+        cause = Unread() if _is_closed_windows_pipe(error) else error
+        return report(cause, verbose=bool(session.verbose), color=session.colored)
+
+
+def _is_closed_windows_pipe(error: BaseException) -> bool:
+    """Windows raises EINVAL instead of BrokenPipeError. That code has other causes, so write once more."""
+    if HAS_POSIX or not isinstance(error, OSError) or error.errno != errno.EINVAL:
+        return False
+    try:
+        click.echo()
+    except OSError:
+        return True
+    return False
 
 
 def main() -> NoReturn:

@@ -1,9 +1,12 @@
 """Clients and tests work without the functions and modules that Windows lacks."""
 
 import ast
+import errno
+import io
 import os
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -67,6 +70,21 @@ def test_only_known_places_use_what_windows_lacks():
             if attribute and (owner in imported or name in imported) and is_missing(owner, attribute.partition(".")[0]):
                 found.add(f"{module}: {name}")
     assert found == GUARDED, "Windows lacks these; see streammesh/posix_features.py"
+
+
+@pytest.mark.parametrize(("closed", "code"), [(True, 0), (False, 1)])
+def test_einval_is_no_error_only_if_the_reader_has_closed_the_pipe(monkeypatch, closed, code):
+    def fail(*_, **__):
+        raise OSError(errno.EINVAL, "Invalid argument")
+
+    class Pipe(io.StringIO):
+        flush = fail if closed else io.StringIO.flush
+
+    main = import_module("streammesh.cli.main")
+    monkeypatch.setattr(main, "HAS_POSIX", False)
+    monkeypatch.setattr(main.root, "main", fail)
+    monkeypatch.setattr(sys, "stdout", Pipe())
+    assert main.run([]) == code
 
 
 @pytest.mark.full
