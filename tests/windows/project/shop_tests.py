@@ -1,4 +1,4 @@
-"""What a user does on Windows. These tests also run there, with a Redis server:
+"""A user's tests and commands. They also run on Windows itself, with a Redis server:
 
 python -m pytest -c pytest.ini shop_tests.py --mesh-url redis://127.0.0.1:6379
 
