@@ -92,6 +92,7 @@ READ_COMMANDS = {
     "wait": ["ZCARD {key}", "ZRANGE {key} 0 9"],
     "turns": ["ZRANGE {key} 0 9 WITHSCORES"],
     "weights": ["HGETALL {key}"],
+    "by-producer": ["HGETALL {key}"],
 }
 #: Keys that share their first segment with a key of another type.
 READ_COMMANDS_BY_SUFFIX = {
