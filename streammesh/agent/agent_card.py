@@ -44,8 +44,8 @@ class AgentCard:
         self.slots = slots
         #: The dedicated slots of the tasks that take turns, which count toward the load.
         self.limited: Sequence[Slots] = ()
-        #: The slots of each capability that has separate ones, for a batch or a resource.
-        self.dedicated: Mapping[str, Slots] = {}
+        #: The number of slots of each capability that has separate ones, for a batch or a resource.
+        self.dedicated: Mapping[str, int] = {}
         self.turns: Sequence[ResourceTurns] = ()
         self.pools: Sequence[ResourcePool] = ()
         self._static_fields = static_fields
@@ -94,8 +94,8 @@ class AgentCard:
             "storing": " ".join(id.replace(" ", "/") for id in storing[:MAX_LISTED_STORING]),
             "failing": self._failure if time.monotonic() - self._failed_at < FAILURE_VISIBLE_S else unloaded,
         }
-        if self.dedicated:
-            fields["dedicated"] = " ".join(f"{name}={slots.count}" for name, slots in self.dedicated.items())
+        if self.dedicated or self.turns:
+            fields["dedicated"] = " ".join(f"{name}={count}" for name, count in self.dedicated.items())
         if self.turns:
             fields["occupied"] = ";".join(turns.name for turns in self.turns if turns.busy)
         return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)

@@ -113,7 +113,7 @@ def queues_of(agent: AgentInfo) -> tuple[str, ...]:
 
 def slots_for(agent: AgentInfo, queue: str) -> int | None:
     """Return how many tasks of ``queue`` an agent with a whole card runs concurrently, or None if that is unknown."""
-    if "occupied" in agent.fields and agent.fields.get("version", "").startswith("0.6."):
+    if "occupied" in agent.fields and "dedicated" not in agent.fields:
         # Its resources have at_once, which 0.6 does not report.
         return None
     counts = dict(pair.rpartition("=")[::2] for pair in agent.fields.get("dedicated", "").split())

@@ -55,5 +55,5 @@ async def test_a_batch_counts_its_items_and_leaves_the_other_capabilities_their_
 
 
 def test_the_slots_of_a_model_worker_of_0_6_are_unknown():
-    agent = AgentInfo.of("model.1", {"slots": "32", "occupied": "", "version": "0.6.0"}, whole_card=True)
+    agent = AgentInfo.of("model.1", {"slots": "32", "occupied": ""}, whole_card=True)
     assert slots_for(agent, "transcribe") is None

@@ -18,6 +18,7 @@ from streammesh.inspection.metrics.prometheus_text import (
     memory_metrics,
     metrics_of,
     outbox_metrics,
+    replica_metrics,
     run_metrics,
     storage_metrics,
 )
@@ -79,7 +80,7 @@ def test_every_queried_metric_exists() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
     known = {one.name for one in (*nothing, *run_metrics({}), *archive_metrics(Backlog(0, 0, 0)))} | QUESTIONS
     known |= {one.name for one in storage_metrics(StorageHealth(0, {}))}
-    known |= {metric.name for metric in (*outbox_metrics([]), *memory_metrics([]))}
+    known |= {metric.name for metric in (*outbox_metrics([]), *memory_metrics([]), *replica_metrics({}, 0))}
     asked = set(re.findall(r"\bstreammesh_\w+", RULES.read_text(encoding="utf-8") + "".join(expressions())))
     assert {re.sub(r"_bucket$", "", name) for name in asked} <= known
 
