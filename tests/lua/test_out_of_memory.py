@@ -27,9 +27,9 @@ bulk_step bulk_stop call_uncount capability_pause clock_move due_correct erase_r
 failure_hook_put inbox_drain inbox_hand_on index_sweep letter_remove limit_act limit_put memory_turns mesh_open
 outbox_advance outbox_note_loss outbox_report outbox_request outbox_watermark role_follow
 prune_records replica_shortage run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork
-run_pack run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel task_find_orphans
+run_pack run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel
 task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take
-task_note_proxy topic_trim value_forget
+task_find_orphans task_note_proxy topic_trim value_forget
 value_release value_sweep vote_cast vote_close write_when_full
 """
 #: An operator runs this one again after freeing memory.
