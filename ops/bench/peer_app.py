@@ -2,7 +2,7 @@
 
 `ops.bench.peers` runs this file as ``peer_app.py QUEUE ROLE URL COUNT SLOTS TYPES``, in each queue's own virtual
 environment. It therefore imports nothing from `ops`. Every queue stores its results. On streammesh and Celery, the
-tasks are spread evenly over TYPES task types. Each role prints one number:
+tasks are spread evenly over TYPES task types. If SLOTS is 0, the queue keeps its default. Each role prints one number:
 
 - ``enqueue``: tasks per second, through the queue's bulk call if it has one
 - ``work``: tasks per second, from the first handler call to number COUNT; the worker then keeps running
@@ -32,6 +32,9 @@ class Workload:
         self.names = [f"noop-{number}" for number in range(types)]
         self._handled = 0
         self._first_at = 0.0
+
+    def slots_as(self, option: str) -> dict[str, Any]:
+        return {option: self.slots} if self.slots else {}
 
     def name_for(self, text: str) -> str:
         return self.names[int(text) % len(self.names)]
@@ -69,7 +72,7 @@ def _report(value: float) -> None:
 async def streammesh(role: str, load: Workload) -> None:
     from streammesh import Agent, Mesh
 
-    agent = Agent("bench", slots=load.slots)
+    agent = Agent("bench", **load.slots_as("slots"))
 
     async def noop(n: str) -> str:
         return load.handle(n)
@@ -100,12 +103,13 @@ async def chasquimq(role: str, load: Workload) -> None:
         async with package.Queue("bench", redis_url=load.url) as queue:
             await load.time_enqueue(lambda texts: queue.add_bulk([{"name": "noop", "data": {"n": n}} for n in texts]))
     else:
-        await package.Worker("bench", noop, redis_url=load.url, concurrency=load.slots, store_results=True).run()
+        slots = load.slots_as("concurrency")
+        await package.Worker("bench", noop, redis_url=load.url, store_results=True, **slots).run()
 
 
 async def ardiq(role: str, load: Workload) -> None:
     package: Any = import_module("ardiq")
-    app = package.Ardiq(redis_url=load.url, queue_name="bench", concurrency=load.slots)
+    app = package.Ardiq(redis_url=load.url, queue_name="bench", **load.slots_as("concurrency"))
 
     async def noop(n: str) -> str:
         return load.handle(n)
@@ -145,7 +149,8 @@ async def celery(role: str, load: Workload) -> None:
         await load.time_calls(call)
     else:
         # One process, like the other workers.
-        app.worker_main(["--quiet", "worker", "--pool=solo", f"--prefetch-multiplier={load.slots}", "--loglevel=ERROR"])
+        prefetch = [f"--prefetch-multiplier={load.slots}"] if load.slots else []
+        app.worker_main(["--quiet", "worker", "--pool=solo", *prefetch, "--loglevel=ERROR"])
 
 
 if __name__ == "__main__":

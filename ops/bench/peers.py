@@ -29,6 +29,7 @@ TIMEOUT = 300.0
 CALL_SLOTS = 32
 
 THROUGHPUT, ENQUEUE, LATENCY = ("no-op tasks", "/s"), ("bulk enqueue", "/s"), ("call to result, median", "ms")
+DEFAULTS = ("no-op tasks, default concurrency", "/s")
 MANY_TYPES = 100
 SPREAD, SPREAD_LATENCY = (f"no-op tasks of {MANY_TYPES} types", "/s"), (f"calls of {MANY_TYPES} types, median", "ms")
 
@@ -91,7 +92,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         queues.reverse()
     return [
         Figure(*row, tuple(found[row, OURS]), _label(peer), tuple(found[row, peer]))
-        for row in (THROUGHPUT, ENQUEUE, LATENCY, SPREAD, SPREAD_LATENCY)
+        for row in (DEFAULTS, THROUGHPUT, ENQUEUE, LATENCY, SPREAD, SPREAD_LATENCY)
         for peer in peers
         if found[row, peer]
     ]
@@ -121,6 +122,11 @@ def _label(peer: Queue) -> str:
 
 def _round(queue: Queue, size: Size) -> Iterator[tuple[tuple[str, str], float]]:
     count = int(size.drain * queue.share)
+    with Server() as server:
+        with _process(queue, 1, "enqueue", server, count, 0) as figure:
+            figure()
+        with _process(queue, 1, "work", server, count, 0) as figure:
+            yield DEFAULTS, figure()
     for types in (1, MANY_TYPES) if queue.has_types else (1,):
         start = partial(_process, queue, types)
         with Server() as server:
