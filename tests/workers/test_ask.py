@@ -119,6 +119,10 @@ async def test_passages_are_embedded_once_and_the_critic_reads_only_proposals(me
         found = await (await mesh.start("ask", question="Who painted the dawn?")).result(30)
         assert (found["ballots"]["lexical"], found["ballots"]["sentence"], found["passages"]) == (["a.txt:1"], [], [])
 
+        # No sentence is close, but one passage has all the words.
+        found = await (await mesh.start("ask", question="dawn dusk")).result(30)
+        assert [passage["path"] for passage in found["passages"]] == ["a.txt"]
+
 
 def test_telemetry_is_off_before_onnxruntime_is_imported(monkeypatch):
     def find_spec(name, *_):
