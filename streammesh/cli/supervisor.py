@@ -15,6 +15,7 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -194,7 +195,7 @@ class Supervisor:
 
 async def _start(child: Child) -> asyncio.subprocess.Process:
     python, *arguments = child.command
-    stdin = os.dup(0)
+    stdin = stdin_for_prompts()
     try:
         # A separate session keeps the terminal's Ctrl-C from reaching the child directly.
         return await asyncio.create_subprocess_exec(
@@ -208,6 +209,15 @@ async def _start(child: Child) -> asyncio.subprocess.Process:
         )
     finally:
         os.close(stdin)
+
+
+def stdin_for_prompts() -> int:
+    """Return a new descriptor for a supervised agent's prompts. A background job must not take the shell's input."""
+    # This fails if stdin is not the controlling terminal.
+    with suppress(OSError):
+        if os.tcgetpgrp(0) != os.getpgrp():
+            return os.open(os.devnull, os.O_RDONLY)
+    return os.dup(0)
 
 
 def _watcher() -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 import threading
@@ -26,10 +27,16 @@ def exempt_from_debugger(thread: threading.Thread) -> None:
     vars(thread).update(pydev_do_not_trace=True, is_pydev_daemon_thread=True)
 
 
+class _PromptInput(io.TextIOWrapper):
+    def isatty(self) -> bool:
+        """Keep libraries from asking questions, because several agents share the terminal."""
+        return False
+
+
 def use_supervisors_stdin() -> None:
     """Let a debugger's prompt read the terminal. A supervised agent's descriptor 0 is a pipe that never has input."""
     if descriptor := sys._xoptions.get(STDIN_OPTION):
         # The application may have closed the descriptor during its import.
         with suppress(OSError):
             os.set_inheritable(int(descriptor), False)
-            sys.stdin = os.fdopen(int(descriptor), encoding="locale", closefd=False)
+            sys.stdin = _PromptInput(os.fdopen(int(descriptor), "rb", closefd=False), encoding="locale")

@@ -17,7 +17,7 @@ from tests.cli.conftest import Cli, Spawner
 from tests.support.eventually import eventually_sync
 
 APP = """
-import threading
+import sys, threading
 from streammesh import Agent, Run
 from streammesh.agent.liveness import heartbeat
 
@@ -59,14 +59,38 @@ def test_a_workflow_waits_at_a_breakpoint_that_reads_the_supervisors_terminal(
         )
     try:
         cli.ok("run", "start", "total", "--id", "r")
-        os.write(keyboard, b"p (cents, wait_under_short_limits())\ncontinue\n")
+        os.write(keyboard, b"p (cents, wait_under_short_limits(), sys.stdin.isatty())\ncontinue\n")
         eventually_sync(lambda: cli.redis("HGET", f"{{{cli.namespace}}}:run:r", "state") == "succeeded", timeout=60)
-        assert "(41, True)" in log.read_text()
+        assert "(41, True, False)" in log.read_text()
     finally:
         supervisor.terminate()
         os.close(keyboard)
         os.close(terminal)
         supervisor.wait(60)
+
+
+JOB = """
+import fcntl, os, sys, termios
+from streammesh.cli.supervisor import stdin_for_prompts
+
+fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+print(os.isatty(stdin_for_prompts()), flush=True)
+if os.fork() == 0:
+    os.setpgid(0, 0)
+    print(os.isatty(stdin_for_prompts()))
+else:
+    os.wait()
+"""
+
+
+def test_only_a_supervisor_in_the_foreground_shares_its_terminal() -> None:
+    keyboard, terminal = os.openpty()
+    try:
+        said = subprocess.check_output([sys.executable, "-c", JOB], stdin=terminal, start_new_session=True, text=True)
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+    assert said.split() == ["True", "False"]
 
 
 @pytest.mark.full
