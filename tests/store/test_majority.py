@@ -12,7 +12,9 @@ from streammesh.inspection.doctor.server_checks import examine_server
 from streammesh.inspection.metrics.prometheus_text import replica_metrics
 from streammesh.inspection.replicas import read_replicas, replicas_in_sync
 from streammesh.store import confirmations, shortages
+from streammesh.store.store import Store
 from streammesh.sync import Mesh as SyncMesh
+from streammesh.wire.keys import Keys
 from tests.support.eventually import eventually
 from tests.support.servers import Server
 from tests.support.serving import at_work
@@ -185,6 +187,16 @@ async def test_doctor_finds_a_connected_replica_that_confirms_nothing(trio, monk
             replica.freeze()
             found = await finding(mesh)
             assert (found.verdict, found.text[:11], effect in found.text) == ("fault", "2 connected", True)
+
+
+async def test_doctor_tries_no_write_as_an_observer(trio):
+    ask(trio.primary, "ACL", "SETUSER", "guest", "on", ">secret", *acl_rule("observer", "mesh").split())
+    store = Store(trio.url.replace("//", "//guest:secret@"))
+    try:
+        findings = await examine_server(store, Keys("mesh"))
+    finally:
+        await store.close()
+    assert [found.text for found in findings if found.subject == "replicas"] == ["2 connected"]
 
 
 async def test_doctor_recommends_a_majority_and_the_metrics_count_a_missing_replica(trio):

@@ -80,6 +80,8 @@ async def examine_server(store: Store, keys: Keys | None = None, *, brief: bool 
     # The verdict on a server without an append-only file depends on whether CONFIG is available.
     unsure = any(info.get("aof_enabled") != "1" or _evicts(info) for info in servers.values())
     settings = {} if brief and not unsure else await store.settings(*SETTINGS)
+    # A user that may not confirm writes gets no test write.
+    unconfirmable = [] if brief else await _confirmations(store)
     for server, info in servers.items():
         config = settings.get(store.server_name(server), {})
         found += _version(info, store.server_name(server), alone=server is None)
@@ -87,10 +89,10 @@ async def examine_server(store: Store, keys: Keys | None = None, *, brief: bool 
             Finding("version", "fault", text, cure) for text, cure in known_bugs(info, store.confirmations.default)
         ]
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
-        found += await _replicas(store, keys, server, info)
+        found += await _replicas(store, None if unconfirmable else keys, server, info)
         found += [] if brief else await _default_user(store, server, info)
     found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
-    return found if brief else [*found, *await _confirmations(store), *await _clock(store)]
+    return found if brief else [*found, *unconfirmable, *await _clock(store)]
 
 
 def _evicts(info: dict[str, str]) -> bool:
