@@ -42,19 +42,19 @@ async def replay_matching(
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
     groups: dict[str, tuple[str, list[str]]] = {}
     unreadable: dict[str, str] = {}
-    checked = sealed = 0
+    checked = encrypted_unchecked = 0
     hidden = out.quiet or not sys.stderr.isatty()
     with click.progressbar(length=len(ids), label="replaying", show_pos=True, file=sys.stderr, hidden=hidden) as bar:
         for start in range(0, len(ids), BATCH_SIZE):
             for run in await asyncio.gather(*(_read(mesh, id, unreadable) for id in ids[start : start + BATCH_SIZE])):
                 if run is not None:
                     checked += 1
-                    sealed += is_unchecked(run.records)
+                    encrypted_unchecked += is_unchecked(run.records)
                     _add_mismatches(groups, check, run)
                 bar.update(1)
     if not listed:
         out.warn(f"no run of the mesh {mesh.namespace!r} at {mesh.store.where} matches; check --url and --namespace")
-    _report(out, check, checked, sealed, skipped, groups, unreadable)
+    _report(out, check, checked, encrypted_unchecked, skipped, groups, unreadable)
 
 
 def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
@@ -102,12 +102,12 @@ def _report(
     out: Output,
     check: ReleaseCheck,
     checked: int,
-    sealed: int,
+    encrypted_unchecked: int,
     skipped: Counter[str],
     groups: dict[str, tuple[str, list[str]]],
     unreadable: dict[str, str],
 ) -> None:
-    """``sealed`` of the ``checked`` runs have encrypted values that this process cannot look into."""
+    """``encrypted_unchecked`` counts the replayed runs whose encrypted values this process has no key for."""
     ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
     failed = len({id for _, ids in groups.values() for id in ids})
     unserved = skipped.total() if check.fails_on_skipped else 0
@@ -115,8 +115,8 @@ def _report(
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
         counts = {"ok": not (failed or unreadable or unserved or empty), "checked": checked, "skipped": dict(skipped)}
-        gaps = {name: gap for name, gap in (("unreadable", unreadable), ("encrypted_unchecked", sealed)) if gap}
-        out.object({**counts, "mismatches": mismatches, **gaps})
+        gaps = {"unreadable": unreadable, "encrypted_unchecked": encrypted_unchecked}
+        out.object({**counts, "mismatches": mismatches, **{name: gap for name, gap in gaps.items() if gap}})
     else:
         for where, (error, ids) in ordered:
             more = f" and {len(ids) - SHOWN_IDS} more" if len(ids) > SHOWN_IDS else ""
@@ -124,8 +124,8 @@ def _report(
             out.line(f"  {error}")
         if not failed:
             out.line(f"{checked} of {checked} runs match the code" if checked else "no run was checked")
-    if sealed:
-        out.warn(unchecked_warning(sealed))
+    if encrypted_unchecked:
+        out.warn(unchecked_warning(encrypted_unchecked))
     if skipped:
         out.warn(f"skipped {skipped.total()} runs of workflows that this app lacks: {', '.join(sorted(skipped))}")
     for id, error in unreadable.items():

@@ -44,7 +44,7 @@ def replay(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Outcome]:
     return partial(cli, "run", "replay", "--app", f"{__name__}:billing")
 
 
-@pytest.mark.parametrize("place", ["typed", "untyped", "signal", "nested"])
+@pytest.mark.parametrize("place", ["typed", "untyped", "signal", "nested", "large"])
 def test_the_check_fails_without_a_key_that_a_run_holds(cli, replay, monkeypatch, place):
     old = sealed({"typed": {SECRET: {}}, "signal": {}}.get(place, SECRET))
     field = f"encryption_key.{old['encrypted'].split('.')[1]}"
@@ -52,6 +52,7 @@ def test_the_check_fails_without_a_key_that_a_run_holds(cli, replay, monkeypatch
     inputs = {
         "typed": {"mandates": old},
         "untyped": {"extra": [old]},
+        "large": {"extra": ["x" * 2_000_000, old]},
         "nested": {"mandates": sealed({"a": {"pin": old}})},
     }
     start(cli, **inputs.get(place, {}))

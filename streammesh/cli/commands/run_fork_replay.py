@@ -240,7 +240,7 @@ def replay(
     if name not in agent.workflows:
         raise Ended(f"{app} has no workflow {name}; it declares: {', '.join(sorted(agent.workflows)) or 'none'}", 2)
     label, out = run.id or journal, session.output
-    if sealed := is_unchecked(run.records):
+    if encrypted_unchecked := is_unchecked(run.records):
         out.warn(unchecked_warning(1))
     try:
         report = check.replay(run)
@@ -259,7 +259,7 @@ def replay(
                 "ended": report.ended or None,
                 "asks": report.asks,
                 "remark": report.remark or None,
-                **({"encrypted_unchecked": 1} if sealed else {}),
+                **({"encrypted_unchecked": 1} if encrypted_unchecked else {}),
             }
         )
     else:
