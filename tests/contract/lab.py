@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -70,10 +71,12 @@ class Job:
 
     async def task(self) -> Task:
         """Wait for the job's task. Its proxy in the shard of the limits does not count."""
-        mesh = self.lab.mesh
+        mesh, kind = self.lab.mesh, self.lab.kind
+        # A role's task is in no queue while it waits for its run. With `until`, the list comes from a scan.
+        until = datetime(2100, 1, 1, tzinfo=UTC) if kind.name == "role's run" else None
 
         async def found() -> Task | None:
-            for listed in await mesh.tasks(capability=self.lab.kind.capability):
+            for listed in await mesh.tasks(capability=kind.capability, until=until):
                 fields = (await mesh.task(listed.id).record()).fields
                 if f'"name":"{self.name}"' in fields["payload"] and "forwarded=" not in fields.get("waiters", ""):
                     return mesh.task(listed.id)
