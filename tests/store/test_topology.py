@@ -173,3 +173,19 @@ async def test_slot_migration_causes_no_errors_or_duplicates(cluster: Cluster, n
         await work.finished()
         assert set(work.done) == set(work.sent)
         assert max(work.done.values()) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("dead", ["sentinel", "first shard", "another primary"])
+async def test_a_client_that_connects_before_a_dead_primary_is_replaced_finds_the_new_one(
+    tmp_path: Path, namespace: str, dead: str
+) -> None:
+    """Connecting starts with commands that have no key, so no key leads them to the new primary."""
+    with (Sentinels if dead == "sentinel" else Cluster)("valkey", tmp_path / "servers") as servers:
+        async with Mesh.connect(servers.url, namespace=namespace) as mesh:
+            first, primaries = mesh.store.servers.owner(None), mesh.store.servers.all()
+        _, port = next(other for other in primaries if other != first) if dead == "another primary" else first
+        next(node for node in servers.nodes if node.port == port).kill()
+        async with Mesh.connect(servers.url, namespace=namespace, patience=30) as mesh:
+            assert port not in [port for _, port in await mesh.store.server_info()]
+            assert await mesh.store.command("PING") == "PONG"
