@@ -174,7 +174,8 @@ def anyio_backend() -> str:
 
 def _run_server(flavour: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     require_server(flavour)
-    server = Server(flavour, tmp_path_factory.mktemp(Path(flavour).name))
+    # No test kills a shared server, so it can have the setting that most users have.
+    server = Server(flavour, tmp_path_factory.mktemp(Path(flavour).name), {"appendfsync": "everysec"})
     server.start()
     try:
         yield server

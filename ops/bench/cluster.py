@@ -62,8 +62,9 @@ def measure(size: Size, say: Say) -> list[Figure]:
 @contextmanager
 def _cluster(primaries: int) -> Iterator[Cluster]:
     folder = Path(tempfile.mkdtemp(prefix="streammesh-bench-"))
+    options = {"appendonly": "yes", "appendfsync": "everysec"}
     try:
-        with Cluster("valkey", folder / "nodes", primaries=primaries, replicas=0, appendonly="yes") as cluster:
+        with Cluster("valkey", folder / "nodes", primaries=primaries, replicas=0, options=options) as cluster:
             yield cluster
     finally:
         shutil.rmtree(folder, ignore_errors=True)

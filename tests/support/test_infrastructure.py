@@ -58,9 +58,6 @@ def test_server_keeps_its_port_and_data_after_a_kill(flavour: str, tmp_path_fact
     try:
         with redis.Redis.from_url(server.url) as client:
             client.set("kept", "yes")
-            client.waitaof(1, 0, 5000) if flavour == "valkey" else eventually_sync(
-                lambda: client.info("persistence")["aof_pending_bio_fsync"] == 0
-            )
             before = server.pid
             server.kill()
             server.start()

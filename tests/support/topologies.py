@@ -93,14 +93,12 @@ class Cluster(_ServerGroup):
         *,
         primaries: int = 3,
         replicas: int = 1,
-        appendonly: str = "no",
         timeout: int = 1000,
         clock: Clock | None = None,
         options: dict[str, str] | None = None,
     ) -> None:
         self.count = primaries
         options = {
-            "appendonly": appendonly,
             "cluster-enabled": "yes",
             "cluster-config-file": "nodes.conf",
             "cluster-node-timeout": str(timeout),
