@@ -101,11 +101,14 @@ def test_the_vectors_of_an_earlier_model_are_discarded(tmp_path):
 async def test_passages_are_embedded_once_and_the_critic_reads_only_proposals(mesh, tmp_path, monkeypatch):
     read = []
 
+    def load(self, max_tokens=encoder.MAX_TOKENS):
+        self.max_tokens = max_tokens
+
     def encode(self, text):
-        read.append(text)
+        read.append((text, self.max_tokens))
         return np.eye(3, dtype=np.float32)[0 if "ferry" in text else 1 if "bakery" in text else 2]
 
-    monkeypatch.setattr(encoder.Encoder, "__init__", lambda self: None)
+    monkeypatch.setattr(encoder.Encoder, "__init__", load)
     monkeypatch.setattr(encoder.Encoder, "encode", encode)
     (tmp_path / "a.txt").write_text("The ferry leaves at dawn. The ferry returns at dusk.")
     (tmp_path / "b.txt").write_text("The bakery opens at six. The bakery closes at noon.")
@@ -113,8 +116,10 @@ async def test_passages_are_embedded_once_and_the_critic_reads_only_proposals(me
     async with working(mesh, workflow.agent, embedder.agent, *roles):
         found = await (await mesh.start("ask", question="Which ferry?")).result(30)
         assert [passage["path"] for passage in found["passages"]] == ["a.txt"]
-        assert sum("bakery" in text for text in read) == 1
-        assert "The ferry returns at dusk." in read
+        [(passage, limit)] = [call for call in read if "bakery" in call[0]]
+        assert passage.endswith(". bakery opens six bakery closes noon")
+        assert limit == encoder.PASSAGE_TOKENS
+        assert {("Which ferry?", encoder.MAX_TOKENS), ("The ferry returns at dusk.", encoder.MAX_TOKENS)} <= {*read}
 
         found = await (await mesh.start("ask", question="Who painted the dawn?")).result(30)
         assert (found["ballots"]["lexical"], found["ballots"]["sentence"], found["passages"]) == (["a.txt:1"], [], [])

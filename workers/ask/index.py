@@ -10,7 +10,7 @@ from typing import Any
 
 from streammesh import Reject
 from workers import document_folder, reader
-from workers.ask.encoder import MODEL, WEIGHTS
+from workers.ask.encoder import MODEL, PASSAGE_TOKENS, WEIGHTS
 from workers.text.passages import passages
 
 EXTENSIONS = (*reader.EXTENSIONS, ".markdown", ".mdx", ".adoc", ".csv", ".tsv")
@@ -67,8 +67,8 @@ def scan() -> dict[str, Any]:
 
 def store(db: sqlite3.Connection, path: str, text: str) -> bool:
     """Replace a file's passages in one transaction. Return False if the file has not changed."""
-    # Vectors of two models cannot be compared, so with another model every file counts as changed.
-    digest, file = hashlib.sha256(f"{MODEL}/{WEIGHTS}\n{text}".encode()).hexdigest(), PurePath(path)
+    # Vectors of two models cannot be compared, so with another model or token limit every file counts as changed.
+    digest, file = hashlib.sha256(f"{MODEL}/{WEIGHTS}/{PASSAGE_TOKENS}\n{text}".encode()).hexdigest(), PurePath(path)
     with db:
         db.execute("BEGIN IMMEDIATE")  # another question may be scanning too
         if db.execute("SELECT 1 FROM files WHERE path = ? AND digest = ?", (path, digest)).fetchone():
