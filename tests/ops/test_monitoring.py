@@ -76,6 +76,25 @@ def test_per_capability_rules_and_dashboard_queries_are_valid_promql(tmp_path: P
         assert f"{count} rules found" in promtool("check", "rules", str(tmp_path / name))
 
 
+def test_the_dashboard_has_a_panel_for_each_metric_of_an_alert() -> None:
+    metric = re.compile(r"\bstreammesh_\w+")
+    alerted = set(metric.findall(rules_text(alert_rules("mesh", {"email.send": 30}))))
+    assert alerted
+    assert alerted - set(metric.findall(" ".join(expressions()))) == set()
+
+
+def test_dashboard_panels_have_unique_ids_and_do_not_overlap() -> None:
+    panels = json.loads((OPS / "grafana" / "streammesh.json").read_text(encoding="utf-8"))["panels"]
+    assert len({panel["id"] for panel in panels}) == len(panels)
+    cells = [
+        (at["x"] + x, at["y"] + y)
+        for at in (panel["gridPos"] for panel in panels)
+        for x in range(at["w"])
+        for y in range(at["h"])
+    ]
+    assert len(set(cells)) == len(cells)
+
+
 def test_every_queried_metric_exists() -> None:
     nothing = metrics_of(Overview(0, (), (), 0, 0, None, 0), RunNumbers({}, {}, True, {}), {}, [])
     known = {one.name for one in (*nothing, *run_metrics({}), *archive_metrics(Backlog(0, 0, 0)))} | QUESTIONS
