@@ -53,6 +53,21 @@ SUBJECTS = {
         "integrations.pydantic_ai.* integrations.openai_agents.* integrations.django.*",
     ),
 }
+#: The names of the async `Mesh` that users may rely on, by purpose. Every other name is in MESH_INTERNALS.
+MESH_NAMES = {
+    "Connection": "connect open close namespace url",
+    "Tasks": "enqueue enqueue_many call map results task tasks dead",
+    "Runs": "start start_many run runs inbox",
+    "Schedules": "schedule",
+    "Messages and topics": "send broadcast request publish subscribe",
+    "Votes and auctions": "vote reach_consensus collect auction",
+    "Service discovery": "agents peers find members",
+    "Administration": "pause resume erase limits boundaries",
+}
+MESH_INTERNALS = (
+    "asking at_work auctions bulk created_at edges journal keys messages queue registry replies roster runlist "
+    "schedules spans status store tasklist testing_hooks timers topics votes"
+)
 #: The modules that users import from. Entries from other modules are reached through an attribute or an argument.
 PUBLIC_MODULE = re.compile(r"streammesh(\.(sql|sync|testing|web|gateway|gateway\.push|integrations\.\w+))?")
 #: Exported names that errors.md describes.
@@ -106,13 +121,29 @@ def entries() -> list[Entry]:
 
 
 def index() -> Iterator[str]:
-    """Yield the table of all pages and their entries."""
+    """Yield the public and internal names of `Mesh`, and the table of all pages and their entries."""
+    yield from _mesh_names()
+    yield "## All entries\n"
     yield "| Page | Entries |\n|---|---|"
     for page, (title, _) in SUBJECTS.items():
         links = [
             f"[`{one.qualifier}{one.name}`](api/{page}#{_anchor(one.heading)})" for one in entries() if one.page == page
         ]
         yield f"| [{title}](api/{page}) | {', '.join(links)} |"
+
+
+def _mesh_names() -> Iterator[str]:
+    def link(name: str) -> str:
+        page, anchor = _places().get(("client.md", f"Mesh.{name}")) or _places()["client.md", "Mesh"]
+        return f"[`{name}`](api/{page}#{anchor})"
+
+    yield "## Public names of Mesh\n"
+    yield "| Purpose | Names |\n|---|---|"
+    yield from (f"| {purpose} | {', '.join(map(link, names.split()))} |" for purpose, names in MESH_NAMES.items())
+    yield "\nThe synchronous client lacks `url`, `limits` and `boundaries`. Reach them through"
+    yield "[`wait`](api/sync.md#meshwait), which only that client has.\n"
+    yield "These names of `Mesh` are internal. They remain for existing programs, but do not use them in new code:"
+    yield f"{', '.join(f'`{name}`' for name in MESH_INTERNALS.split())}.\n"
 
 
 def subject(page: str) -> Iterator[str]:

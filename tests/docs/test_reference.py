@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections import Counter
 from importlib import import_module
@@ -11,6 +12,7 @@ import pytest
 
 from ops import api_reference
 from ops.reference import PAGES, REFERENCE, renewed
+from streammesh import Mesh, sync
 from streammesh.cli.main import root
 from tests.conventions.rules import PUBLIC_MODULES
 
@@ -25,6 +27,28 @@ def test_every_public_module_is_in_the_api_reference(module: str) -> None:
     documented = {entry.name for entry in api_reference.entries() if entry.module == module}
     assert documented
     assert documented >= set(getattr(import_module(module), "__all__", ())) - api_reference.ERRORS
+
+
+def visible_names(client: object) -> list[str]:
+    return [name for name in dir(client) if not name.startswith("_")]
+
+
+async def test_every_name_of_mesh_is_listed_once_as_public_or_internal(mesh: Mesh) -> None:
+    listed = " ".join([*api_reference.MESH_NAMES.values(), api_reference.MESH_INTERNALS]).split()
+    assert visible_names(mesh) == sorted(listed), "update MESH_NAMES or MESH_INTERNALS in ops/api_reference.py"
+
+
+def test_the_docstrings_of_mesh_agree_with_the_index() -> None:
+    public, _, internal = (inspect.getdoc(Mesh) or "").partition("The other attributes are internal.")
+    assert re.findall(r"``(\w+)``", internal) == api_reference.MESH_INTERNALS.split()
+    page = renewed("api/client.md")
+    for name in " ".join(api_reference.MESH_NAMES.values()).split():
+        assert f"### Mesh.{name}\n" in page or f"``{name}``" in public, f"Mesh.{name} has no description"
+
+
+def test_the_index_names_the_differences_of_the_synchronous_client() -> None:
+    public = set(" ".join(api_reference.MESH_NAMES.values()).split())
+    assert set(visible_names(sync.Mesh.connect("memory://"))) == public - {"url", "limits", "boundaries"} | {"wait"}
 
 
 @pytest.mark.parametrize("page", api_reference.SUBJECTS)
