@@ -49,8 +49,13 @@ toc.permalink = true
 "pymdownx.superfences" = {{}}
 """
 SERVE = ("python3", "-m", "http.server", "--bind", "127.0.0.1", "--directory")
-#: The theme's default width cuts off the examples.
-WIDTH_CSS = ".md-grid { max-width: 80rem }\n"
+#: The theme's defaults cut off the examples. With these rules, 120 columns fit in a window of 1,440 pixels, and longer
+#: lines wrap. Tablets and phones scroll instead, because wrapping would garble every table and diagram there.
+WIDTH_CSS = """\
+.md-grid { max-width: 80rem }
+.md-typeset pre > code { font-size: .78em }
+@media (min-width: 60em) { .md-typeset pre > code { white-space: pre-wrap; overflow-wrap: anywhere } }
+"""
 #: Matches the tags that load a resource from another host.
 FOREIGN = re.compile(r"""<(?:script|link|img|iframe)\b[^>]*?(?:src|href)=["']?((?:https?:)?//[^"'\s>]+)""")
 

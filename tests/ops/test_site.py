@@ -10,8 +10,10 @@ from threading import Thread
 import pytest
 
 from ops import site
-from tests.docs.test_pages import PAGES
+from tests.docs.test_pages import PAGES, Page
 from tests.support.chromium import browsing, needs_chromium
+
+HIDDEN_PIXELS = "blocks => blocks.map(code => code.scrollWidth - code.clientWidth)"
 
 
 class Quiet(SimpleHTTPRequestHandler):
@@ -48,6 +50,26 @@ def test_broken_anchors_and_external_resources_are_detected(tmp_path: Path, monk
         '<script src="https://elsewhere.example/a.js"></script><a href="https://b.example">'
     )
     assert site.foreign(tmp_path) == ["a.html: https://elsewhere.example/a.js"]
+
+
+@needs_chromium
+@pytest.mark.timeout(180)
+@pytest.mark.full
+async def test_the_widest_code_blocks_are_not_cut_off(folder: Path) -> None:
+    def longest_line(page: Page) -> int:
+        return max((len(line) for block in page.blocks for line in block.text.splitlines()), default=0)
+
+    guides = [page for page in PAGES if page.path.name != "README.md"]
+    widest = [Path(str(page)).with_suffix(".html") for page in sorted(guides, key=longest_line)[-3:]]
+    # A page that is opened as a file logs that it cannot load the search index.
+    async with browsing(folder.as_uri(), but="") as context:
+        page = await context.new_page()
+        for path in ("index.html", *widest):
+            await page.goto((folder / path).as_uri())
+            for width in (1024, 1280, 1440):
+                await page.set_viewport_size({"width": width, "height": 900})
+                hidden = await page.locator("pre > code").evaluate_all(HIDDEN_PIXELS)
+                assert set(hidden) == {0}, (path, width)
 
 
 @needs_chromium
