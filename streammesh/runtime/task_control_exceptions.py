@@ -5,7 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 
 from streammesh.errors import reduce_without_init
+from streammesh.serialization import codec
 from streammesh.wire import option_checks
+
+#: The data is copied into the record and the journal of every run that the failure ends.
+MAX_DATA_BYTES = 64 * 1024
 
 
 class Retry(Exception):
@@ -23,13 +27,22 @@ class Retry(Exception):
 
 
 class Reject(Exception):
-    """Raise in a handler to fail the task permanently, without retries. The caller receives ``reason``."""
+    """Raise in a handler to fail the task permanently, without retries. The caller receives ``reason``.
+
+    ``data`` is a JSON value of up to 64 KiB, which callers get as ``cause_data``, also through parent runs. Other data
+    raises `PayloadError`.
+    """
 
     __reduce__ = reduce_without_init
 
-    def __init__(self, reason: str = "rejected") -> None:
+    # There is no attribute `data`, because a subclass may keep private values under that name.
+    _cause_json = ""
+
+    def __init__(self, reason: str = "rejected", *, data: object = None) -> None:
         super().__init__(reason)
         self.reason = reason
+        if data is not None:
+            self._cause_json = codec.encode(data, what="data of a Reject", limit=MAX_DATA_BYTES).decode()
 
 
 class Refuse(Exception):

@@ -31,6 +31,7 @@ from streammesh.errors import (
     UpdateFailed,
 )
 from streammesh.runtime.protected_tasks import background_task
+from streammesh.runtime.root_causes import cause_type_in, with_cause
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
@@ -54,7 +55,7 @@ _OPEN = frozenset(
 
 _FAILURE_STATES = frozenset((TaskState.FAILED, TaskState.DEAD))
 _STOP_ERRORS = {"cancelled": TaskCancelled, "expired": TaskExpired}
-_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried", "state")
+_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried", "state", "cause_type", "cause_data")
 #: Dead-letter reasons whose error text starts with an exception class name.
 _EXCEPTION_REASONS = frozenset(("failed", "attempts", "boundary", "unperformable"))
 _STILL_OPEN_HINT = "; it was not cancelled, so you can wait for it again by its ID"
@@ -302,17 +303,20 @@ def archived_result(id: str, fields: dict[str, str]) -> Any:
 def _failure(answer: Answer, details: dict[str, str]) -> Exception:
     """Build the error of a failed task, run or auction from the ``details`` in its record, or in that of its task."""
     text = answer.value or ""
-    detail, reason = details.get("error_detail", ""), details.get("reason", "")
+    detail, reason, data = (details.get(name, "") for name in ("error_detail", "reason", "cause_data"))
     if answer.id.startswith("run "):
-        return RunFailed(text, id=answer.id[4:], error_type=error_type_of(text), detail=detail)
+        failed = RunFailed(text, id=answer.id[4:], error_type=error_type_of(text), detail=detail)
+        return with_cause(failed, details.get("cause_type") or cause_type_in(text), data)
+    rejection = details.get("state") == TaskState.FAILED and (reason or "Reject")
     if answer.id.startswith("auction "):
-        subclass = details.get("state") == TaskState.FAILED and reason
-        return AuctionFailed(text, id=answer.id[8:], error_type=subclass or error_type_of(text))
+        error = AuctionFailed(text, id=answer.id[8:], error_type=(rejection and reason) or error_type_of(text))
+        return with_cause(error, rejection or error.error_type, data)
     attempts = whole(details.get("attempt"))
     if answer.state == TaskState.FAILED:
-        return TaskFailed(text, id=answer.id, error_type=reason, attempts=attempts)
+        return with_cause(TaskFailed(text, id=answer.id, error_type=reason, attempts=attempts), rejection or "", data)
     kind = error_type_of(text) if reason in _EXCEPTION_REASONS else ""
-    return TaskDead(text, id=answer.id, reason=reason, error_type=kind, attempts=attempts, detail=detail)
+    dead = TaskDead(text, id=answer.id, reason=reason, error_type=kind, attempts=attempts, detail=detail)
+    return with_cause(dead, kind)
 
 
 def _run_outcome(answer: Answer, text: str) -> Any:

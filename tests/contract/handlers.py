@@ -49,7 +49,7 @@ def _end(job: dict) -> str | Exception:
     if job.get("fails") == "once" and outage.exists():
         outage.unlink()
     elif job.get("fails") == "for good":
-        return OutOfStock("sold out")
+        return OutOfStock("sold out", data={"left": 0})
     elif not outage.exists():
         return job["name"]
     return Unavailable("the supplier is down")

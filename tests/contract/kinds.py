@@ -156,6 +156,7 @@ def in_a_run(call: Callable[..., Awaitable[Any]], declare: Callable = declare_ta
             try:
                 await call(run, payload, key, deadline)
             except StepFailed as error:
+                run.set_status(cause=[error.cause_type, error.cause_data])
                 return error.error_type
             except TooFewAnswers as error:
                 return error.refused.get(AGENT, "").partition(":")[0]

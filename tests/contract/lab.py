@@ -107,6 +107,14 @@ class Job:
             return error.error_type
         return result if isinstance(self.handle, RunHandle) else ""
 
+    async def cause(self) -> list | None:
+        """Return ``cause_type`` and ``cause_data``, as the caller sees them."""
+        try:
+            await (self.handle or await self.task()).result(30)
+        except MeshError as error:
+            return [error.cause_type, error.cause_data]
+        return (await self.handle.status()).get("cause")
+
 
 class Lab:
     """With ``limited``, the handler has a limit that every promise fits in."""

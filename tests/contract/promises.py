@@ -257,6 +257,15 @@ async def rejection(lab: Lab) -> None:
     assert await job.error_type() == "OutOfStock"
 
 
+@promise("root cause")
+async def root_cause(lab: Lab) -> None:
+    """The caller's error has `cause_type`, and the `data` of a `Reject` as `cause_data`."""
+    await lab.serve()
+    assert await (await lab.start(fails="for good")).cause() == ["OutOfStock", {"left": 0}]
+    lab.begin_outage()
+    assert await (await lab.start("second")).cause() == ["Unavailable", None]
+
+
 @promise("erase")
 async def erase(lab: Lab) -> None:
     """`erase` deletes the work that has a header, with its dead letter, and leaves the work of other customers."""

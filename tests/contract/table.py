@@ -87,6 +87,10 @@ GAPS: dict[tuple[str, str], Gap] = {
         "'sold out' == 'OutOfStock'",
     ),
     **dict.fromkeys(
+        [("root cause", "role"), ("root cause", "role's run")],
+        not_applicable("A failed role raises nothing by itself. The vote or collection lists the text of its error."),
+    ),
+    **dict.fromkeys(
         [("dead letter", "role's run"), ("replay", "role's run")],
         not_applicable("The role's run fails and leaves no dead letter. A retry of the asking run resumes it."),
     ),

@@ -34,7 +34,7 @@ class OutOfStock(Reject):
 
 
 def fail(how: str) -> None:
-    raise OutOfStock('no "stock"') if how == "reject" else ValueError("/srv/secret.py")
+    raise OutOfStock('no "stock"', data="secret") if how == "reject" else ValueError("/srv/secret.py")
 
 
 def shop(release: asyncio.Event | None = None) -> Agent:
@@ -72,6 +72,8 @@ def shop(release: asyncio.Event | None = None) -> Agent:
             await run.step(fail, how)
         elif where == "child":
             await run.child("failing", where="task", how=how)
+        elif where == "auction":
+            await run.auction("fail", {"how": how}, bidders=[], window=0.01)
         elif where == "group":
             async with asyncio.TaskGroup() as group:
                 group.create_task(run.call("fail", how=how))
@@ -190,12 +192,12 @@ async def test_caller_sees_the_message_of_a_reject_exception_but_not_of_other_ex
 ) -> None:
     await serve(shop())
     ids = [await submit(mesh, "task", "fail", {"how": how})]
-    for where in ("workflow", "task", "step", "child", "group"):
+    for where in ("workflow", "task", "step", "child", "auction", "group"):
         ids.append(await submit(mesh, "run", "failing", {"where": where, "how": how}))
     records = [await reached(mesh, id) for id in ids]
-    assert [record.rejection for record in records] == [shown] * 6
+    assert [record.rejection for record in records] == [shown] * 7
     listed = await CallRecords(mesh).page("ada")
-    assert [record.rejection for record in listed] == [shown] * 6
+    assert [record.rejection for record in listed] == [shown] * 7
     assert "secret" not in repr([records, listed])
     async for letter in mesh.dead.letters():
         await mesh.dead.remove(letter)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import shlex
 from contextlib import closing
@@ -10,8 +11,9 @@ from html import unescape
 
 import pytest
 
-from streammesh import Mesh
+from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import RunFailed
+from streammesh.testing import run_until_idle
 from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console
@@ -58,6 +60,34 @@ async def test_failed_runs_are_grouped_by_cause_and_retrying_a_group_retries_onl
     assert await outage.retries("field-0", "field-1", "other", "p-1") == [1, 1, 0, 0]
     retry = next(record for record in await mesh.run("field-0").history() if record["what"] == "retry")
     assert retry["by"] == "ada via web"
+
+
+async def test_a_group_names_the_class_of_a_rejection_and_its_pages_show_the_data(mesh: Mesh, browser: Browser) -> None:
+    class NoFunds(Reject): ...
+
+    agent = Agent("bank")
+
+    @agent.capability("debit")
+    async def debit() -> None:
+        raise NoFunds("cents are missing", data={"missing": "<b>7</b>", "token": "s3cret"})
+
+    @agent.workflow("pay")
+    async def pay(run: Run) -> None:
+        await run.call(debit)
+
+    run, task = await mesh.start(pay), await mesh.enqueue(debit)
+    await run_until_idle(mesh, agent)
+    assert "1 NoFunds: cents are missing pay" in (await browser.get("/failed")).words
+    assert run.id in (await follow(browser, "NoFunds: cents are missing")).words
+    for path in (f"/runs/{run.id}", f"/tasks/{task.id}"):
+        page = await browser.get(path)
+        assert '"missing": "<b>7</b>"' in page.words
+        assert "<b>7" not in page.text
+        assert "s3cret" not in page.text
+    cli = Cli(mesh.url, mesh.namespace)
+    for command in (("run", "show", run.id), ("task", "show", task.id)):
+        shown = await asyncio.to_thread(cli.ok, "--json", *command)
+        assert json.loads(shown.out)["cause_data"]["missing"] == "<b>7</b>"
 
 
 async def test_one_outage_is_one_group_across_workflows_and_wrappers(

@@ -50,15 +50,16 @@ class RetryLater(NamedTuple):
 class Rejection(NamedTuple):
     """The handler rejected the task, which fails without becoming a dead letter.
 
-    ``keep`` is in ms. ``kind`` names the user's exception subclass, if any.
+    ``keep`` is in ms. ``kind`` names the user's exception subclass, if any, and ``data`` is JSON or ''.
     """
 
     reason: str
     keep: int
     kind: str = ""
+    data: str = ""
 
     def args(self) -> Args:
-        return "reject", self.reason, self.keep, self.kind
+        return "reject", self.reason, self.keep, f"{self.kind}\n{self.data}" if self.data else self.kind
 
 
 class Dead(NamedTuple):

@@ -24,7 +24,7 @@ from streammesh.runs.engine.code_location import end_of_traceback, inside
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect, StepStart, step_emitter
-from streammesh.runs.engine.recorded_errors import rejection_of
+from streammesh.runs.engine.recorded_errors import cause_fields, rejection_of
 from streammesh.runs.engine.step_identity import identity_of, keyless_reason
 from streammesh.runs.shown_input import shortened
 from streammesh.runtime.argument_copies import Tables, copied
@@ -499,7 +499,7 @@ class LocalSteps:
         if last:
             detail = end_of_traceback(error, MAX_TRACEBACK_CHARS)
             failure: Record = {"error": error_text(error), "attempts": attempt, "detail": detail}
-            failure |= self._error_data(start, error) | rejection_of(error)
+            failure |= self._error_data(start, error) | rejection_of(error) | cause_fields(error)
             self._failed.add(start.path)
             self._outbox.step_done(start, None, failure, self._now())
         return last

@@ -21,6 +21,7 @@ from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.engine.saga_blocks import compensated_blocks
 from streammesh.runs.engine.signals import left_effect, unread_effect
 from streammesh.runs.run_store import Commit, Journal
+from streammesh.runtime.root_causes import cause_of
 from streammesh.serialization import codec
 from streammesh.store.pending_write import PendingReply
 from streammesh.store.storage.checked_references import uploading_again
@@ -88,7 +89,7 @@ def head_effects(execution: Execution, then: str, *, alone: bool, suspected: boo
             if isinstance(failure, StepFailed) and failure.detail
             else ""
         )
-        return [*notes, Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner))]
+        return [*notes, Effect("detail", "", (raised_at(failure), traceback_text(failure) + inner, *cause_of(failure)))]
     notes += [Effect("suspect", "")] if suspected and then == "continue" else []
     # A release may read a signal that this code left unread, for example by fixing a misspelled name.
     signals = execution.signals.count() if then == "park" and not any(execution.signals.unread()) else 0

@@ -104,7 +104,7 @@ class ForwardedTasks:
                 result = await self._mesh.queue.values.for_agent.moved(work.fields["result"], shard)
                 return Complete(result, keep)
             case TaskState.FAILED:
-                return Rejection(work.error, keep, work.fields.get("reason", ""))
+                return Rejection(work.error, keep, work.fields.get("reason", ""), work.fields.get("cause_data", ""))
             case TaskState.CANCELLED:
                 return Cancel(work.error, keep)
             case TaskState.EXPIRED:

@@ -92,7 +92,8 @@ class FailureOutcomes:
                 return self.stopped()
             case control.Reject():
                 subclass = "" if type(inner) is control.Reject else type(inner).__name__
-                return Rejection(reason_text(getattr(inner, "reason", inner)), retention_ms(self.handler), subclass)
+                reason = reason_text(getattr(inner, "reason", inner))
+                return Rejection(reason, retention_ms(self.handler), subclass, inner._cause_json)
             case control.Refuse() | control.Defer():
                 return await refused.hand_on(claim, inner)
             case control.Retry() if inner.after <= MAX_RETRY_DELAY_S:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 #: Record fields whose values are JSON.
-_JSON = ("payload", "result", "progress")
+_JSON = ("payload", "result", "progress", "cause_data")
 _ORDER = (
     "state",
     "capability",
@@ -20,6 +20,7 @@ _ORDER = (
     "result",
     "reason",
     "error",
+    "cause_data",
     "progress",
     "agent",
     "attempt",

@@ -26,6 +26,13 @@ class FailedRunGroup:
     runs: tuple[RunRecord, ...]
 
     @property
+    def title(self) -> str:
+        """The cause, after the class names that its text lacks."""
+        kinds = {run.fields.get("cause_type", "") for run in self.runs} - {"", "Reject"}
+        names = ", ".join(sorted(kind for kind in kinds if not self.cause.startswith(generalized(kind))))
+        return f"{names}: {self.cause}" if names else self.cause
+
+    @property
     def workflows(self) -> list[tuple[str, int]]:
         """The number of runs of each workflow, the largest first."""
         return Counter(run.workflow for run in self.runs).most_common()

@@ -1,7 +1,6 @@
 """The run filters that have no index: end time, error type and top-level runs.
 
-The filters read only fields that every release writes. `meets_conditions` in lua/lib/index_search.lua applies the same
-rules.
+`meets_conditions` in lua/lib/index_search.lua applies the same rules.
 """
 
 from __future__ import annotations
@@ -68,7 +67,8 @@ class RunConditions:
             return False
         if self.ended_until and not (ended and ended < self.ended_until):
             return False
-        if self.error_type and not _has_error_type(record.get("error") or "", self.error_type):
+        name = self.error_type
+        if name and name != record.get("cause_type") and not _has_error_type(record.get("error") or "", name):
             return False
         return not (self.top_level and record.get("parent"))
 

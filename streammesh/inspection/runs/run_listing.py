@@ -33,6 +33,7 @@ FIELDS = (
     "attempt",
     "finished_at",
     "error",
+    "cause_type",
     "parent",
     "path",
     "detached",

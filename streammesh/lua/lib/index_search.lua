@@ -103,10 +103,10 @@ end
 local function meets_conditions(query, key)
   local from, to = query.ended_since, query.ended_until
   if from == '' and to == '' and query.error_type == '' and query.top_level == '' then return true end
-  local record = see('HMGET', key, 'finished_at', 'error', 'parent') or {}
+  local record = see('HMGET', key, 'finished_at', 'error', 'parent', 'cause_type') or {}
   return (from == '' or record[1] and not sorts_before(record[1], from))
     and (to == '' or record[1] and sorts_before(record[1], to))
-    and (query.error_type == '' or has_error_type(record[2] or '', query.error_type))
+    and (query.error_type == '' or record[4] == query.error_type or has_error_type(record[2] or '', query.error_type))
     and (query.top_level == '' or not record[3])
 end
 

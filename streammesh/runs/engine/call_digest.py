@@ -32,7 +32,7 @@ from uuid import UUID
 from zlib import crc32
 
 from streammesh.declarations.step_name import recorded_qualname
-from streammesh.errors import PayloadError
+from streammesh.errors import PayloadError, StepFailed
 from streammesh.runs.engine.input_digest import MAX_INLINE_BYTES, difference
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.long_texts import LONG_TEXT, PrefixHash, long_repr
@@ -486,6 +486,9 @@ class _CallReader:
         state = value.__reduce_ex__(4)
         if isinstance(state, str):
             return f"{name} {state}", ""
+        if kind is StepFailed:
+            # Release 0.6 lacks this attribute, and the idempotency key of a step that takes an error must not change.
+            state = (*state[:2], {name: item for name, item in state[2].items() if name != "cause_type"})
         outer = self._limit
         self._limit = len(self._seen) + _MAX_OBJECT_PARTS if outer is None else outer
         try:

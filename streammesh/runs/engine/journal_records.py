@@ -173,6 +173,9 @@ class FailureDetails(TypedDict, total=False):
     rejected: str
     #: The class name of the `Reject` subclass that a task's handler raised.
     subclass: str
+    #: The class name of the root cause, and the JSON of the ``data`` of a `Reject`.
+    cause_type: str
+    cause_data: str
     #: The ``error_data`` of a library step.
     data: Any
 

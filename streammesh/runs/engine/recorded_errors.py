@@ -7,6 +7,7 @@ from typing import Any
 
 from streammesh.errors import Declined, NoBids, NonDeterminism, StepFailed, StepInDoubt, TaskCancelled, TaskExpired
 from streammesh.runs.engine.journal_records import INVALID_UTF8, FailureDetails, OutcomeRecord, Record, StepRecord
+from streammesh.runtime.root_causes import cause_of, cause_type_in, with_cause
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
 from streammesh.wire.rewording import error_message
@@ -35,10 +36,13 @@ def error_of(record: OutcomeRecord) -> BaseException:
             # A task's handler rejected it with its own reason. For other commands, see `with_type`.
             error = StepFailed(message, path=record["of"], **_about(record))
             error._subclass = record.get("subclass", "")
-            # Only the record of a task has an attempt count.
-            return _rejected(error, message if "attempts" in record else record.get("rejected"))
+            # Only the record of a task has an attempt count. An auction also fails if its task is dead.
+            if "attempts" in record and not (record.get("detail") and error_type_of(message)):
+                return _rejected(with_cause(error, error._subclass or "Reject", record.get("cause_data", "")), message)
+            return _rejected(_with_recorded_cause(error, record), record.get("rejected"))
         case _:
-            return StepFailed(message, path=record["of"], error_type=error_type_of(message), **_about(record))
+            error = StepFailed(message, path=record["of"], error_type=error_type_of(message), **_about(record))
+            return _with_recorded_cause(error, record)
 
 
 async def with_type(outcome: Awaitable[Any]) -> Any:
@@ -58,7 +62,18 @@ def error_of_step(record: StepRecord) -> BaseException | None:
         return None
     message = _as_raised(record["error"])
     error = StepFailed(message, path=record["path"], error_type=error_type_of(message), **_about(record))
-    return _rejected(error, record.get("rejected"))
+    return _rejected(_with_recorded_cause(error, record), record.get("rejected"))
+
+
+def cause_fields(error: BaseException) -> Record:
+    """Return the fields of a failed step's record for the parts of its root cause that the error's text lacks."""
+    kind, data = cause_of(error)
+    fields: Record = {} if kind == type(error).__name__ else {"cause_type": kind}
+    return {**fields, "cause_data": data} if data else fields
+
+
+def _with_recorded_cause(error: StepFailed, record: FailureDetails) -> StepFailed:
+    return with_cause(error, record.get("cause_type") or cause_type_in(error.reason), record.get("cause_data", ""))
 
 
 def _as_raised(message: str) -> str:

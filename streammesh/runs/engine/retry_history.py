@@ -20,7 +20,9 @@ from streammesh.serialization import codec
 from streammesh.wire.work_key import IN_DOUBT
 
 #: The fields of a step's record that hold its outcome.
-_STEP_OUTCOME = frozenset(("result", "error", "attempts", "detail", "data", "rejected", "shown", "changes", "at"))
+_STEP_OUTCOME = frozenset(
+    ("result", "error", "attempts", "detail", "data", "rejected", "cause_type", "cause_data", "shown", "changes", "at")
+)
 
 
 def _is_detached(effect: Effect | None) -> bool:

@@ -27,6 +27,7 @@ LABELED_FIELDS = frozenset(
         "result",
         "error",
         "error_detail",
+        "cause_data",
         "progress",
         "agent",
         "attempt",
