@@ -120,11 +120,14 @@ class BatchSite:
     in_worker: Callable[[Sequence[BatchTask], Callable[..., None]], Awaitable[Results]] | None = None
     #: Receives the ID of each task whose call has its turn.
     on_start: Callable[[str], None] = lambda id: None
+    #: The ``attempt_timeout`` of the task that is being added.
+    timeout: float | None = None
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Item(BatchTask):
     result: asyncio.Future[bytes]
+    timeout: float | None
     #: The context variables inside this task's middleware.
     variables: Context = dataclasses.field(default_factory=copy_context)
 
@@ -142,7 +145,12 @@ class _Group:
     timer: asyncio.TimerHandle | None = None
     work: asyncio.Task[None] | None = None
     call: _Call[_Item] | None = None
-    timeout: CallTimeout | None = None
+    #: One for each distinct timeout of the items.
+    timeouts: list[CallTimeout] = dataclasses.field(default_factory=list)
+
+    def cancel_timeouts(self) -> None:
+        while self.timeouts:
+            self.timeouts.pop().cancel()
 
     @property
     def open(self) -> list[_Item]:
@@ -218,7 +226,9 @@ class BatchHandler:
         loop = asyncio.get_running_loop()
         if self._gatherer is None or self._gatherer.loop is not loop:
             self._gatherer = _Gatherer(self, loop)
-        return await self._gatherer.add(_Item(fields, context, write, loop.create_future()), site)
+        return await self._gatherer.add(
+            _Item(fields, context, write, loop.create_future(), site.timeout or self.timeout), site
+        )
 
 
 class _Gatherer:
@@ -347,9 +357,7 @@ class _Gatherer:
         except BaseException as error:
             _fail(group.items, error if isinstance(error, Raised) else Raised(error))
         finally:
-            if group.timeout is not None:
-                group.timeout.cancel()
-                group.timeout = None
+            group.cancel_timeouts()
             self._running -= 1
             self._start_due()
 
@@ -367,10 +375,9 @@ class _Gatherer:
         _set_results(call.items, results)
 
     def _start_timeout(self, group: _Group, extra_s: float = 0.0) -> None:
-        if group.timeout is not None:
-            group.timeout.cancel()
-        if self._batch.timeout is not None:
-            group.timeout = CallTimeout(self.loop, self._batch.timeout + extra_s, self._on_timeout, group)
+        group.cancel_timeouts()
+        for seconds in {item.timeout for item in group.items if item.timeout}:
+            group.timeouts.append(CallTimeout(self.loop, seconds + extra_s, self._on_timeout, group, seconds))
 
     def _on_abandoned(self, call: _Call[_Item]) -> bool:
         """Record an abandoned call. Return whether it counts against ``at_once`` until its thread exits."""
@@ -398,15 +405,16 @@ class _Gatherer:
         # Start with a short pause, because most calls return soon, for example after a rollback.
         return Refuse(message, retry_after=min(MAX_REFUSAL_S, CANCEL_TIMEOUT_S + self.loop.time() - self._held_since))
 
-    def _on_timeout(self, group: _Group) -> None:
-        batch = self._batch
-        message = f"{batch.capability} took longer than {batch.timeout:.3g} s for {len(group.items)} tasks"
+    def _on_timeout(self, group: _Group, seconds: float) -> None:
+        """Fail the tasks with this timeout. The call continues for those with a longer one."""
+        batch, late = self._batch, [item for item in group.items if item.timeout == seconds]
+        message = f"{batch.capability} took longer than {seconds:.3g} s for {len(group.items)} tasks"
         if not is_async(batch.function) and group.site.in_worker is None:
             message += "; its thread cannot be stopped and is still running"
-        _fail(group.items, Raised(TimeoutError(message)))
-        for item in group.items:
+        _fail(late, Raised(TimeoutError(message)))
+        for item in late:
             item.context.cancel_requested = True
-        if group.work is not None:
+        if group.work is not None and not group.open:
             self._give_up(group, group.work)
 
     def _give_up(self, group: _Group, work: asyncio.Task[None]) -> None:

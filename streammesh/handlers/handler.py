@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from contextvars import ContextVar
+from copy import copy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from importlib.util import find_spec
@@ -229,6 +230,14 @@ class Handler:
             return self
         return replace(self, isolation="inline" if self.asynchronous else "thread", memory=None, thread_hooks=())
 
+    def with_retries(self, retries: int | None) -> Handler:
+        """Return this handler with the ``retry_limit`` of a task, if any. The declared wait and predicate stay."""
+        if retries is None:
+            return self
+        policy = copy(self.policy or _default_policy(retries))
+        policy.stop = tenacity.stop_after_attempt(retries + 1)
+        return replace(self, policy=policy)
+
     def bind(self, payload: dict[str, Any]) -> dict[str, Any]:
         """Convert ``payload`` to keyword arguments. Raises InvalidPayload."""
         return self.takes.bind(payload, "payload", self.capability)
@@ -324,8 +333,10 @@ def _policy(where: str, retries: int, retry: tenacity.BaseRetrying | None) -> te
     if retry is not None:
         _check_policy(where, retry)
         return retry
-    if not retries:
-        return None
+    return _default_policy(retries) if retries else None
+
+
+def _default_policy(retries: int) -> tenacity.BaseRetrying:
     return tenacity.Retrying(
         stop=tenacity.stop_after_attempt(retries + 1),
         wait=DEFAULT_WAIT,

@@ -72,8 +72,9 @@ class TransactionalOutbox(Generic[Id_co]):
     def enqueue(self, capability: Any, /, *args: Any, **fields: Any) -> Id_co:
         """Enqueue a task after the commit, and return its ID. Takes a name or a declared function, as `Mesh.enqueue`.
 
-        The options are ``id``, ``delay``, ``at``, ``deadline``, ``headers``, ``key``, ``priority`` and ``cost``.
-        Relative times count from this call. The other options of `Mesh.enqueue` raise `ConfigError`.
+        The options are ``id``, ``delay``, ``at``, ``deadline``, ``headers``, ``key``, ``priority``, ``cost``,
+        ``attempt_timeout`` and ``retry_limit``. Relative times count from this call. The other options of `Mesh.enqueue`
+        raise `ConfigError`.
         """
         return self._insert(_message("enqueue", capability, args, fields))
 

@@ -113,7 +113,11 @@ RELEASED_TEXTS = {
     "result-type": (
         "the result of {name} is not what its function says that it returns: {error}; its record has it as it is"
     ),
-    "unknown-option": "with_options has no {option!r}; it takes {known}; fields of the payload are given in the call",
+    "unknown-option": (
+        "with_options has no {option!r}; it takes id, delay, at, deadline, priority, to, headers, key, cost, unique, "
+        "debounce, timeout, strategy, affinity, on_conflict, signals, close, emit_to, durability, retention; fields of "
+        "the payload are given in the call"
+    ),
     "callee-method": "the method {method} is called by a name: that under which it was declared as a {kind}",
     "callee-undeclared": (
         "{callee!r:.80} is neither the name of a {kind} nor a function that was declared as one; declare it with "

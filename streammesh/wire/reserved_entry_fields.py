@@ -30,10 +30,14 @@ _COMMON = frozenset(
 ENTRY_FIELDS = _COMMON | {"request", "source"}
 #: The agent name with which a task in a shared queue stays. No header can have this name.
 NAMED = "~named"
+#: The task options that replace the handler's ``timeout`` and ``retries``. No header can have these names either.
+ATTEMPT_TIMEOUT, RETRY_LIMIT = "~attempt_timeout", "~retry_limit"
 #: The header with the agent names that may run an auctioned task, if it has ``fallback="wait"``.
 BIDDERS = "auction.bidders"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}
+#: The fields of a task's entry that its handler does not receive as headers.
+NOT_HEADERS = HEADERS_TAKEN | {NAMED, ATTEMPT_TIMEOUT, RETRY_LIMIT}
 
 
 def header_field(name: str) -> str:

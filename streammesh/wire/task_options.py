@@ -10,7 +10,8 @@ from typing import Any, NamedTuple, TypedDict
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique
 from streammesh.wire.limit_options import TaskKey, check_key
-from streammesh.wire.option_checks import number
+from streammesh.wire.option_checks import number, seconds, whole
+from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
 from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import shown
 
@@ -18,7 +19,11 @@ from streammesh.wire.text_checks import shown
 RECORD_OPTIONS: dict[str, Callable[[Any], str | float]] = {
     "key": check_key,
     "cost": partial(number, what="cost", least=0, most=10**9),
+    "attempt_timeout": partial(seconds, what="attempt_timeout", least=0.001),
+    "retry_limit": partial(whole, what="retry_limit", most=10**9),
 }
+#: The field of each in the record and in the entry.
+RECORD_FIELDS = {"key": "key", "cost": "cost", "attempt_timeout": ATTEMPT_TIMEOUT, "retry_limit": RETRY_LIMIT}
 
 # The keywords that are options even among payload fields. Never add one, because programs may have such a field.
 _KEYWORDS = ("deadline", "priority", "to", "headers", "key", "cost", "unique", "debounce")
@@ -34,6 +39,8 @@ class RecordOptions(TypedDict, total=False):
 
     key: TaskKey | None
     cost: float | None
+    attempt_timeout: float | timedelta | None
+    retry_limit: int | None
 
 
 class TaskOptions(NamedTuple):
@@ -51,6 +58,8 @@ class TaskOptions(NamedTuple):
     unique: str | Unique | None = None
     debounce: float | timedelta | Debounce | None = None
     durability: str | None = None
+    attempt_timeout: float | timedelta | None = None
+    retry_limit: int | None = None
 
     def record_values(self) -> dict[str, str | float]:
         """Validate the `RECORD_OPTIONS` that are set, and return their JSON values. Raises their validators' errors."""
@@ -58,10 +67,10 @@ class TaskOptions(NamedTuple):
         return {name: RECORD_OPTIONS[name](value) for name, value in values if value is not None}
 
     def record_pairs(self) -> list[str]:
-        """Return `record_values` as flat name-value pairs for the scripts."""
+        """Return `record_values` as flat field-value pairs for the scripts."""
         pairs: list[str] = []
         for name, value in self.record_values().items():
-            pairs += (name, value if isinstance(value, str) else f"{value:.12g}")
+            pairs += (RECORD_FIELDS[name], value if isinstance(value, str) else f"{value:.12g}")
         return pairs
 
     def deduplication(self, capability: str, payload: Mapping[str, Any]) -> Deduplication | None:

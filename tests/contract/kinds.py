@@ -33,7 +33,7 @@ def declare_task(agent: Agent, setup: Setup, **options: Any) -> Any:
 class Kind:
     """``start(lab, payload, **options)`` returns the caller's handle, or None if only the task's ID gives one.
 
-    Its options are ``headers``, ``key`` and ``deadline``.
+    Its options are ``headers``, ``key``, ``deadline``, ``attempt_timeout`` and ``retry_limit``.
     """
 
     name: str
@@ -152,9 +152,9 @@ def in_a_run(call: Callable[..., Awaitable[Any]], declare: Callable = declare_ta
         declare(agent, setup)
 
         @agent.workflow("caller")
-        async def caller(run: Run, payload: dict, key: str | None, deadline: float | None) -> str:
+        async def caller(run: Run, payload: dict, key: str | None, deadline: float | None, policy: dict) -> str:
             try:
-                await call(run, payload, key, deadline)
+                await call(run, payload, key, deadline, **policy)
             except StepFailed as error:
                 run.set_status(cause=[error.cause_type, error.cause_data])
                 return error.error_type
@@ -166,13 +166,14 @@ def in_a_run(call: Callable[..., Awaitable[Any]], declare: Callable = declare_ta
 
 
 async def start_run(lab: Lab, payload: dict, *, key: Any = None, deadline: Any = None, **options: Any) -> Any:
-    input = {"payload": payload, "key": key, "deadline": deadline}
+    policy = {name: options.pop(name) for name in options.keys() & {"attempt_timeout", "retry_limit"}}
+    input = {"payload": payload, "key": key, "deadline": deadline, "policy": policy}
     id = f"{key}:{lab.new_id()}" if key else lab.new_id()
     return await lab.mesh.start("caller", input, id=id, key=key, **options)
 
 
-async def call(run: Run, payload: dict, key: str | None, deadline: float | None) -> None:
-    await run.call("job", payload, key=key, deadline=deadline)
+async def call(run: Run, payload: dict, key: str | None, deadline: float | None, **policy: Any) -> None:
+    await run.call("job", payload, key=key, deadline=deadline, **policy)
 
 
 async def call_for_bids(run: Run, payload: dict, key: str | None, deadline: float | None) -> None:

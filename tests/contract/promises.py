@@ -101,6 +101,24 @@ async def retries(lab: Lab) -> None:
     assert first["id"] == second["id"]
 
 
+@promise("timeout per call")
+async def timeout_per_call(lab: Lab) -> None:
+    """A call's `attempt_timeout` replaces the handler's `timeout`."""
+    await lab.serve(timeout=3600)
+    job = await lab.start(held=True, attempt_timeout=0.2)
+    assert (await job.ended(), await job.error_type()) == ("dead", "TimeoutError")
+    assert "longer than 0.2 s" in (await (await job.task()).record()).error
+
+
+@promise("retries per call")
+async def retries_per_call(lab: Lab) -> None:
+    """A call's `retry_limit` replaces the handler's `retries`."""
+    await lab.serve(retries=5)
+    lab.begin_outage()
+    job = await lab.start(retry_limit=1)
+    assert (await job.ended(), len(job.starts())) == ("dead", 2)
+
+
 @promise("dead letter")
 async def dead_letter(lab: Lab) -> None:
     """After its last attempt, a task leaves exactly one dead letter, with its payload and error."""

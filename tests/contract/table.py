@@ -33,6 +33,10 @@ def not_applicable(why: str) -> Gap:
     return Gap("n/a", why)
 
 
+def per_call(*kinds: str) -> list[tuple[str, str]]:
+    return [(promise, kind) for promise in ("timeout per call", "retries per call") for kind in kinds]
+
+
 #: By promise and kind.
 GAPS: dict[tuple[str, str], Gap] = {
     **dict.fromkeys(
@@ -52,6 +56,18 @@ GAPS: dict[tuple[str, str], Gap] = {
             TypeError,
             "unexpected keyword argument '(deadline|key)'",
         ),
+    ),
+    **dict.fromkeys(
+        per_call("auction"),
+        refused("An auction takes neither option. Its task has the handler's policy.", InvalidPayload, "keyword field"),
+    ),
+    **dict.fromkeys(
+        per_call("topic"),
+        refused("`publish` takes neither option. Each subscriber has its own policy.", TypeError, "unexpected keyword"),
+    ),
+    **dict.fromkeys(
+        per_call("failure", "run's auction", "role", "role's run"),
+        not_applicable("No call creates this task directly, so it has the policy of its handler."),
     ),
     ("deadline", "schedule"): refused(
         'A schedule takes no `deadline=`. With `overlap="replace"`, the next occurrence cancels a late task.',

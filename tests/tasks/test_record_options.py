@@ -3,12 +3,13 @@
 import asyncio
 
 from streammesh import Agent, Debounce, Retry, Run, TaskContext, remote_capability, sync
-from streammesh.wire.task_options import RECORD_OPTIONS, RecordOptions
+from streammesh.testing import run_until_idle
+from streammesh.wire.task_options import RECORD_FIELDS, RECORD_OPTIONS, RecordOptions
 
 #: Each option's value in a call, and in the task record.
-SAMPLES = {"key": (17, "17"), "cost": (2.5, "2.5")}
+SAMPLES = {"key": (17, "17"), "cost": (2.5, "2.5"), "attempt_timeout": (90.5, "90.5"), "retry_limit": (0, "0")}
 GIVEN = {name: given for name, (given, _) in SAMPLES.items()}
-STORED = {name: stored for name, (_, stored) in SAMPLES.items()}
+STORED = {RECORD_FIELDS[name]: stored for name, (_, stored) in SAMPLES.items()}
 
 
 @remote_capability("work")
@@ -16,11 +17,11 @@ def work() -> None: ...
 
 
 async def stored(task):
-    return {name: value for name, value in (await task.record()).fields.items() if name in RECORD_OPTIONS}
+    return {name: value for name, value in (await task.record()).fields.items() if name in STORED}
 
 
 def test_every_option_has_a_sample_and_a_type():
-    assert SAMPLES.keys() == RECORD_OPTIONS.keys() == RecordOptions.__annotations__.keys()
+    assert SAMPLES.keys() == RECORD_OPTIONS.keys() == RECORD_FIELDS.keys() == RecordOptions.__annotations__.keys()
 
 
 async def test_async_client(mesh):
@@ -35,12 +36,31 @@ async def test_sync_client(mesh, url):
             return {name: client.enqueue(work.with_options(**{name: GIVEN[name]})).id for name in GIVEN}
 
     for name, id in (await asyncio.to_thread(enqueue)).items():
-        assert await stored(mesh.task(id)) == {name: STORED[name]}
+        assert await stored(mesh.task(id)) == {RECORD_FIELDS[name]: SAMPLES[name][1]}
 
 
 async def test_schedule(mesh):
     schedule = await mesh.schedule("daily", task="work", every=86_400, **GIVEN)
     assert await stored(mesh.task(await schedule.run_now())) == STORED
+
+
+async def test_a_schedule_loses_the_options_that_an_update_omits(mesh):
+    await mesh.schedule("daily", task="work", every=86_400, **GIVEN)
+    schedule = await mesh.schedule("daily", task="work", every=86_400)
+    assert await stored(mesh.task(await schedule.run_now())) == {}
+
+
+async def test_dead_letter_that_has_outlived_its_task_record(mesh):
+    agent, task = Agent("shop"), await mesh.enqueue("work", {}, **GIVEN)
+
+    @agent.capability("work")
+    async def handler():
+        raise OSError("down")
+
+    await run_until_idle(mesh, agent)
+    await mesh.store.command("DEL", mesh.keys.task(task.id))
+    await mesh.dead.replay(await anext(aiter(mesh.dead.letters("work"))))
+    assert await stored(task) == STORED
 
 
 async def test_debounced_task_has_the_options_of_the_last_call(mesh):

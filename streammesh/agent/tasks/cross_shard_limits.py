@@ -28,11 +28,11 @@ from streammesh.text.printable import logger
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import LANES
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN, NAMED
-from streammesh.wire.task_options import RECORD_OPTIONS
+from streammesh.wire.task_options import RECORD_FIELDS
 from streammesh.wire.text_checks import truncated
 
 #: The entry fields that the proxy inherits, in addition to headers.
-FORWARDED_FIELDS = frozenset(["deadline", "hops", "via", "traceparent", "by", *RECORD_OPTIONS])
+FORWARDED_FIELDS = frozenset(["deadline", "hops", "via", "traceparent", "by", *RECORD_FIELDS.values()])
 #: A finished proxy wakes the original, so these checks are a fallback. The first comes soon, because the agent may be
 #: killed before it enqueues the proxy.
 FIRST_CHECK_S, NEXT_CHECK_S = 2, 600

@@ -71,7 +71,9 @@ class FailureOutcomes:
             case StopReason.DEADLINE:
                 return Expire("its deadline passed while it ran", retention_ms(handler))
             case StopReason.TIMEOUT if handler is not None:
-                timeout = TimeoutError(f"{claim.capability} took longer than {handler.timeout:.3g} s")
+                timeout = TimeoutError(
+                    f"{claim.capability} took longer than {claim.attempt_timeout or handler.timeout:.3g} s"
+                )
             case StopReason.CAN_HANDLE_TIMEOUT if handler is not None:
                 timeout = TimeoutError(
                     f"can_handle of {claim.capability} took longer than {can_handle_timeout(handler):.3g} s"
@@ -142,7 +144,8 @@ class FailureOutcomes:
         message = error_text(error)
         try:
             elapsed_s = seconds_since_first_attempt(claim, self.started, clock)
-            delay = next_delay(handler.policy, error, claim.failures, elapsed_s) if handler is not None else "failed"
+            policy = handler.with_retries(claim.retry_limit).policy if handler else None
+            delay = next_delay(policy, error, claim.failures, elapsed_s)
             if not isinstance(delay, str) and not 0 <= delay <= MAX_RETRY_DELAY_S:
                 raise ValueError(f"invalid retry delay {delay}: expected 0 to {MAX_RETRY_DELAY_S:.0f} seconds")
         except BaseException as policy_error:

@@ -46,7 +46,18 @@ MAX_BATCH_BYTES = 2**31
 class HandlerCall:
     """The inputs and the timeout of one call of a handler. ``started`` is the attempt's monotonic start time."""
 
-    __slots__ = ("_slots", "_timer", "abandoned", "arguments", "claim", "context", "handler", "provided", "started")
+    __slots__ = (
+        "_slots",
+        "_timer",
+        "abandoned",
+        "arguments",
+        "claim",
+        "context",
+        "handler",
+        "provided",
+        "started",
+        "timeout",
+    )
 
     def __init__(
         self, handler: Handler, claim: TaskClaim, slots: Slots, started: float, arguments: dict[str, Any]
@@ -54,6 +65,7 @@ class HandlerCall:
         self.handler = handler
         self.claim = claim
         self.started = started
+        self.timeout = claim.attempt_timeout or handler.timeout
         #: The result of `Runner.bind`.
         self.arguments = arguments
         #: Arguments that do not come from the payload: the context and injected resources.
@@ -72,17 +84,17 @@ class HandlerCall:
 
     def start_timeout(self, extra_s: float = 0.0) -> None:
         """Start or restart the handler's timeout, extended by ``extra_s``."""
-        if self.handler.timeout is None:
+        if self.timeout is None:
             return
         self.stop_timeout()
         loop = asyncio.get_running_loop()
         # CallTimeout allows for a blocked event loop, which only a handler that runs elsewhere can work through.
         timer = loop.call_later if self.handler.isolation == "inline" else partial(CallTimeout, loop)
-        self._timer = timer(self.handler.timeout + extra_s, self._slots.stop, self.claim, StopReason.TIMEOUT)
+        self._timer = timer(self.timeout + extra_s, self._slots.stop, self.claim, StopReason.TIMEOUT)
 
     def ensure_timeout(self) -> None:
         """Start the timeout, unless it was already started for the middleware."""
-        if self._timer is None and self.handler.timeout is not None:
+        if self._timer is None and self.timeout is not None:
             self.start_timeout()
 
     def stop_timeout(self) -> bool:
@@ -161,7 +173,8 @@ class BatchRunner(InlineRunner):
         return self._sites[handler.capability]
 
     async def run(self, call: HandlerCall) -> bytes:
-        call.provided[SITE] = self._site(call.handler)
+        site, own_timeout = self._site(call.handler), call.claim.attempt_timeout
+        call.provided[SITE] = replace(site, timeout=own_timeout) if own_timeout else site
         # Middleware gets the full timeout before the batch, and again after it.
         in_middleware = call.stop_timeout()
         try:
@@ -222,6 +235,9 @@ class _SubprocessRunner(Runner):
             scope["identity"] = attempt.identity
             if headers := call.claim.run_headers:
                 scope["run_headers"] = headers
+        if call.claim.retry_limit is not None:
+            # The other process applies the retry policy, because only it has the real exception.
+            scope["retry_limit"] = call.claim.retry_limit
         if self.hooks and not handler.asynchronous:
             handler = replace(handler, thread_hooks=self.hooks)
             scope["work"] = astuple(call.describe())

@@ -15,6 +15,7 @@ from streammesh.cli.param_types import DURATION, MOMENT, fields_argument, header
 from streammesh.cli.session import Noun, command
 from streammesh.cli.task_options import deduplicated, task_options
 from streammesh.store.lenient_replies import number, whole
+from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -142,6 +143,8 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
             ("headers", fields.get("headers")),
             ("key", fields.get("key")),
             ("cost", fields.get("cost")),
+            ("attempt timeout", f"{fields[ATTEMPT_TIMEOUT]} s" if ATTEMPT_TIMEOUT in fields else ""),
+            ("retry limit", fields.get(RETRY_LIMIT)),
             ("unique", fields.get("unique", "").rpartition(" ")[2]),
             ("debounce", f"{whole(fields['debounce'].split()[0]) / 1000:g} s" if "debounce" in fields else ""),
             ("next", _local_and_utc(record, record.next_at) if record.next_at else ""),
@@ -278,6 +281,8 @@ def _json(record: ScheduleRecord) -> dict[str, Any]:
         "headers": decoded(fields.get("headers", "{}")),
         "key": fields.get("key"),
         "cost": number(fields["cost"]) if "cost" in fields else None,
+        "attempt_timeout": number(fields[ATTEMPT_TIMEOUT]) if ATTEMPT_TIMEOUT in fields else None,
+        "retry_limit": whole(fields[RETRY_LIMIT]) if RETRY_LIMIT in fields else None,
         "unique": fields.get("unique", "").rpartition(" ")[2] or None,
         "debounce_seconds": whole(fields["debounce"].split()[0]) / 1000 if "debounce" in fields else None,
         "start": fields.get("start"),

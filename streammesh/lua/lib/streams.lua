@@ -42,8 +42,8 @@ local function ack_and_delete(stream, entries)
   end
 end
 
--- The names of RECORD_OPTIONS in wire/task_options.py.
-local RECORD_OPTIONS = {'key', 'cost'}
+-- The values of RECORD_FIELDS in wire/task_options.py.
+local RECORD_OPTIONS = {'key', 'cost', '~attempt_timeout', '~retry_limit'}
 -- The optional entry fields, in wire order. The record stores any other field as `header.<name>`.
 local WIRE = {'capability', 'deadline', 'run', 'step', 'correlation', 'causation', 'hops', 'via', 'traceparent', 'by',
   'refused', 'first_attempt_at', unpack(RECORD_OPTIONS)}
