@@ -42,6 +42,7 @@ async def opened(
     """
     stack, closer, limit = AsyncExitStack(), _Closer(resources), max(1.0, grace)
     cause: BaseException | None = None
+    resources.add_client(mesh)
     try:
         async with cancel_on_stop(stopping):
             for lifespan in lifespans:

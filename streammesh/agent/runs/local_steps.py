@@ -292,14 +292,14 @@ class LocalSteps:
     async def start_new(self) -> list[StepStart]:
         """Cancel abandoned steps, start new ones, and return those that must wait for the next commit.
 
-        At-most-once steps must wait. All steps must wait if the workflow has the ID of a child that does not exist yet.
+        At-most-once steps must wait. All steps must wait if the workflow knows the ID of a child that does not exist yet.
         """
         outbox = self._outbox
         if outbox.given_up:
             self.cancel_abandoned()
         starts = outbox.take_starts()
         self._started_paths += [start.path for start in starts]
-        if outbox.effects and any(effect.verb == "child" and "detached" in effect.args for effect in outbox.effects):
+        if outbox.effects and any(map(_starts_known_child, outbox.effects)):
             return starts
         await self._start_steps([start for start in starts if not start.once])
         return [start for start in starts if start.once]
@@ -565,6 +565,11 @@ class LocalSteps:
             on_start = partial(self._entered_thread, start.path)
             return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, self._on_abandon)
         return on_loop(_answer, start, function, args, kwargs)
+
+
+def _starts_known_child(effect: Effect) -> bool:
+    """Return whether an effect starts a child that is detached, or has an input digest because it is named."""
+    return effect.verb == "child" and any(effect.args[5:7])
 
 
 def _warn_abandoned(run: str, _: object) -> bool:
