@@ -81,6 +81,8 @@ async def test_records_equal_those_of_direct_calls(sql, mesh):
         lambda to, id: to.enqueue("receipt", text=text, numbers={1: 2**63, 2: 0.1}, tags={"b", "a"}, id=id),
         lambda to, id: to.enqueue("receipt", {"to": "x", "id": 1}, id=id, priority="high", cost=2, **common),
         lambda to, id: to.enqueue(receipt.with_options(id=id, **common), 1, Line(Decimal("1.10"), TOMORROW), to="x"),
+        lambda to, id: to.enqueue("receipt", {}, id=id, attempt_timeout=timedelta(minutes=2), retry_limit=0),
+        lambda to, id: to.enqueue("receipt", id=id, attempt_timeout="a field", retry_limit="another"),
         lambda to, id: to.start("fulfill", key="a field", id=id),
         lambda to, id: to.start("fulfill", {"text": text}, id=id, version=3, retention=timedelta(days=2), **common),
         lambda to, id: to.start(fulfill.with_options(id=id, **common), order=1),

@@ -68,7 +68,18 @@ async def digest(run: Run, folder: str) -> list[Digest]:
     assert_type(await run.child(again, folder=folder), int)
     assert_type(await run.step(shout, folder), str)
     assert_type(await run.step(later, folder), bytes)
-    await run.step(shout, folder, retries=3)
+    assert_type(await run.step(shout, folder, retries=3), str)
+    assert_type(await run.step(later, folder, retries=3), bytes)
+    assert_type(await run.step(shout, folder, at_most_once=True), str)
+    assert_type(await run.step(later, folder, at_most_once=True, retries=0), bytes)
+    assert_type(await run.ask("Which?", schema=Digest, to="editors"), Digest)
+    assert_type(await run.ask("Which?", schema=list[int]), list[int])
+    assert_type(await run.ask("Which?", schema=Digest, details=True), Any)
+    assert_type(await run.ask("Which?", options=["a", "b"]), Any)
+    assert_type(await run.call(summarize.with_options(attempt_timeout=60, retry_limit=2), folder), Digest)
+    assert_type(await run.start_child(again.with_options(deadline=60), folder), str)
+    assert_type(await run.start_child("again", {"folder": folder}, deadline=60), str)
+    await run.start_child(again, folder=5)  # wrong
     await run.step(shout, 5)  # wrong
     await run.step(later)  # wrong
     await run.call(summarize, txt=folder)  # wrong

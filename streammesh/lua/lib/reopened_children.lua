@@ -14,11 +14,17 @@ local function pause_reopened(id, head, now)
   redis.call('HSET', TAG .. 'run:' .. head.parent, reopened_field(id), 'child ' .. id .. ' terminate detached')
 end
 
-local function resume_reopened(parent, id, now)
+-- `deadline` is that of the parent's new call, in epoch ms or as '+ms', or nil.
+local function resume_reopened(parent, id, deadline, now)
   if redis.call('HDEL', TAG .. 'run:' .. parent, reopened_field(id)) == 0 then return end
   local key = TAG .. 'run:' .. id
   local child = redis.call('HMGET', key, 'state', 'capability', 'version')
   if child[1] ~= 'paused' then return end
+  if deadline then
+    local due = text(tonumber(deadline) + (string.sub(deadline, 1, 1) == '+' and now or 0))
+    redis.call('HSET', key, 'deadline', due)
+    soft('ZADD', TAG .. 'due', due, 'end ' .. id)
+  end
   redis.call('HDEL', key, 'paused')
   wake_in_turn(id, child[2], child[3], now, 'paused')
 end
