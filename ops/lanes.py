@@ -14,6 +14,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -41,6 +42,8 @@ class Lane:
     alongside: str = ""
     #: Whether the result can depend on a file, given its path in the checkout.
     uses: Callable[[str], bool] = lambda path: True
+    #: A command-line flag, such as ``--million``, without which the lane does not exist.
+    flag: str = ""
 
     def is_selected_by(self, name: str) -> bool:
         return name in (self.name, self.name.partition("/")[0])
@@ -176,10 +179,13 @@ def main(
 
     The run stops if a lane's files change while it runs.
     """
-    parser = argparse.ArgumentParser(usage="[--list] [LANE ...]")
+    parser = argparse.ArgumentParser(usage="[OPTION ...] [LANE ...]")
     parser.add_argument("names", nargs="*", metavar="LANE", help="run only these lanes")
     parser.add_argument("--list", action="store_true", help="print the lanes and their commands")
-    options = parser.parse_args(arguments)
+    for flag, count in Counter(lane.flag for lane in lanes if lane.flag).items():
+        parser.add_argument(flag, action="append_const", const=flag, dest="flags", help=f"add {count} optional lanes")
+    options = parser.parse_args(arguments, argparse.Namespace(flags=[""]))
+    lanes = [lane for lane in lanes if lane.flag in options.flags]
     if unknown := [name for name in options.names if not any(lane.is_selected_by(name) for lane in lanes)]:
         parser.error(f"unknown lane {unknown[0]!r}; choose from {', '.join(lane.name for lane in lanes)}")
     selected = [lane for lane in lanes if not options.names or any(map(lane.is_selected_by, options.names))]

@@ -19,7 +19,9 @@ from streammesh._version import VERSION
 #: The tests in these folders measure time, so they run in one process.
 TIMED = {"chaos", "scenarios", "store"}
 #: The suites and the folders of slow tests that are split. Split any lane that takes over 40 minutes.
-PARTS = {"newest": 3, "variants": 2, "chaos": 2, "store": 3}
+PARTS = {"newest": 3, "variants": 2, "chaos": 2, "panels": 2, "store": 3}
+#: The files of slow tests that have separate lanes, by the name of the lane.
+CHAOS = {name: f"tests/chaos/test_{name}.py" for name in ("sagas", "panels")}
 #: The tests in these folders run or package other parts of the checkout.
 RUN_OTHER_TESTS = {"docs", "ops", "releases", "support"}
 SOAK_FILES = (
@@ -73,13 +75,33 @@ def _parts(name: str) -> list[tuple[str, str]]:
 def slow_lanes() -> list[Lane]:
     """Return lanes for each folder with slow tests, so that an interruption or a repair loses little."""
     files = [path for path in ROOT.glob("tests/*/**/test_*.py") if _SLOW.search(path.read_text(encoding="utf-8"))]
+    ignored = {"chaos": "".join(f" --ignore {path}" for path in CHAOS.values())}
     return [
         Lane(
             f"slow/{name}{suffix}",
-            [f"ops/test -n {1 if name in TIMED else 2} -m slow tests/{name}{option}"],
+            [f"ops/test -n {1 if name in TIMED else 2} -m slow tests/{name}{ignored.get(name, '')}{option}"],
             uses=partial(is_used_by_tests, name),
         )
         for name in sorted({path.relative_to(ROOT).parts[1] for path in files})
+        for suffix, option in _parts(name)
+    ]
+
+
+def contract_lanes() -> list[Lane]:
+    """Return lanes for every variant of each cell of the contract table. CI runs one variant of each."""
+    options = {"server": "--parallel --slow", "cluster": "--parallel --cluster"}
+    uses = partial(is_used_by_tests, "contract")
+    return [
+        Lane(f"contract/{name}", [f"ops/test {words} tests/contract"], uses=uses) for name, words in options.items()
+    ]
+
+
+def chaos_lanes() -> list[Lane]:
+    """Return lanes for the full sizes of the saga and panel chaos. CI runs the small sizes."""
+    uses = partial(is_used_by_tests, "chaos")
+    return [
+        Lane(f"chaos/{name}{suffix}", [f"ops/test -n 1 -m slow {path}{option}"], uses=uses)
+        for name, path in CHAOS.items()
         for suffix, option in _parts(name)
     ]
 
@@ -92,13 +114,14 @@ def suite_lanes(name: str, test: str, install: Sequence[str] = ()) -> list[Lane]
 
 
 def soak_lanes() -> list[Lane]:
-    """Return the soak, which has 1,000,000 tasks and 1,000 faults. Each round is a lane with its own seed."""
+    """Return a lane for each round of the soak, with its own seed. There are four, or twenty with ``--million``."""
     programs = {"server": "tests.chaos --fsync always --slots 128 --window 200", "cluster": "tests.chaos.cluster"}
     python = f'PATH={shlex.quote(str(TOOLS / "bin"))}:"$PATH" exec .venv/bin/python'
 
     def lane(name: str, number: int) -> Lane:
         script = f"{python} -m {programs[name]} --tasks 50000 --faults 50 --seed ${{STREAMMESH_TEST_SEED}}{number}"
-        return Lane(f"soak/{name}-{number}", [shlex.join(["sh", "-c", script])], uses=is_used_by_soak)
+        flag = "--million" if number >= 2 else ""
+        return Lane(f"soak/{name}-{number}", [shlex.join(["sh", "-c", script])], uses=is_used_by_soak, flag=flag)
 
     return [lane(name, number) for number in range(10) for name in programs]
 
@@ -107,9 +130,14 @@ LANES = [
     Lane("compose", ["ops/test -m docker tests/ops"]),
     Lane("core", [*install_in("core", PYTHON_3_11, PINNED, ["test"]), run_tests_in("core")]),
     Lane("cluster/scripts", ["ops/test -n 2 --cluster tests/lua"], uses=partial(is_used_by_tests, "lua")),
-    Lane("cluster/sharded", ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua"]),
+    Lane(
+        "cluster/sharded",
+        ["ops/test -n 2 --cluster -m 'sharded and not slow' --ignore tests/lua --ignore tests/contract"],
+    ),
+    *contract_lanes(),
+    *chaos_lanes(),
     *suite_lanes("newest", run_tests_in("newest", "{}"), install_in("newest", sys.executable, "--upgrade")),
-    *suite_lanes("variants", "ops/test {} --variants"),
+    *suite_lanes("variants", "ops/test {} --variants --ignore tests/contract"),
     *slow_lanes(),
     *soak_lanes(),
 ]

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -98,6 +101,35 @@ def test_ci_jobs_are_selected_by_name_or_group() -> None:
     assert [lanes.main(selection, [name]) for name in ("fast", "slow/good", "slow")] == [0, 0, 1]
     with pytest.raises(SystemExit, match="2"):
         lanes.main(selection, ["typo"])
+
+
+@pytest.mark.parametrize(("flags", "tasks"), [([], 200_000), (["--million"], 1_000_000)])
+def test_the_soak_has_a_million_tasks_only_on_request(capsys, flags: list[str], tasks: int) -> None:
+    assert lanes.main(release.LANES, ["--list", "soak", *flags]) == 0
+    assert sum(map(int, re.findall(r"--tasks (\d+)", capsys.readouterr().out))) == tasks
+
+
+def collected(command: str) -> list[str]:
+    words = [word for word in shlex.split(command)[1:] if word != "--parallel"]
+    listing = [sys.executable, "-m", "pytest", *words, "--collect-only", "-q", "-n0"]
+    done = subprocess.run(listing, cwd=ROOT, capture_output=True, text=True, timeout=600, check=True)
+    return [line for line in done.stdout.splitlines() if "::" in line]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("everything", "groups"),
+    [
+        ("-m slow tests/chaos", ("chaos/", "slow/chaos")),
+        ("--slow tests/contract", ("contract/server", "variants/part")),
+        ("--cluster tests/contract", ("contract/cluster", "cluster/sharded")),
+    ],
+)
+def test_the_release_lanes_run_each_test_once(everything: str, groups: tuple[str, ...]) -> None:
+    found = [test for lane in release.LANES if lane.name.startswith(groups) for test in collected(lane.commands[-1])]
+    own = [test for test in found if test.startswith(everything.rpartition(" ")[2])]
+    assert sorted(own) == sorted(collected(f"ops/test {everything}")) != []
 
 
 @pytest.mark.parametrize(
