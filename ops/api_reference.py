@@ -58,7 +58,7 @@ MESH_NAMES = {
     "Connection": "connect open close namespace url",
     "Tasks": "enqueue enqueue_many call map results task tasks dead",
     "Runs": "start start_many run runs inbox",
-    "Schedules": "schedule",
+    "Schedules": "schedule list_schedules",
     "Messages and topics": "send broadcast request publish subscribe",
     "Votes and auctions": "vote reach_consensus collect auction",
     "Service discovery": "agents peers find members",
