@@ -14,19 +14,19 @@ E = TypeVar("E", bound=TaskError | RunError | AuctionError)
 _WRAPPERS = ("StepFailed", "ExceptionGroup", "BaseExceptionGroup")
 
 
-class Cause(NamedTuple):
+class RootCause(NamedTuple):
     """The class name of a root cause, and the JSON of its data. Each is '' if there is none."""
 
     kind: str
     data: str = ""
 
 
-def cause_of(error: BaseException) -> Cause:
+def cause_of(error: BaseException) -> RootCause:
     """Return the root cause of an error. In an exception group, the first error counts."""
     first = next(leaves_of(error)) if isinstance(error, BaseExceptionGroup) else error
     if type(first) is StepFailed:
-        return Cause(first.cause_type, first._cause_json)
-    return Cause(type(first).__name__, first._cause_json if isinstance(first, Reject) else "")
+        return RootCause(first.cause_type, first._cause_json)
+    return RootCause(type(first).__name__, first._cause_json if isinstance(first, Reject) else "")
 
 
 def cause_type_in(text: str) -> str:

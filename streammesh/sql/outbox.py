@@ -73,8 +73,8 @@ class TransactionalOutbox(Generic[Id_co]):
         """Enqueue a task after the commit, and return its ID. Takes a name or a declared function, as `Mesh.enqueue`.
 
         The options are ``id``, ``delay``, ``at``, ``deadline``, ``headers``, ``key``, ``priority``, ``cost``,
-        ``attempt_timeout`` and ``retry_limit``. Relative times count from this call. The other options of `Mesh.enqueue`
-        raise `ConfigError`.
+        ``attempt_timeout`` and ``retry_limit``. Relative times count from this call. The other options of
+        `Mesh.enqueue` raise `ConfigError`.
         """
         return self._insert(_message("enqueue", capability, args, fields))
 

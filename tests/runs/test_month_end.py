@@ -8,6 +8,7 @@ import pytest
 
 from streammesh.errors import RunCancelled, RunFailed
 from streammesh.testing import assert_replays
+from tests.conftest import ended
 from tests.runs.month_end import build
 from tests.support.eventually import eventually
 from tests.support.serving import evict
@@ -55,7 +56,7 @@ async def test_they_survive_kills_a_replay_a_retry_and_a_fork(mesh, mesh_clock, 
 
     # The task keeps its policy, although the new code asks for another.
     (tmp_path / "held").unlink()
-    start(0)
+    process = start(0)
     assert (await failure(run), exports()) == ("OSError", 3)
     await run.retry()
     assert (await failure(run), exports()) == ("OSError", 4)
@@ -79,6 +80,8 @@ async def test_they_survive_kills_a_replay_a_retry_and_a_fork(mesh, mesh_clock, 
         with pytest.raises(RunCancelled, match="its deadline"):
             await mesh.run(f"{id}:{name}").result(60)
         assert await mesh.run(f"{id}:{name}").status() == {"numbers": [number]}
+    process.terminate()
+    assert ended(process)[0] == 0
     await schedule.remove()
     async for letter in mesh.dead.letters():
         await mesh.dead.remove(letter)

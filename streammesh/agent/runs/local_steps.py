@@ -292,7 +292,7 @@ class LocalSteps:
     async def start_new(self) -> list[StepStart]:
         """Cancel abandoned steps, start new ones, and return those that must wait for the next commit.
 
-        At-most-once steps must wait. All steps must wait if the workflow knows the ID of a child that does not exist yet.
+        At-most-once steps must wait. So must all steps if the workflow knows the ID of a child that is still to start.
         """
         outbox = self._outbox
         if outbox.given_up:
