@@ -62,6 +62,8 @@ WORKFLOWS = {
     "steps-def": _runs("local_def", "step", steps=20, together=50),
     "steps-dict": _runs("local_dict", "step", steps=20, together=10),
     "steps-alone": _runs("local_async", "step", steps=100),
+    # So many steps that the start and the end of the run hardly count.
+    "steps-long": _runs("local_async", "step", steps=500),
     "one-local": _runs("local_def", "run", steps=1, together=100),
     "one-remote": _runs("remote", "run", steps=1, together=100),
     "chain": _runs("remote", "run", steps=10, count=4),

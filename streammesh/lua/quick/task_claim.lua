@@ -2,6 +2,7 @@
 -- The script then continues from `carried`:
 --   items    the tasks that were started
 --   given    how many of the entries from the agent's blocking read are among them
+--   read     the next of those entries, if it is known to be pending with this agent
 --   stream   the index into KEYS of the first stream that is not finished
 --   entries  entries of that stream that were read but not started, and `room`, how many more the call may read from it
 -- The condition excludes claims of orphans, of messages and runs, and of more tasks than are sure to fit in the reply.
@@ -48,7 +49,7 @@ local function claim()
     local delivery = not has_limits(s) and try('XPENDING', KEYS[s], 'agents', entry, entry, '1')[1]
     local got = delivery and delivery[2] == agent and 4 * delivery[3] <= tonumber(ARGV[3])
       and try('XRANGE', KEYS[s], entry, entry)[1]
-    if not (got and start(index_of(s), entry, got[2])) then return {given = n - 1, stream = 2} end
+    if not (got and start(index_of(s), entry, got[2])) then return {given = n - 1, stream = 2, read = got} end
     started[s] = (started[s] or 0) + 1
   end
   for s = 2, #KEYS do
