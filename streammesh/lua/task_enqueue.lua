@@ -11,7 +11,7 @@
 --      type) | 'conflict other <capability>' | 'refused due <ms>' (due that long after its deadline) | 'refused <guard>
 --      <limit>' (the flow exceeded its hops, deadline or tasks limit) | 'unusable <key>' (the key cannot be written) |
 --      'unlinked' (the link does not follow the outbox's position)
--- Called by tasks.queue.Tasks.enqueue
+-- Called by tasks.queue.Tasks.enqueue, tasks.queue.Tasks.enqueue_blocking
 local now = clock()
 local at = iso(now)
 local kinds = {}

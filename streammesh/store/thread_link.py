@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from redis.exceptions import NoScriptError, RedisError, ResponseError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from streammesh.errors import MeshError
 from streammesh.store.connections import CALL_TIMEOUT, reauthenticate_sync
@@ -132,3 +133,38 @@ class ThreadLink:
     def close(self) -> None:
         for server in list(self._open):
             self._disconnect(server)
+
+
+class LateReply:
+    """A connection whose call has timed out, but may still be answered."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    def read(self) -> Reply:
+        """Return the reply, or None after an error or another timeout."""
+        try:
+            return self._connection.read_response()
+        except (RedisError, OSError):
+            return None
+
+    def close(self) -> None:
+        self._connection.disconnect()
+
+
+class ImpatientLink(ThreadLink):
+    """A link with a short timeout, after which the caller can still learn what its call did."""
+
+    _late: LateReply | None = None
+
+    def _read(self, server: Address | None) -> Any:
+        try:
+            return self._open[server].read_response(disconnect_on_error=False)
+        except RedisTimeoutError:
+            self._late = LateReply(self._open.pop(server))
+            raise
+
+    def take_late_reply(self) -> LateReply | None:
+        """Return the connection of a call that has just timed out. The caller must close it."""
+        late, self._late = self._late, None
+        return late

@@ -17,6 +17,7 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from importlib import resources
+from operator import length_hint
 from typing import Any, TypeVar
 
 from streammesh.client.mesh import Mesh
@@ -26,8 +27,9 @@ from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
 from streammesh.store.outages import known_outages
 from streammesh.store.patience import KnownOutage, for_agent, in_agent
-from streammesh.store.thread_link import ThreadLink
+from streammesh.store.thread_link import ImpatientLink
 from streammesh.sync.log_relay import relay_log
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.rewording import error_message
 
 _Result = TypeVar("_Result")
@@ -118,7 +120,7 @@ class _Loop:
         #: Whether ``opening`` succeeded. Cached because querying the future takes its lock; see `wait_here`.
         self.open = False
         #: The connection for `Portal.run_script`, unless a thread is using it. A list, because `pop` needs no lock.
-        self.idle_link: list[ThreadLink] = []
+        self.idle_link: list[ImpatientLink] = []
         self.calls_before_link = CALLS_BEFORE_LINK
         self.stopping = asyncio.Event()
         started: Future[None] = Future()
@@ -295,7 +297,7 @@ class Portal:
         # Only the loop thread follows failovers, chooses shards, waits for replicas and opens spans.
         single = store.is_real_server and store.servers.primaries is None and self._mesh.keys.shards == 1
         if single and store.confirmations.default.name == "primary" and self._mesh.spans is None:
-            loop.idle_link.append(ThreadLink(store, "direct", timeout=DIRECT_TIMEOUT_S))
+            loop.idle_link.append(ImpatientLink(store, "direct", timeout=DIRECT_TIMEOUT_S))
 
     def can_run_script(self) -> bool:
         """Return whether `run_script` is likely to avoid the loop thread. `wait` has the checks for all other cases."""
@@ -310,20 +312,22 @@ class Portal:
             return False
         return loop is not None and bool(loop.idle_link) and not _is_stopped(loop) and running_loop() is None
 
-    def run_script(self, name: str, keys: list[str], args: list[Any]) -> Any:
+    def run_script(self, name: str, keys: list[str], args: list[Any], first_reply: Any = None) -> Any:
         """Run an idempotent script on the calling thread. If that fails, repeat it on the loop, which has retries.
 
-        The last argument is the payload. A large one goes straight to the loop.
+        A large call goes straight to the loop. ``first_reply`` is the reply of a call that finds its work not yet done.
+        It is returned if the first call got it too late, so that a slow server does not change the result.
         """
-        if len(args[-1]) > DIRECT_MAX_BYTES:
+        if sum(map(length_hint, args)) > DIRECT_MAX_BYTES:
             return self._run_on_loop(name, keys, args)
-        started_at, handling = time.monotonic(), sys.exception()
+        started_at, handling, late = time.monotonic(), sys.exception(), None
         try:
             idle = self.opened().idle_link
             link = idle.pop()
             try:
                 reply = link.run(name, keys, args)
             except BaseException:
+                late = link.take_late_reply()
                 # After an interrupt, a late reply would be mistaken for the next one.
                 link.close()
                 idle.append(link)
@@ -332,13 +336,21 @@ class Portal:
             return reply
         except (MeshError, IndexError) as error:
             alarm = _timeout_behind(error, handling)
-        # redis-py mistakes the TimeoutError of a signal handler for that of the socket, which cannot come this early.
-        if alarm is not None and time.monotonic() - started_at < DIRECT_TIMEOUT_S:
-            raise alarm
-        return self._run_on_loop(name, keys, args)
+        try:
+            # redis-py mistakes a signal handler's TimeoutError for that of the socket, which cannot come this early.
+            if alarm is not None and time.monotonic() - started_at < DIRECT_TIMEOUT_S:
+                raise alarm
+            reply = self._run_on_loop(name, keys, args)
+            if late is not None and first_reply not in (None, reply) and late.read() == first_reply:
+                return first_reply
+            return reply
+        finally:
+            if late is not None:
+                late.close()
 
     def _run_on_loop(self, name: str, keys: list[str], args: list[Any]) -> Any:
-        return self.wait(lambda: self._mesh.store.run(name, keys, args, self._mesh.store.writes))
+        # An explicit level marks the call as unbatched, so a full server still admits a handler's task.
+        return self.wait(lambda: self._mesh.store.run(name, keys, args, self._mesh.store.writes, PRIMARY))
 
     def _end(self, loop: _Loop) -> None:
         """Close the loop's client and stop its thread. Later calls do nothing."""

@@ -15,6 +15,7 @@ from streammesh import Agent, Ballot, Mesh, Run, TaskContext, sync
 from streammesh.agent.runs import commit_throttle
 from streammesh.errors import ServerFull
 from streammesh.store.headroom import MIN_HEADROOM_BYTES, HeadroomUse, Pressure
+from streammesh.sync.portal import CALLS_BEFORE_LINK
 from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.hosted_proxy import HostedProxy
@@ -162,6 +163,26 @@ async def test_client_does_not_slip_into_the_batch_of_a_handler(own: Server, mes
             await mesh.enqueue("next", id="by-client")
         await task.result(timeout=30)
     assert ask(own, "KEYS", "*:task:by-*") == ["{mesh}:task:by-handler"]
+
+
+async def test_direct_enqueue_of_a_sync_client_is_admitted_only_in_a_handler(own: Server, mesh: Mesh) -> None:
+    agent, client = Agent("shop"), sync.Mesh.connect(own.url)
+
+    @agent.capability("first")
+    def first() -> bool:
+        return client.enqueue("next", id="by-handler").created
+
+    try:
+        for _ in range(CALLS_BEFORE_LINK + 1):
+            await asyncio.to_thread(client.enqueue, "other")
+        task = await mesh.enqueue("first")
+        fill(own, 0.1)
+        with pytest.raises(ServerFull):
+            await asyncio.to_thread(client.enqueue, "next", id="by-client")
+        async with serving(mesh, agent):
+            assert await task.result(timeout=30)
+    finally:
+        await asyncio.to_thread(client.close)
 
 
 async def test_run_that_keeps_growing_waits_while_others_finish_and_can_be_cancelled(

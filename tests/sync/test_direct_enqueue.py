@@ -1,4 +1,4 @@
-"""A sync `enqueue` without options is sent from the calling thread.
+"""A sync `enqueue` with simple options is sent from the calling thread.
 
 If that fails, it still creates exactly one task.
 """
@@ -6,17 +6,23 @@ If that fails, it still creates exactly one task.
 import asyncio
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 
 import pytest
 
 from streammesh import Agent, Mesh, sync
-from streammesh.errors import ConfigError, InvalidName, InvalidPayload
+from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshError
+from streammesh.serialization import codec
 from streammesh.store.embedded import Embedded
 from streammesh.store.scripts import load_script
-from streammesh.store.thread_link import ThreadLink
+from streammesh.store.thread_link import ImpatientLink, ThreadLink
 from streammesh.sync.portal import CALLS_BEFORE_LINK, DIRECT_MAX_BYTES
+from streammesh.tasks.queue import BLOCKING_OPTIONS
+from streammesh.wire.lineage import Lineage, lineage
+from streammesh.wire.task_options import ENQUEUE_OPTIONS
 from tests.conftest import ended
 from tests.support.cutting_proxy import Line
+from tests.support.eventually import eventually
 
 agent = Agent("shop")
 
@@ -76,9 +82,108 @@ async def test_options_are_not_mistaken_for_payload_fields(client, mesh):
     assert (task.id, record.state, record.payload) == ("later", "delayed", {"n": 1})
 
 
+LATER = datetime(2100, 1, 1, tzinfo=UTC)
+SIMPLE_OPTIONS = [
+    {},
+    {"at": None, "priority": "normal"},
+    {"at": LATER, "priority": "high"},
+    {"delay": 600, "priority": "low"},
+    {"id": "mine"},
+    {"deadline": LATER},
+    {"headers": {"user": "ada"}},
+    {"key": "acme", "cost": 2.5},
+]
+
+
+@pytest.mark.parametrize("flow", [None, Lineage("flow", "cause", hops=2, deadline=5 * 10**12, agent="ann.1")])
+async def test_simple_options_stay_on_the_calling_thread_and_store_the_same_task(client, mesh, monkeypatch, flow):
+    async def stored(task):
+        fields = dict((await mesh.task(task.id).record()).fields)
+        await mesh.store.command("DEL", mesh.keys.task(task.id))
+        times = {name: True for name in ("enqueued_at", "entry", "due") if name in fields}
+        return task.created, fields | times
+
+    assert {name for options in SIMPLE_OPTIONS for name in options} == BLOCKING_OPTIONS
+    token = lineage.set(flow)
+    with monkeypatch.context() as patch:
+        patch.setattr(client._portal, "wait", None)
+        for options in SIMPLE_OPTIONS:
+            usual = await stored(await mesh.enqueue("pair", n=1, **options))
+            assert await stored(await asyncio.to_thread(client.enqueue, "pair", n=1, **options)) == usual
+            assert await stored(await asyncio.to_thread(client.enqueue, pair.with_options(**options), 1)) == usual
+    lineage.reset(token)
+
+
+@pytest.mark.parametrize("option", sorted(ENQUEUE_OPTIONS - BLOCKING_OPTIONS))
+async def test_any_other_option_takes_the_usual_path(client, mesh, monkeypatch, option):
+    monkeypatch.setattr("streammesh.tasks.queue.Tasks.enqueue_blocking", None)
+    value = "pull" if option == "strategy" else None
+    assert (await asyncio.to_thread(client.enqueue, "pair", {"n": 1}, **{option: value})).created
+
+
+async def test_errors_are_those_of_the_async_client(client, mesh):
+    await mesh.enqueue("pair", n=0, id="taken")
+    await mesh.enqueue("other", n=1, id="foreign")
+    for options in (
+        {"id": "taken"},
+        {"id": "foreign"},
+        {"id": "no spaces", "priority": "urgent"},
+        {"id": 7, "cost": -1},
+        {"delay": 1, "at": LATER},
+        {"at": "noon", "deadline": "never"},
+        {"headers": {"user": "\udc80"}},
+        {"headers": {"id": "reserved"}},
+        {"id": "late", "at": LATER.replace(year=2101), "deadline": LATER},
+    ):
+        for args, fields in (((), {"n": 1}), (({"n": 1},), {}), (({"n": 1},), {"extra": 1})):
+            with pytest.raises(MeshError) as usual:
+                await mesh.enqueue("pair", *args, **fields, **options)
+            with pytest.raises(MeshError) as direct:
+                await asyncio.to_thread(client.enqueue, "pair", *args, **fields, **options)
+            assert (direct.type, str(direct.value)) == (usual.type, str(usual.value))
+    assert await queued(mesh) == 1
+
+
+async def test_known_id_is_a_duplicate_whatever_the_order_of_the_fields(client, mesh):
+    payloads = ({"a": 1, "b": 2}, {"a": 1, "b": 2}, {"b": 2, "a": 1})
+    tasks = [await asyncio.to_thread(client.enqueue, "pair", payload, id="once") for payload in payloads]
+    assert ([task.created for task in tasks], await queued(mesh)) == ([True, False, False], 1)
+
+
+async def test_large_value_with_options_is_encoded_once(client, mesh, monkeypatch):
+    encode, sizes = codec.encode, []
+    monkeypatch.setattr(codec, "encode", lambda *args, **options: sizes.append(1) or encode(*args, **options))
+    task = await asyncio.to_thread(client.enqueue, "pair", n="x" * codec.MAX_BYTES, id="large", priority="high")
+    assert (task.id, task.created, sizes) == ("large", True, [1])
+    assert (await mesh.queue.full_record("large")).payload == {"n": "x" * codec.MAX_BYTES}
+
+
+@pytest.mark.parametrize("existed", [False, True])
+async def test_reply_after_the_short_timeout_still_tells_whether_the_task_was_created(
+    client, mesh, line, monkeypatch, existed
+):
+    loop, repeat = asyncio.get_running_loop(), client._portal._run_on_loop
+
+    async def let_the_first_call_finish():
+        line.release()
+        await eventually(lambda: mesh.store.command("EXISTS", mesh.keys.task("slow")))
+
+    def repeat_later(*args):
+        asyncio.run_coroutine_threadsafe(let_the_first_call_finish(), loop).result(30)
+        return repeat(*args)
+
+    if existed:
+        await mesh.enqueue("pair", n=1, id="slow")
+    monkeypatch.setattr(client._portal, "_run_on_loop", repeat_later)
+    line.hold()
+    task = await asyncio.to_thread(client.enqueue, "pair", n=1, id="slow")
+    assert (task.created, await queued(mesh)) == (not existed, 1)
+    assert (await asyncio.to_thread(client.enqueue, "pair", n=2, id="next")).created
+
+
 @pytest.mark.parametrize("lost", ["reply", "request"])
 async def test_enqueue_retried_after_a_broken_connection_creates_one_task(client, mesh, line, lost):
-    (line.lose_reply_to if lost == "reply" else line.tear)(load_script("task_enqueue_many").digest)
+    (line.lose_reply_to if lost == "reply" else line.tear)(load_script("task_enqueue").digest)
     task = await asyncio.to_thread(client.enqueue, "pair", n=1)
     assert (line.cuts, task.created, await queued(mesh)) == (1, True, 1)
 
@@ -91,7 +196,7 @@ async def test_enqueue_after_a_keyboard_interrupt_does_not_read_the_reply_to_the
 
     def enqueue_twice():
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr(ThreadLink, "_read", interrupt)
+            patch.setattr(ImpatientLink, "_read", interrupt)
             client.enqueue("other")
         client.enqueue("pair", n=1)
 
@@ -139,7 +244,7 @@ async def test_enqueue_inside_an_except_block_still_retries_after_a_lost_reply(c
         except TimeoutError:
             client.enqueue("pair", n=1)
 
-    line.lose_reply_to(load_script("task_enqueue_many").digest)
+    line.lose_reply_to(load_script("task_enqueue").digest)
     await asyncio.to_thread(enqueue_after_timeout)
     assert (line.cuts, await queued(mesh)) == (1, 1)
 
