@@ -16,6 +16,7 @@ from streammesh.agent.claiming.timing import MaintenanceWakeup, ServerClock
 from streammesh.agent.runs.compared_runs import ComparedRuns
 from streammesh.agent.runs.execution_cache import ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
+from streammesh.agent.runs.large_runs import LargeRuns
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.mismatched_runs import MismatchedRuns
 from streammesh.agent.runs.run_committer import RunCommitter
@@ -58,6 +59,7 @@ class ActivationServices:
     chunks: ChunkWriter
     storage_waits: StorageWaits
     cache: ExecutionCache
+    large_runs: LargeRuns
     loop_budget: LoopBudget = field(default_factory=LoopBudget)
     mismatches: MismatchedRuns = field(default_factory=MismatchedRuns)
     compared: ComparedRuns = field(default_factory=ComparedRuns)

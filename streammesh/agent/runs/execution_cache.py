@@ -26,6 +26,8 @@ MIN_RECORDS = 32
 KEEP_S = 600.0
 #: An execution takes up to this multiple of its journal's weight, plus the objects that the workflow builds.
 MEMORY_FACTOR = 2
+#: The weight of an asyncio task, and the memory of the coroutines and futures that wait for an open call.
+TASK_BYTES, OPEN_CALL_BYTES = 1100, 4400
 #: More new records than this need a reservation of memory, which a replay makes.
 MAX_UNSEEN_BYTES = 1024 * 1024
 #: The weights of a JSON object, array and item. With MEMORY_FACTOR, an object has the size of a Pydantic model.
@@ -51,6 +53,11 @@ def parsed_size(records: Iterable[str | bytes]) -> int:
     return size
 
 
+def weight_of(execution: Execution, journal_bytes: int) -> int:
+    """Estimate an execution's share of the memory budget. A map has a task for each item before it has any record."""
+    return journal_bytes + execution.cursor.seen * RECORD_OVERHEAD_BYTES + execution.loop.task_count * TASK_BYTES
+
+
 @dataclass(slots=True, eq=False)
 class ParkedExecution:
     """An idle execution with the weight and the end of the records that it has seen, and its inherited state."""
@@ -63,8 +70,13 @@ class ParkedExecution:
 
     @property
     def weight(self) -> int:
-        """The journal's estimated memory."""
-        return self.journal_bytes + self.execution.cursor.seen * RECORD_OVERHEAD_BYTES
+        """The execution's share of the memory budget."""
+        return weight_of(self.execution, self.journal_bytes)
+
+    @property
+    def size(self) -> int:
+        """The execution's estimated memory."""
+        return self.weight * MEMORY_FACTOR + len(self.execution.commands.pending) * OPEN_CALL_BYTES
 
     async def read_unseen(self, journal: Journal, claim: RunClaim) -> list[str] | None:
         """Return the records that were appended since the run parked, or None if the run has to be replayed."""
@@ -96,16 +108,16 @@ class ExecutionCache:
         return self._size > 0 and execution.cursor.seen >= MIN_RECORDS
 
     def accepts(self, parked: ParkedExecution) -> bool:
-        """Return whether an execution can continue later, and takes at most a quarter of the cache."""
+        """Return whether an execution can continue later, and fits in a quarter of the cache or in its free room."""
         return (
-            parked.weight * MEMORY_FACTOR <= self._size // 4
+            parked.size <= max(self._size // 4, self._size - self.used)
             and parked.execution.can_catch_up
             and not parked.inherited.process_has_changed()
         )
 
     def put(self, parked: ParkedExecution) -> None:
         """Take ownership of an execution."""
-        size, id = parked.weight * MEMORY_FACTOR, parked.execution.id
+        size, id = parked.size, parked.execution.id
         self.evict(id)
         # The weight does not include them.
         parked.execution.commands.drop_digest_caches()

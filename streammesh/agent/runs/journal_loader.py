@@ -14,7 +14,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
 from streammesh.agent.runs.activation_services import ActivationServices
-from streammesh.agent.runs.execution_cache import ParkedExecution, parsed_size
+from streammesh.agent.runs.execution_cache import ParkedExecution, parsed_size, weight_of
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.agent.runs.mismatched_runs import Mismatch
@@ -208,6 +208,16 @@ class JournalLoader:
         return False
 
     # -- the memory budget
+
+    def reserve_for_waiting(self) -> bool:
+        """Extend the reservation to the execution's current weight. Return False if the memory is short."""
+        memory, reserved = self._services.journal_memory, self._reserved_bytes
+        weight = max(reserved, weight_of(self._execution, self._journal_bytes))
+        if not memory.can_lend(weight, reserved):
+            return False
+        memory.grow(weight - reserved)
+        self._reserved_bytes = weight
+        return True
 
     async def reserve_for_announced(self) -> None:
         """Reserve memory before announced records are read, because many runs may get large results at once."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 #: If nothing is released for this long, the current reservations stop counting. Their runs may be waiting for the first
@@ -27,6 +27,13 @@ class JournalMemory:
         self.reserved = self._uncounted = 0
         self._loads = 0
         self._warned = False
+        #: Called when a run has to wait, and again after each release that was not enough.
+        self.on_shortage: Callable[[], None] | None = None
+
+    def can_lend(self, weight: int, reserved: int) -> bool:
+        """Return whether no run waits for memory, and a holder of ``reserved`` bytes could have ``weight`` bytes."""
+        others = self.reserved - reserved
+        return not self._queue.locked() and (not others or others + weight <= self.size)
 
     async def reserve(self, weight: int) -> None:
         """Wait for ``weight`` bytes and reserve them. A cancelled call reserves nothing."""
@@ -50,6 +57,8 @@ class JournalMemory:
         async with self._queue:
             while (counted := self.reserved - self._uncounted) and counted + weight > self.size:
                 self._released.clear()
+                if self.on_shortage is not None:
+                    self.on_shortage()
                 try:
                     async with asyncio.timeout(STALL_S):
                         await self._released.wait()

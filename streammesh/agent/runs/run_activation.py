@@ -1,8 +1,9 @@
 """One activation of a run: from the claim to the commit that parks or ends the run.
 
 An activation replays the journal, then commits the workflow's commands and feeds it the answers. It lingers briefly for
-the next answer, so that quick steps need no new claim, and then parks the run. Every commit is fenced by agent and
-attempt, so an activation that has lost its run stops at its next commit.
+the next answer, so that quick steps need no new claim, and then parks the run. A large run waits longer (see
+`large_runs`). Every commit is fenced by agent and attempt, so an activation that has lost its run stops at its next
+commit.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from streammesh.agent.runs.activation_services import ActivationServices
 from streammesh.agent.runs.execution_cache import ParkedExecution
 from streammesh.agent.runs.inherited_state import InheritedState
 from streammesh.agent.runs.journal_loader import UNBUDGETED_BYTES, JournalLoader
+from streammesh.agent.runs.large_runs import LARGE_RUN_ITEMS
 from streammesh.agent.runs.local_steps import LocalSteps
 from streammesh.agent.runs.run_committer import check_size, encode_waits, head_effects, unfinished_input
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
@@ -115,6 +117,8 @@ class RunActivation:
         self._mismatch: tuple[Effect, ...] = ()
         #: Set once the run has parked, if the cache is to keep the execution.
         self._parked: ParkedExecution | None = None
+        #: For a large run: the journal's length when it was last read before a long wait.
+        self._peeked_at = 0
 
     def _new_execution(self) -> Execution:
         services, workflow = self._services, self._workflow
@@ -361,7 +365,14 @@ class RunActivation:
         if self._execution.commands.holds and not self._steps.tasks:
             await self._mark_stuck(self._failed_compensation())
             return "stop"
-        if not await self._wait():
+        woke = await self._wait()
+        if not woke and self._may_wait_longer():
+            if self._peeked_at != self._execution.cursor.seen:
+                # Like the commit that parks a run, this finds the records whose notifications were lost.
+                self._peeked_at = self._execution.cursor.seen
+                return "peek"
+            woke = await self._wait_longer()
+        if not woke:
             if dead_wait := await self._find_dead_wait():
                 status, delivered = await self._commit("continue", "")
                 if status == "fenced":
@@ -520,6 +531,9 @@ class RunActivation:
     def drain(self) -> bool:
         """Start to release the run. Return whether running work has to finish first."""
         self._wakeup.set()
+        if self._wakeup.set in self._services.large_runs.waiting:
+            # The run parks. After a release, another agent would replay it only to wait again.
+            return True
         # A queued at-most-once step is already recorded as started.
         busy = self._steps.uncommitted or self._claim.settling or self._loader.storing or bool(self._steps.stopping)
         self._steps.take_back_queued()
@@ -741,6 +755,24 @@ class RunActivation:
         if self._steps.tasks or self._steps.stopping:
             return self._wakeup.wait(None)
         return self._wakeup.wait(self._services.linger if self._services.slots.free > 0 else 0.005)
+
+    def _may_wait_longer(self) -> bool:
+        """Return whether the run is large, waits for a result, and is costly to wake. If so, reserve its memory."""
+        execution, loader = self._execution, self._loader
+        tasks = execution.loop.task_count
+        # After a crash the run parks, so that crashes during its waits cannot add up to those of a poison run.
+        if execution.cursor.seen + tasks < LARGE_RUN_ITEMS or not execution.commands.pending or self._claim.deaths:
+            return False
+        # Even a wake-up from the cache visits every task.
+        if tasks < LARGE_RUN_ITEMS and loader.cache_result != "misses" and loader.for_cache()[0] is not None:
+            return False
+        return self._services.large_runs.admits and loader.reserve_for_waiting()
+
+    async def _wait_longer(self) -> bool:
+        """Wait for an event of a large run. Return False if the run has to park."""
+        services, items = self._services, self._execution.cursor.seen + self._execution.loop.task_count
+        woke = await services.large_runs.wait(self._wakeup.wait, self._wakeup.set, items)
+        return woke and not (self._paused or services.slots.draining)
 
     def close(self) -> None:
         """Free the activation's memory."""

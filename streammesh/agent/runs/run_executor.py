@@ -19,6 +19,7 @@ from streammesh.agent.runs.activation_services import ActivationServices
 from streammesh.agent.runs.commit_throttle import CommitThrottle
 from streammesh.agent.runs.execution_cache import DEFAULT_SIZE_BYTES, ExecutionCache
 from streammesh.agent.runs.journal_memory_budget import JournalMemory
+from streammesh.agent.runs.large_runs import LargeRuns
 from streammesh.agent.runs.local_steps import Threads
 from streammesh.agent.runs.run_activation import RunActivation
 from streammesh.agent.runs.run_committer import RunCommitter
@@ -82,6 +83,7 @@ class RunExecutor:
         # Tests replay every wake-up, so that they find code that is not deterministic.
         in_test = mesh.store.movable or mesh.testing_hooks.in_test
         cache_size = DEFAULT_SIZE_BYTES if memory.run_cache is None else memory.run_cache
+        journal_memory = JournalMemory(memory.journal_budget or JOURNAL_BUDGET_BYTES)
         self.services = ActivationServices(
             mesh,
             me,
@@ -95,12 +97,13 @@ class RunExecutor:
             # In a mesh with a movable clock, the test that moves it waits for runs to park.
             0.005 if mesh.store.movable else LINGER_S,
             asyncio.Semaphore(MAX_CONCURRENT_READS),
-            JournalMemory(memory.journal_budget or JOURNAL_BUDGET_BYTES),
+            journal_memory,
             Suspects(partial(mesh.journal.try_alone, me)),
             RunCommitter(mesh.journal, me, CommitThrottle(mesh, me, settler.slots)),
             ChunkWriter(mesh, me),
             settler.storage_waits,
             ExecutionCache(0 if in_test else cache_size, read_only_context=memory.read_only_context),
+            LargeRuns(settler.slots, journal_memory, enabled=not in_test),
         )
         self._claims: dict[str, RunClaim] = {}
         self._activations: dict[RunClaim, RunActivation] = {}
@@ -114,6 +117,8 @@ class RunExecutor:
             cancel_once_started(former.work)
         self._claims[claim.id] = claim
         self.slots.begin(claim, self._activate(claim), partial(self._settler.forget, claim))
+        if self.slots.open <= 0:
+            self.services.large_runs.park_one()
 
     def drain(self) -> None:
         """Release each run as soon as its running steps have finished."""

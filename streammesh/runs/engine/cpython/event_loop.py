@@ -488,6 +488,11 @@ class RunLoop(asyncio.AbstractEventLoop):
         task = next((task for task in [*self._tasks] if not task.done()), None)
         return place(cast(Any, task.get_coro()), False) if task is not None else ""
 
+    @property
+    def task_count(self) -> int:
+        """The number of tasks in memory, some of which may have finished. Unlike `unfinished`, this needs no scan."""
+        return len(self._tasks)
+
     def unfinished(self) -> list[asyncio.Task[Any]]:
         """Return the unfinished tasks in order of creation."""
         return [task for task in (*self._tasks, *self._others) if not task.done()]
