@@ -100,7 +100,7 @@ async def test_records_equal_those_of_direct_calls(sql, mesh):
 
     for n, call in enumerate(calls):
         direct = await call(mesh, f"direct-{n}")
-        relayed = (mesh.task if n < 3 else mesh.run)(f"relayed-{n}")
+        relayed = (mesh.task if n < 5 else mesh.run)(f"relayed-{n}")
         assert await stable_fields(relayed) == await stable_fields(direct)
         assert not (await call(mesh, f"relayed-{n}")).created
 
