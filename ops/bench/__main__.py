@@ -45,7 +45,7 @@ from ops.bench import (
     votes,
 )
 from ops.bench.commits import has_commit
-from ops.bench.figures import Figure, as_json, table
+from ops.bench.figures import Figure, as_json, missed_targets, table
 from ops.bench.workload_size import FULL, TINY, Size
 
 __all__ = ["GROUPS", "main"]
@@ -53,6 +53,7 @@ __all__ = ["GROUPS", "main"]
 #: The benchmark groups, in the order in which they run.
 GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "throughput": drain.measure,
+    "alone": drain.alone,
     "everyday": everyday.measure,
     "release": release.measure,
     "enqueue": call_latency.enqueueing,
@@ -164,7 +165,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(
             f"{', '.join(compared)}: each ratio is this tree divided by {chosen.against}, as the median over the rounds"
         )
-    print(table(figures))
+    print(table(figures), missed_targets(figures), sep="\n\n")
     if chosen.json:
         about = {
             **setup,

@@ -34,7 +34,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         whole.append(median(all_))
         say(f"    last answer to work {decided[-1]:.3g}, call to result {whole[-1]:.3g}")
     return [
-        Figure.at_most(f"auction of {BIDDERS}: last answer to work, p50", "ms", decided, 30),
+        Figure.shown(f"auction of {BIDDERS}: last answer to work, p50", "ms", decided),
         Figure.shown(f"auction of {BIDDERS}: call to result, p50", "ms", whole),
     ]
 

@@ -30,7 +30,7 @@ def enqueueing(size: Size, say: Say) -> list[Figure]:
                 values.append(child.hear(120.0))
             say(f"    {values[-1]:,.0f}/s")
     return [
-        Figure.at_least("enqueue_many", "tasks/s", rates["enqueue-many"], 40_000),
+        Figure.shown("enqueue_many", "tasks/s", rates["enqueue-many"]),
         Figure.shown("bare, XADD awaited", "/s", rates["bare-enqueue"]),
         Figure.against("enqueue, awaited", "tasks/s", rates["enqueue"], "bare", rates["bare-enqueue"], least=0.6),
         Figure.against(
@@ -75,8 +75,8 @@ def steady(size: Size, say: Say) -> list[Figure]:
     return [
         Figure.shown(f"bare at {size.rate:g}/s, p99", "ms", p99["bare-steady"]),
         Figure.shown(f"call to begin at {size.rate:g}/s, p99", "ms", begun),
-        Figure.at_most(
-            f"call to result at {size.rate:g}/s, p99", "ms", p99["steady"], 2.5, floor="bare", floors=p99["bare-steady"]
+        Figure.shown(
+            f"call to result at {size.rate:g}/s, p99", "ms", p99["steady"], floor="bare", floors=p99["bare-steady"]
         ),
     ]
 

@@ -54,7 +54,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
             if one in rates
         ),
         Figure.against("CPU of 3 primaries, 6 shards", "s/10,000", whole[3], "that of one", whole[1], most=1.2),
-        Figure.at_most(f"CPU of all servers for an idle agent on {IDLE_SHARDS} shards", "%", [percent], 0.2),
+        Figure.shown(f"CPU of all servers for an idle agent on {IDLE_SHARDS} shards", "%", [percent]),
         Figure.at_most("its connections", "", [connections], IDLE_SHARDS + 4 * 3 + 8),
     ]
 

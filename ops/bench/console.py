@@ -32,8 +32,8 @@ PAGES = (
     *("/limits", "/events", "/tasks/t0", "/runs/r1", "/capabilities/c1", "/flows/t0"),
 )
 TABS = 10
-#: The targets: ms of Redis time per page, ms of response time per page, and commands per second for ten tabs.
-AT_SERVER, AT_BROWSER, COMMANDS = 2.0, 300.0, 1.2
+#: The target for ten tabs, in commands per second.
+COMMANDS = 1.2
 
 
 def crowd(server: Server, kind: str, count: int) -> None:
@@ -131,8 +131,8 @@ def measure(size: Size, say: Say) -> list[Figure]:
         after = len(server.overheard(size.watched / 2))
     return [
         Figure.at_most("a page, commands: the most", "", [max(sent)], 1),
-        Figure.at_most("a page, at the server: the slowest", "ms", [max(at_server)], AT_SERVER),
-        Figure.at_most("a page, at the browser: the slowest", "ms", [max(at_browser)], AT_BROWSER),
+        Figure.shown("a page, at the server: the slowest", "ms", [max(at_server)]),
+        Figure.shown("a page, at the browser: the slowest", "ms", [max(at_browser)]),
         Figure.at_most("ten open tabs", "commands/s", [watched], COMMANDS),
         Figure.at_most("after the last one is closed", "commands", [after], 0),
     ]

@@ -14,11 +14,12 @@ from dataclasses import dataclass, replace
 
 from ops.bench import bare_client, timing_clients
 from ops.bench.figures import Figure
+from ops.bench.load import WARM_UP
 from ops.bench.noop_agent import TOIL
 from ops.bench.process import Child, Server, quiet, until
 from ops.bench.workload_size import Size
 
-__all__ = ["Drain", "measure", "of_agents", "stream_of", "wait_until_drained"]
+__all__ = ["Drain", "alone", "measure", "of_agents", "stream_of", "wait_until_drained"]
 
 Say = Callable[[str], None]
 
@@ -65,7 +66,7 @@ def measure(size: Size, say: Say) -> list[Figure]:
         Figure.against("one agent", "tasks/s", rates["one"], "bare-task", rates["bare-task"], least=1.2),
         Figure.against("two agents", "tasks/s", rates["two"], "one agent", rates["one"], least=1.6),
         Figure.shown(
-            "one server's limit (1 / its CPU for a task)", "tasks/s", [1e4 / drain.server_cpu for drain in one]
+            "one server's limit for a backlog (1 / its CPU)", "tasks/s", [1e4 / drain.server_cpu for drain in one]
         ),
         Figure.against(
             f"two agents, {TOIL / 1e6:g} ms of work in a task",
@@ -77,12 +78,30 @@ def measure(size: Size, say: Say) -> list[Figure]:
         ),
         Figure.against(f"{size.crowd} agents", "tasks/s", rates["crowd"], "one agent", rates["one"], least=0.7),
         Figure.shown("agent CPU, bare", "s/10,000", [drain.agent_cpu for drain in bare]),
-        Figure.at_most("agent CPU", "s/10,000", [drain.agent_cpu for drain in one], 0.9),
+        Figure.shown("agent CPU", "s/10,000", [drain.agent_cpu for drain in one]),
         Figure.shown("server CPU, bare", "s/10,000", [drain.server_cpu for drain in bare]),
-        Figure.at_most("server CPU of the work", "s/10,000", [drain.server_cpu for drain in one], 0.45),
+        Figure.shown("server CPU of the work", "s/10,000", [drain.server_cpu for drain in one]),
         Figure.at_most("append-only file", "bytes/task", [drain.appended for drain in one], 1200),
         Figure.at_most("round trips under load", "/task", [drain.trips for drain in one], 0.05),
     ]
+
+
+def alone(size: Size, say: Say) -> list[Figure]:
+    """Measure Redis's limit for calls that arrive one at a time, and so share no script call with another task."""
+    limits, of_backlog = [], []
+    for turn in range(size.rounds):
+        say(f"alone, round {turn + 1} of {size.rounds}")
+        quiet(size.patience)
+        of_backlog.append(1e4 / of_agents(1, size.drain, size.slots).server_cpu)
+        with Server() as server:
+            server.child("agent", slots=size.slots).ready().say("go")
+            until(lambda: asyncio.run(timing_clients.ready(server.url)) == 1, 60.0, "the agent is ready", pause=0.1)
+            caller, before = server.child("call", count=size.calls).ready(), server.cpu
+            caller.say("go")
+            caller.hear(120.0)
+            limits.append((size.calls + WARM_UP) / (server.cpu - before))
+    name = "one server's limit for lone calls (1 / its CPU)"
+    return [Figure.shown(name, "tasks/s", limits, floor="backlog", floors=of_backlog)]
 
 
 def of_agents(

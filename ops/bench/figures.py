@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass
 from statistics import median
 from typing import Any
 
-__all__ = ["Figure", "as_json", "table"]
+__all__ = ["Figure", "as_json", "missed_targets", "table"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,26 +36,16 @@ class Figure:
         return median(pairs) if pairs else None
 
     @classmethod
-    def shown(cls, name: str, unit: str, values: Sequence[float]) -> Figure:
-        return cls(name, unit, tuple(values))
-
-    @classmethod
-    def at_most(
-        cls,
-        name: str,
-        unit: str,
-        values: Sequence[float],
-        most: float,
-        *,
-        floor: str = "",
-        floors: Sequence[float] = (),
+    def shown(
+        cls, name: str, unit: str, values: Sequence[float], *, floor: str = "", floors: Sequence[float] = ()
     ) -> Figure:
-        """Return a figure whose target is at most ``most``. Its floor, if any, is only displayed."""
-        return cls(name, unit, tuple(values), floor, tuple(floors), f"<= {most:,g}", median(values) <= most)
+        """Return a figure without a target. Times and rates have none, because machines differ threefold."""
+        return cls(name, unit, tuple(values), floor, tuple(floors))
 
     @classmethod
-    def at_least(cls, name: str, unit: str, values: Sequence[float], least: float) -> Figure:
-        return cls(name, unit, tuple(values), target=f">= {least:,g}", met=median(values) >= least)
+    def at_most(cls, name: str, unit: str, values: Sequence[float], most: float) -> Figure:
+        """Return a figure whose target is at most ``most``, which must not depend on the machine's speed."""
+        return cls(name, unit, tuple(values), target=f"<= {most:,g}", met=median(values) <= most)
 
     @classmethod
     def against(
@@ -105,6 +95,16 @@ def table(groups: dict[str, list[Figure]]) -> str:
         ]
         lines.append("  ".join(cells).rstrip())
     return "\n".join(lines)
+
+
+def missed_targets(groups: dict[str, list[Figure]]) -> str:
+    """Return the number of targets that were met, and a table of the others."""
+    verdicts = [figure.met for figures in groups.values() for figure in figures if figure.met is not None]
+    missed = {group: [figure for figure in figures if figure.met is False] for group, figures in groups.items()}
+    summary = f"Met {sum(verdicts)} of {len(verdicts)} targets." if verdicts else "These figures have no targets."
+    if all(verdicts):
+        return summary
+    return f"{summary} Missed:\n{table({group: figures for group, figures in missed.items() if figures})}"
 
 
 def _row(figure: Figure) -> tuple[str, ...]:

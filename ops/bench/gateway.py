@@ -212,9 +212,9 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
     waiting = f"Redis commands with {size.readers:,} waiting calls"
     return [
         Figure.shown("a trivial mesh.call", "ms", found["direct"]),
-        *(Figure.at_most(f"a trivial call through {name}", "ms", found[name], 10, **direct) for name in PROTOCOLS),
-        *(Figure.at_most(f"an answer shows in {name}", "ms", found[f"{name} answer"], 200) for name in PROTOCOLS),
+        *(Figure.shown(f"a trivial call through {name}", "ms", found[name], **direct) for name in PROTOCOLS),
+        *(Figure.shown(f"an answer shows in {name}", "ms", found[f"{name} answer"]) for name in PROTOCOLS),
         Figure.at_most(waiting, "/s", found["waiting"], 50),
         Figure.shown(f"the same, if each wait is renewed every {WAIT_S} s", "/s", found["renewed"]),
-        Figure.at_most(f"listing 50 calls among {max(50, size.many):,}", "ms", found["list"], 50),
+        Figure.shown(f"listing 50 calls among {max(50, size.many):,}", "ms", found["list"]),
     ]

@@ -114,12 +114,12 @@ def measure(size: Size, say: Say) -> list[Figure]:
     say(f"limits: {size.keys} keys with {size.tasks_per_key} tasks each in strict order, {KILLS} agents are killed")
     wrong, rate = _out_of_order(size)
     return [
-        Figure.at_least("tasks with one limit", "/s", rates["limited"], 8000),
+        Figure.shown("tasks with one limit", "/s", rates["limited"]),
         Figure.against(
             "server CPU of one, enqueued and done", "s/10,000", costs["limited"], "without limit", costs["noop"], most=2
         ),
         Figure.shown("from a freed slot to the next start, median", "ms", [gaps[len(gaps) // 2]]),
-        Figure.at_most("the same, p99", "ms", [gaps[int(len(gaps) * 0.99)]], 5),
+        Figure.shown("the same, p99", "ms", [gaps[int(len(gaps) * 0.99)]]),
         Figure.at_most(f"starts until the last of {LATE} late ones has begun", "", [last], 2 * LATE + 16),
         Figure.at_most("tasks out of their strict order", "", [wrong], 0),
         Figure.shown("tasks in strict order, with failures and kills", "/s", [rate]),

@@ -44,8 +44,8 @@ def measure(size: Size, say: Callable[[str], None], framework: str = "pydantic-a
         Figure.shown("the framework's own CPU per turn", "ms", found["own"]),
         Figure.against("added CPU per turn", "ms", found["added"], "the framework's own", found["own"], most=0.5),
         Figure.at_most(f"{large}, Redis memory", "MB", found["memory"], 3.2),
-        Figure.at_most(f"{large}, CPU for a replay", "s", found["replay"], 1.5),
-        *([Figure.at_most("from a token to its reader", "ms", found["token"], 100)] if found["token"] else []),
+        Figure.shown(f"{large}, CPU for a replay", "s", found["replay"]),
+        *([Figure.shown("from a token to its reader", "ms", found["token"])] if found["token"] else []),
     ]
 
 

@@ -77,17 +77,17 @@ def measure(size: Size, say: Say) -> list[Figure]:
         say("    " + ", ".join(f"{name} {values[-1]:,.3g}" for name, values in found.items()))
     fan = f"{size.fan:,}"
     return [
-        Figure.at_least("one-step workflows", "/s", found["one-step workflows"], 1000),
-        Figure.at_most("chain of ten remote steps, p50", "ms", found["chain of ten remote steps, p50"], 25),
-        Figure.at_most("one sequential remote step, p50", "ms", found["one sequential remote step, p50"], 3),
-        Figure.at_least("local steps over many runs", "/s", found["local steps over many runs"], 5000),
-        Figure.at_most(f"gather of {fan} calls", "s", found[f"gather of {fan}"], 0.8),
+        Figure.shown("one-step workflows", "/s", found["one-step workflows"]),
+        Figure.shown("chain of ten remote steps, p50", "ms", found["chain of ten remote steps, p50"]),
+        Figure.shown("one sequential remote step, p50", "ms", found["one sequential remote step, p50"]),
+        Figure.shown("local steps over many runs", "/s", found["local steps over many runs"]),
+        Figure.shown(f"gather of {fan} calls", "s", found[f"gather of {fan}"]),
         Figure.at_most(
             f"claims of the run in a gather of {fan}", "", found[f"claims of the run in a gather of {fan}"], 140
         ),
         Figure.shown(f"map of {fan} calls", "s", found[f"map of {fan}"]),
         Figure.at_most(f"claims of the run in a map of {fan}", "", found[f"claims of the run in a map of {fan}"], 5),
-        Figure.at_most("replay of a journal of 1,000 records", "ms", found["replay of a journal of 1,000 records"], 30),
+        Figure.shown("replay of a journal of 1,000 records", "ms", found["replay of a journal of 1,000 records"]),
     ]
 
 
@@ -176,8 +176,8 @@ def timers(size: Size, say: Say) -> list[Figure]:
         ended.append(datetime.fromisoformat(records[-1]["at"]).timestamp() * 1000 - due)
     say(f"    p50 {median(late):.0f} ms, p99 {quantiles(late, n=100)[98]:.0f} ms")
     return [
-        Figure.at_most(
-            f"lateness of {size.timers:,} timers in one second, p99", "ms", [max(0.0, quantiles(late, n=100)[98])], 250
+        Figure.shown(
+            f"lateness of {size.timers:,} timers in one second, p99", "ms", [max(0.0, quantiles(late, n=100)[98])]
         ),
         Figure.shown("from due to the end of its run, p99", "ms", [quantiles(ended, n=100)[98]]),
         Figure.at_most("timers not fired just once", "", [twice], 0),
@@ -226,7 +226,7 @@ def takeover(size: Size, say: Say) -> list[Figure]:
     The cases are: with `CLIENT LIST`, without it, and with a single agent that is restarted.
     """
     lease, figures, again = 2.0, [], 0
-    for looks, most, how in ((True, 1.5, ""), (False, lease + 1, ", without CLIENT LIST")):
+    for looks, how in ((True, ""), (False, ", without CLIENT LIST")):
         found: list[float] = []
         for turn in range(size.takeovers):
             say(f"takeover{how}, round {turn + 1} of {size.takeovers}: lease {lease:g} s")
@@ -235,7 +235,7 @@ def takeover(size: Size, say: Say) -> list[Figure]:
             found += took
             again += more
         figures += [
-            Figure.at_most(f"takeover of a run, lease 2 s, p99{how}", "s", [quantiles(found, n=100)[98]], most),
+            Figure.at_most(f"takeover of a run, lease 2 s, p99{how}", "s", [quantiles(found, n=100)[98]], lease + 1),
             Figure.shown(f"takeover of a run, lease 2 s, p50{how}", "s", [median(found)]),
         ]
     last = []
@@ -245,7 +245,7 @@ def takeover(size: Size, say: Say) -> list[Figure]:
         say(f"    {len(took)} runs, the last one after {max(took):.2f} s")
         last.append(max(took))
         again += more
-    figures.append(Figure.at_most("all runs go on in an agent that is started then", "s", last, 1.0))
+    figures.append(Figure.shown("all runs go on in an agent that is started then", "s", last))
     return [*figures, Figure.at_most("completed steps that ran again", "", [again], 0)]
 
 

@@ -52,13 +52,13 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
             found["links"].append(_report(server, "crowd", readers=size.readers))
         say("    " + ", ".join(f"{name} {values[-1]:,.3g}" for name, values in found.items()))
     return [
-        Figure.at_most("emit to reader after a pause, p99", "ms", found["apart"], 3),
-        Figure.at_most("emit to reader, one every 2 ms, p99", "ms", found["close"], 30),
+        Figure.shown("emit to reader after a pause, p99", "ms", found["apart"]),
+        Figure.shown("emit to reader, one every 2 ms, p99", "ms", found["close"]),
         Figure.shown("bare, CPU for an XADD", "us", found["bare"]),
-        Figure.at_most("the server's CPU for a token", "us", found["cpu"], 3, floor="bare", floors=found["bare"]),
+        Figure.shown("the server's CPU for a token", "us", found["cpu"], floor="bare", floors=found["bare"]),
         Figure.at_most("the server's memory for a token", "bytes", found["bytes"], 30),
-        Figure.at_least(f"chunks during {BACKGROUND_RATE:,g} tasks/s", "/s", found["rate"], 20_000),
-        Figure.at_least("tasks meanwhile", "/s", found["tasks"], 0.95 * BACKGROUND_RATE),
+        Figure.shown(f"chunks during {BACKGROUND_RATE:,g} tasks/s", "/s", found["rate"]),
+        Figure.shown("tasks meanwhile", "/s", found["tasks"]),
         Figure.at_most(f"connections of {size.readers:,} readers", "", found["links"], 16),
     ]
 

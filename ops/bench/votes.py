@@ -69,7 +69,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
                 found["all"].append(median(report["took"]))
                 found["tail"].append(quantiles(report["took"], n=100)[98])
     return [
-        Figure.at_most(f"a vote of {VOTERS} agents that all answer, p50", "ms", found["all"], 15),
+        Figure.shown(f"a vote of {VOTERS} agents that all answer, p50", "ms", found["all"]),
         Figure.shown("the same, p99", "ms", found["tail"]),
         Figure.shown(f"a majority of {VOTERS} agents, p50", "ms", found["majority"]),
     ]

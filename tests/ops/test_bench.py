@@ -9,7 +9,7 @@ import pytest
 
 from ops.bench.__main__ import GROUPS, main
 from ops.bench.commits import has_commit
-from ops.bench.figures import Figure, as_json, table
+from ops.bench.figures import Figure, as_json, missed_targets, table
 from ops.bench.peers import PEERS
 from ops.bench.workload_size import TINY
 from ops.lanes import TOOLS
@@ -35,6 +35,8 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
         assert figure.value >= 0 or (group in ("memory", "sizing") and figure.unit.startswith("bytes"))
         if figure.name.startswith(("lost", "settled twice", "records after")):
             assert figure.met, figure
+        if figure.target and figure.unit in ("s", "ms", "us", "s/10,000", "tasks/s"):
+            assert figure.floors or "lease" in figure.name, "a target must not depend on the machine's speed"
 
 
 def test_against_option_benchmarks_another_commit_and_reports_the_machine(
@@ -91,8 +93,8 @@ def test_benchmark_ratio_to_the_baseline_is_the_median_of_the_per_round_ratios()
 
 
 def test_benchmark_target_is_checked_against_the_median_measurement() -> None:
-    assert Figure.at_most("cost", "s", [0.1, 0.2, 9.0], 0.2).met
-    assert Figure.at_least("rate", "/s", [1, 2, 100], 40).met is False
+    assert Figure.at_most("cost", "commands", [1, 2, 90], 2).met
+    assert Figure.at_most("cost", "commands", [1, 3, 3], 2).met is False
     assert Figure.shown("told", "/s", [1]).met is None
 
 
@@ -103,6 +105,15 @@ def test_table_and_json_report_the_same_values() -> None:
     assert lines[2].split() == ["ours", "2.5", "ms", "2..3", "2.50", "<=", "1.6", "x", "bare", "MISSED"]
     (said,) = as_json(groups)["waits"]
     assert (said["value"], said["ratio"], said["met"], said["values"]) == (2.5, 2.5, False, (2.0, 3.0))
+
+
+def test_summary_counts_the_targets_and_lists_only_the_missed_ones() -> None:
+    met, missed = Figure.at_most("lost", "", [0], 0), Figure.at_most("size", "bytes", [9], 5)
+    summary, _, *rows = missed_targets(
+        {"crash": [met], "memory": [missed, Figure.shown("wait", "ms", [1])]}
+    ).splitlines()
+    assert (summary, [row.split()[0] for row in rows]) == ("Met 1 of 2 targets. Missed:", ["memory:", "size"])
+    assert missed_targets({"crash": [met]}) == "Met 1 of 1 targets."
 
 
 def test_command_writes_json_and_exits_nonzero_if_a_target_is_missed(
