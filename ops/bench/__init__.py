@@ -11,6 +11,6 @@ Each case starts a new Valkey or Redis on loopback, with the append-only file sy
 processes with no-op handlers. IDs, records, results and fencing are enabled.
 
 The speed of a shared machine varies from minute to minute. Rely on the ratios to the *floors*: the results of the bare
-client in the same round. Targets are therefore ratios, counts, sizes or bounds that follow from a lease. The output ends
-with the missed targets, and the exit status is 1 if there are any.
+client in the same round. Targets are therefore ratios, counts, sizes or bounds that follow from a lease. The output
+ends with the missed targets, and the exit status is 1 if there are any.
 """
