@@ -40,6 +40,7 @@ from ops.bench import (
     room,
     runs,
     sizing,
+    slow_maps,
     streams,
     task_types,
     votes,
@@ -71,6 +72,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "parked": runs.parked,
     "timers": runs.timers,
     "takeover": runs.takeover,
+    "slow-maps": slow_maps.measure,
     "peers": peers.measure,
     "calls": peers.calls,
     "dbos": dbos_comparison.measure,
@@ -90,7 +92,7 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "flat": room.flat,
     "console": console.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release", "hosted"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release", "hosted", "slow-maps"])
 #: The groups that can also measure another commit.
 COMPARING = {"release": release.measure, "everyday": everyday.measure, "calls": peers.calls}
 
