@@ -44,20 +44,25 @@ class Work:
 class Around:
     """The middleware declared with `Agent.around`, the first one outermost, and the `Agent.around_thread` hooks.
 
-    It is true if there is middleware.
+    It is true if there is middleware. ``built_in`` is middleware of the package, which surrounds the user's.
     """
 
-    def __init__(self, functions: Sequence[_Function], thread_hooks: Sequence[ThreadHook] = ()) -> None:
+    def __init__(
+        self,
+        functions: Sequence[_Function],
+        thread_hooks: Sequence[ThreadHook] = (),
+        built_in: Sequence[_Function] = (),
+    ) -> None:
         self.thread_hooks = tuple(thread_hooks)
-        self._given = functions
-        self._functions = [generator_context(function) for function in functions]
+        self.declared, self._built_in = functions, built_in
+        self._functions = [generator_context(function) for function in (*built_in, *functions)]
 
     def __bool__(self) -> bool:
         return bool(self._functions)
 
     def with_resources(self, inject: Callable[[_Function], _Function]) -> Around:
         """Return a copy in which ``inject`` has bound lifespan resources to each middleware function."""
-        return Around([inject(function) for function in self._given], self.thread_hooks)
+        return Around([inject(function) for function in self.declared], self.thread_hooks, self._built_in)
 
     async def call(
         self, work: Work, inner: Callable[[], Awaitable[Any]], inside: Callable[[], None] = lambda: None

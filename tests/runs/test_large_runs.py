@@ -244,6 +244,52 @@ async def test_only_as_many_large_runs_wait_as_fit_in_the_memory_budget(maps):
     assert 0 < services(agent).journal_memory.reserved <= 2**20
 
 
+async def test_a_run_that_is_busy_again_has_returned_the_memory_that_it_borrowed(maps):
+    agent, release = maps.declare(), asyncio.Event()
+    entered = []
+
+    async def busy():
+        entered.append(True)
+        await release.wait()
+
+    @agent.workflow("mixed")
+    async def mixed(run: Run):
+        mapping = asyncio.create_task(run.map("slow", [{"n": n} for n in range(WIDTH)], limit=2))
+        await run.signal("go")
+        await run.step(busy)
+        mapping.cancel()
+
+    await maps.serve(agent)
+    run = await maps.mesh.start(mixed)
+    await until_waiting(agent)
+    assert services(agent).journal_memory.reserved > 0
+    await run.signal("go")
+    await eventually(lambda: entered)
+    reserved = services(agent).journal_memory.reserved
+    release.set()
+    assert reserved == 0
+
+
+async def test_middleware_that_takes_a_connection_does_not_starve_the_tasks_of_a_large_run(maps):
+    agent, pool = maps.with_tasks(maps.declare()), asyncio.Semaphore(1)
+
+    @agent.around
+    async def connection(work):
+        async with pool:
+            yield
+
+    await maps.serve(agent)
+    maps.permit(3)
+    run = await maps.mesh.start("map", limit=1)
+
+    async def has_three_results():
+        return sum(record["what"] == "done" for record in await run.history()) == 3
+
+    await eventually(has_three_results)
+    await run.terminate()
+    maps.permit(1)
+
+
 async def test_drain_parks_a_waiting_run_without_using_the_grace_period(maps):
     agent = await maps.add()
     run = await maps.start_waiting(agent)

@@ -209,15 +209,23 @@ class JournalLoader:
 
     # -- the memory budget
 
-    def reserve_for_waiting(self) -> bool:
-        """Extend the reservation to the execution's current weight. Return False if the memory is short."""
-        memory, reserved = self._services.journal_memory, self._reserved_bytes
-        weight = max(reserved, weight_of(self._execution, self._journal_bytes))
-        if not memory.can_lend(weight, reserved):
-            return False
-        memory.grow(weight - reserved)
-        self._reserved_bytes = weight
-        return True
+    def _unreserved_bytes(self) -> int:
+        return max(0, weight_of(self._execution, self._journal_bytes) - self._reserved_bytes)
+
+    def can_borrow(self) -> bool:
+        """Return whether the budget has room for the execution's current weight."""
+        reserved = self._reserved_bytes
+        return self._services.journal_memory.can_lend(reserved + self._unreserved_bytes(), reserved)
+
+    @contextlib.contextmanager
+    def borrowing(self) -> Iterator[None]:
+        """Count the execution's whole weight during a wait. A busy run could not give it back on request."""
+        memory, borrowed = self._services.journal_memory, self._unreserved_bytes()
+        memory.grow(borrowed)
+        try:
+            yield
+        finally:
+            memory.release(borrowed)
 
     async def reserve_for_announced(self) -> None:
         """Reserve memory before announced records are read, because many runs may get large results at once."""

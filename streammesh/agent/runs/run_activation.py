@@ -757,7 +757,7 @@ class RunActivation:
         return self._wakeup.wait(self._services.linger if self._services.slots.free > 0 else 0.005)
 
     def _may_wait_longer(self) -> bool:
-        """Return whether the run is large, waits for a result, and is costly to wake. If so, reserve its memory."""
+        """Return whether the run is large, waits for a result, and is costly to wake, and may keep its place."""
         execution, loader = self._execution, self._loader
         tasks = execution.loop.task_count
         # After a crash the run parks, so that crashes during its waits cannot add up to those of a poison run.
@@ -766,12 +766,13 @@ class RunActivation:
         # Even a wake-up from the cache visits every task.
         if tasks < LARGE_RUN_ITEMS and loader.cache_result != "misses" and loader.for_cache()[0] is not None:
             return False
-        return self._services.large_runs.admits and loader.reserve_for_waiting()
+        return self._services.large_runs.admits and loader.can_borrow()
 
     async def _wait_longer(self) -> bool:
         """Wait for an event of a large run. Return False if the run has to park."""
         services, items = self._services, self._execution.cursor.seen + self._execution.loop.task_count
-        woke = await services.large_runs.wait(self._wakeup.wait, self._wakeup.set, items)
+        with self._loader.borrowing():
+            woke = await services.large_runs.wait(self._wakeup.wait, self._wakeup.set, items)
         return woke and not (self._paused or services.slots.draining)
 
     def close(self) -> None:

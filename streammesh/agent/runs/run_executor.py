@@ -103,7 +103,8 @@ class RunExecutor:
             ChunkWriter(mesh, me),
             settler.storage_waits,
             ExecutionCache(0 if in_test else cache_size, read_only_context=memory.read_only_context),
-            LargeRuns(settler.slots, journal_memory, enabled=not in_test),
+            # Middleware stays open while a run waits, and may hold a connection that the run's tasks need.
+            LargeRuns(settler.slots, journal_memory, enabled=not (in_test or around.declared)),
         )
         self._claims: dict[str, RunClaim] = {}
         self._activations: dict[RunClaim, RunActivation] = {}
