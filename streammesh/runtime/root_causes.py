@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple, TypeVar
 
-from streammesh.errors import AuctionError, RunError, StepFailed, TaskError
+from streammesh.errors import AuctionError, RunError, RunFailed, StepFailed, TaskError
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_type_of, leaves_of
@@ -12,6 +13,8 @@ from streammesh.wire.error_text import error_type_of, leaves_of
 E = TypeVar("E", bound=TaskError | RunError | AuctionError)
 
 _WRAPPERS = ("StepFailed", "ExceptionGroup", "BaseExceptionGroup")
+#: Finds the first member in the `error_text` of an exception group.
+_FIRST_MEMBER = re.compile(r"(?:Base)?ExceptionGroup: .*? sub-exceptions?\): ([^;]*)", re.DOTALL)
 
 
 class RootCause(NamedTuple):
@@ -26,12 +29,17 @@ def cause_of(error: BaseException) -> RootCause:
     first = next(leaves_of(error)) if isinstance(error, BaseExceptionGroup) else error
     if type(first) is StepFailed:
         return RootCause(first.cause_type, first._cause_json)
+    if isinstance(first, TaskError | RunFailed | AuctionError) and first.cause_type:
+        # A step has called the client.
+        data = "" if first.cause_data is None else codec.encode(first.cause_data).decode()
+        return RootCause(first.cause_type, data)
     return RootCause(type(first).__name__, first._cause_json if isinstance(first, Reject) else "")
 
 
 def cause_type_in(text: str) -> str:
     """Return the root cause's class name for a failure that has only its text, or '' if the text does not prove it."""
-    return "" if (name := error_type_of(text)) in _WRAPPERS else name
+    group = _FIRST_MEMBER.match(text)
+    return "" if (name := error_type_of(group[1] if group else text)) in _WRAPPERS else name
 
 
 def with_cause(error: E, kind: str, data: str = "") -> E:

@@ -310,13 +310,13 @@ def _failure(answer: Answer, details: dict[str, str]) -> Exception:
     rejection = details.get("state") == TaskState.FAILED and (reason or "Reject")
     if answer.id.startswith("auction "):
         error = AuctionFailed(text, id=answer.id[8:], error_type=(rejection and reason) or error_type_of(text))
-        return with_cause(error, rejection or error.error_type, data)
+        return with_cause(error, rejection or cause_type_in(text), data)
     attempts = whole(details.get("attempt"))
     if answer.state == TaskState.FAILED:
         return with_cause(TaskFailed(text, id=answer.id, error_type=reason, attempts=attempts), rejection or "", data)
     kind = error_type_of(text) if reason in _EXCEPTION_REASONS else ""
     dead = TaskDead(text, id=answer.id, reason=reason, error_type=kind, attempts=attempts, detail=detail)
-    return with_cause(dead, kind)
+    return with_cause(dead, kind and cause_type_in(text))
 
 
 def _run_outcome(answer: Answer, text: str) -> Any:

@@ -7,8 +7,8 @@ import copy
 
 import pytest
 
-from streammesh import Agent, Reject, Run, idempotency_key
-from streammesh.errors import InvalidPayload, PayloadTooLarge, RunFailed, StepFailed
+from streammesh import Agent, Mesh, Reject, Run, idempotency_key, injected
+from streammesh.errors import InvalidPayload, PayloadTooLarge, RunFailed, StepFailed, TaskDead
 from streammesh.runs.engine.recorded_errors import error_of
 from streammesh.testing import assert_replays, run_until_idle
 from tests.support.data_scan import places_with
@@ -24,7 +24,7 @@ ERRORS = {
     "plain": (lambda: Reject("ValueError: not a type", data=[0]), ["Reject", [0]]),
     "crash": (lambda: KeyError("iban"), ["KeyError", None]),
 }
-WAYS = ("task", "map", "auction", "step", "group", "group in a step", "saga", "workflow")
+WAYS = ("task", "map", "auction", "step", "group", "group in a step", "group in a task", "client", "saga", "workflow")
 
 
 def cause(error) -> list:
@@ -39,6 +39,10 @@ def bank(paid: list) -> Agent:
         if not paid:
             raise ERRORS[error][0]()
 
+    async def debit_through_the_client(error: str, mesh: Mesh = injected) -> None:
+        await mesh.call(debit, error)
+
+    @agent.capability("debit-in-a-group")
     async def debit_in_a_group(error: str) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(debit(error))
@@ -61,6 +65,10 @@ def bank(paid: list) -> Agent:
                     group.create_task(run.call(debit, error))
             case "group in a step":
                 await run.step(debit_in_a_group, error)
+            case "group in a task":
+                await run.call(debit_in_a_group, error)
+            case "client":
+                await run.step(debit_through_the_client, error)
             case "saga":
                 async with run.saga() as saga:
                     saga.undo(refund)
@@ -161,6 +169,21 @@ async def test_a_failure_without_a_stored_cause_has_only_a_type_that_its_text_pr
     await mesh.store.command("HDEL", mesh.keys.run(run.id), "cause_type")
     await mesh.store.command("HSET", mesh.keys.run(run.id), "error", text)
     assert cause(await failure_of(run)) == [expected, None]
+
+
+async def test_a_dead_task_names_the_first_error_of_its_group(mesh):
+    task = await mesh.enqueue("debit-in-a-group", error="crash")
+    await run_until_idle(mesh, bank([]))
+    with pytest.raises(TaskDead) as dead:
+        await task.result(30)
+    assert (dead.value.error_type, dead.value.cause_type) == ("ExceptionGroup", "KeyError")
+
+
+async def test_a_new_failure_does_not_keep_data_that_a_retry_has_left(mesh):
+    run = await mesh.start("pay", way="workflow", error="crash")
+    await mesh.store.command("HSET", mesh.keys.run(run.id), "cause_data", "7")
+    await run_until_idle(mesh, bank([]))
+    assert cause(await failure_of(run)) == ["KeyError", None]
 
 
 async def test_erase_deletes_the_data(mesh):
