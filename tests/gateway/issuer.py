@@ -15,6 +15,11 @@ NEW_KEY = {
 }
 
 
+def signing_key(key, algorithm):
+    """Return the key and algorithm for `jwt.encode`, which deprecates bare keys."""
+    return jwt.PyJWK(jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True), algorithm), algorithm
+
+
 class Issuer:
     def __init__(self, url):
         self.url, self.keys, self.fetches, self.available = url, {}, 0, True
@@ -36,7 +41,7 @@ class Issuer:
         """Sign a token. A claim that is None is left out."""
         claims = {"iss": self.url, "aud": aud, "sub": "ada", "exp": int(time.time()) + 3600, **claims}
         present = {name: value for name, value in claims.items() if value is not None}
-        return jwt.encode(present, *self.keys[key], headers={"kid": kid or key})
+        return jwt.encode(present, *signing_key(*self.keys[key]), headers={"kid": kid or key})
 
     async def _metadata(self, request):
         return JSONResponse(

@@ -20,7 +20,7 @@ from streammesh.gateway import Gateway, OAuth
 from streammesh.gateway.oauth import issuer_keys
 from streammesh.web.server import listen, served
 from tests.gateway.gateways import ADA, unused_port
-from tests.gateway.issuer import Issuer
+from tests.gateway.issuer import Issuer, signing_key
 from tests.support.eventually import eventually
 from tests.support.old_clients import OLD_CLIENTS, run_old_client
 
@@ -66,7 +66,7 @@ async def test_invalid_tokens_get_401_with_their_reason_and_are_not_logged(gatew
         ("not signed", Issuer(issuer.url).token(PUBLIC)),
         *(("not signed", issuer.token(PUBLIC, a, kid=b)) for a in issuer.keys for b in issuer.keys if a != b),
         ("not signed", jwt.encode(claims, None, "none", {"kid": "first"})),
-        ("not signed", jwt.encode(claims, "s" * 32, "HS256", {"kid": "first"})),
+        ("not signed", jwt.encode(claims, *signing_key("s" * 32, "HS256"), {"kid": "first"})),
         ("well-formed", "not.a.jwt"),
     ]:
         for path in ("/v1/start/add", "/mcp", "/a2a"):
@@ -84,7 +84,7 @@ async def test_log_cuts_and_escapes_the_claims_of_a_rejected_token(gateways, iss
     assert await status(http, forged) == 401
     await eventually(lambda: rf"issuer=one\ntwo\ud800 audience=a,{'b' * 198} client_id=-" in caplog.text)
     for payload in (b"[" * 20_000, b"[]", b"\xff"):
-        assert await status(http, jwt.api_jws.encode(payload, *issuer.keys["first"])) == 401
+        assert await status(http, jwt.api_jws.encode(payload, *signing_key(*issuer.keys["first"]))) == 401
 
 
 async def test_scopes_limit_names_and_existing_calls_of_the_same_user(gateways, issuer, mesh):

@@ -75,6 +75,7 @@ READ = {
     "stream",
     "tasks",
     "agents",
+    "list_schedules",
     "find",
     "map",
     "members",
