@@ -51,9 +51,11 @@ class Doing:
         #: The results that common asyncio orders, or chooses, as it likes.
         self.aside: list[Any] = []
         self.tasks: list[asyncio.Future[Any]] = []
+        self.returned = False
 
     async def all(self, node: Node) -> Any:
         value = await self._attempt(node)
+        self.returned = True
         return [value, self.log, self.aside]
 
     def do(self, node: Node) -> Awaitable[Any]:
@@ -108,7 +110,8 @@ class Doing:
         raise {"ValueError": ValueError, "KeyError": KeyError, "CancelledError": asyncio.CancelledError}[how](how)
 
     async def _patched(self, id: str) -> bool:
-        return bool(self.run.patched(id))
+        # A background task's calls after the return are discarded, so a replay need not repeat their answers.
+        return bool(self.run.patched(id)) or self.returned
 
     async def _await(self, name: str, seconds: float) -> str:
         async with asyncio.timeout(seconds):
