@@ -179,7 +179,7 @@ class OutboundCall:
                 (name, _type(one)) if name in required else (name, _type(one) | None, None)
                 for name, one in fields.items()
             ]
-            form = await self._run.ask(text, schema=make_dataclass("Form", declared, kw_only=True), to=self._to)
+            form: Any = await self._run.ask(text, schema=make_dataclass("Form", declared, kw_only=True), to=self._to)
             return {"value": {name: value for name, value in asdict(form).items() if value is not None}}
         except Declined:
             return {}
