@@ -9,8 +9,11 @@ import pytest
 
 from streammesh import Agent, Mesh, Reject, Run, idempotency_key, injected
 from streammesh.errors import InvalidPayload, PayloadTooLarge, RunFailed, StepFailed, TaskDead
+from streammesh.inspection.runs.archive_listing import search_archive
+from streammesh.inspection.runs.run_conditions import RunConditions
 from streammesh.runs.engine.recorded_errors import error_of
 from streammesh.testing import assert_replays, run_until_idle
+from tests.support.archived_runs import move_to_archive
 from tests.support.data_scan import places_with
 
 DATA = {"missing": 7, "note": 'é "x"\n', "again": True}
@@ -250,3 +253,42 @@ async def test_the_error_keeps_its_cause_in_a_copy(mesh):
     run = await mesh.start("pay", way="task", error="subclass")
     await run_until_idle(mesh, bank([]))
     assert cause(copy.copy(await failure_of(run))) == ["NoFunds", DATA]
+
+
+async def test_an_auctioned_task_that_dies_without_a_traceback_is_not_a_rejection(mesh):
+    agent = Agent("bank")
+
+    @agent.capability("debit")
+    async def debit():
+        return object()
+
+    @agent.workflow("pay")
+    async def pay(run: Run, way: str) -> None:
+        await (run.call("debit") if way == "task" else run.auction("debit", bidders=[], window=0.01))
+
+    called, auctioned = [await mesh.start(pay, way) for way in ("task", "auction")]
+    await run_until_idle(mesh, agent)
+    assert cause(await failure_of(auctioned)) == cause(await failure_of(called)) != ["Reject", None]
+    # A gateway shows this field to its caller.
+    assert not [record for record in await auctioned.history() if "rejected" in record]
+
+
+def test_a_crashed_auction_task_in_a_journal_of_release_0_6_is_not_a_rejection():
+    record = {"what": "failed", "of": "debit.0", "state": "failed", "error": "KeyError: 'iban'", "attempts": 1}
+    assert error_of({**record, "detail": "Traceback ..."}).cause_type == "KeyError"
+    assert error_of({**record, "detail": ""}).cause_type == "Reject"
+
+
+async def test_a_search_of_the_archive_finds_a_run_by_its_cause(url, namespace, tmp_path, monkeypatch):
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", tmp_path.as_uri())
+    async with Mesh.connect(url, namespace=namespace) as mesh:
+        for error in ERRORS:
+            await mesh.start("pay", {"way": "task", "error": error, "depth": 1}, id=error)
+        await run_until_idle(mesh, bank([]))
+        for error in ERRORS:
+            await move_to_archive(mesh, error)
+        unfiltered = dict.fromkeys(("workflow", "headers", "since", "until", "prefix"))
+        for error, (_, (kind, _)) in ERRORS.items():
+            conditions = RunConditions.of(None, None, kind, False)
+            found = search_archive(mesh.store.external, ["failed"], pytest.fail, conditions=conditions, **unfiltered)
+            assert [run.head.id async for run in found] == [error]

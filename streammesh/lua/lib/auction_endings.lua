@@ -59,7 +59,8 @@ local function end_auction(id, state, value, now, reason)
   event('auction.ended', 'auction', id, 'capability', auction.capability, 'state', final_state,
     'agent', auction.winner or '', 'correlation', auction.correlation, 'causation', id, 'at', at)
   if auction.run then
-    local record = outcome_of_task(id .. '/work', auction.step, succeeded and 'succeeded' or final_state, value, now)
+    -- The record keeps the state of the task, because a run takes 'failed' for a `Reject`.
+    local record = outcome_of_task(id .. '/work', auction.step, succeeded and 'succeeded' or state, value, now)
     tell_run(auction.run, auction.step, record, now, 'auction ' .. id)
   end
   notify_waiters('auction ' .. id, {waiters = auction.waiters}, final_state, value, now)

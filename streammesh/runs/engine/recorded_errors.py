@@ -36,7 +36,7 @@ def error_of(record: OutcomeRecord) -> BaseException:
             # A task's handler rejected it with its own reason. For other commands, see `with_type`.
             error = StepFailed(message, path=record["of"], **_about(record))
             error._subclass = record.get("subclass", "")
-            # Only the record of a task has an attempt count. An auction also fails if its task is dead.
+            # Only the record of a task has an attempt count. Up to 0.6, an auction's dead task has this state too.
             if "attempts" in record and not (record.get("detail") and error_type_of(message)):
                 return _rejected(with_cause(error, error._subclass or "Reject", record.get("cause_data", "")), message)
             return _rejected(_with_recorded_cause(error, record), record.get("rejected"))
