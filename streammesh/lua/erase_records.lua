@@ -118,6 +118,8 @@ local function erase_task(id)
       stop_task(id, task)
     elseif task.state == 'queued' or task.state == 'delayed' then
       stopped = 1
+      -- Its proxy is erased too, so the task must not wait for it.
+      redis.call('HDEL', key, 'proxy')
       cancel_task(id, 'an erasure', '3600000', now)
     end
     -- A dead task can hold a slot too, and a succeeded task its unique key.

@@ -14,6 +14,7 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.errors import MeshError, ResultTimeout, RunCancelled, TaskCancelled
+from streammesh.tasks.proxies import Proxies
 from streammesh.testing.leaks import leaked_keys
 from tests.erasure.shop import ADA, BOB, STATES, Customer, running, shop_agent, traces_of
 from tests.support.acl_users import Users
@@ -127,6 +128,17 @@ async def test_erase_leaves_no_trace_of_randomly_generated_tasks_and_runs(
     storage = storage_url if seed % 5 else None
     async with Mesh.connect(url, namespace=namespace, shards=chance.choice([1, 4]), storage=storage) as mesh:
         await check_rule(mesh, seed, chance.choices(STATES, k=chance.randint(1, 25)))
+
+
+@pytest.mark.parametrize("delay", [None, 3600])
+async def test_erase_ends_a_task_whose_proxy_has_started(url: str, namespace: str, delay: float | None) -> None:
+    async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
+        id = next(id for n in range(20) if mesh.keys.shard_of(id := f"{ADA}-{n}"))
+        await mesh.enqueue("hold", {"text": ADA}, id=id, delay=delay, headers={"customer": ADA})
+        assert await Proxies(mesh.store, mesh.keys).note_start(id, mesh.keys.work_of(id), "shop.1")
+        await mesh.erase(header={"customer": ADA})
+        assert await traces_of(ADA, mesh) == []
+        assert await mesh.store.command("HGET", f"{mesh.keys.prefix(1)}totals:hold", "cancelled") == "1"
 
 
 async def test_operator_acl_role_can_erase_tasks_and_runs_in_every_state(
