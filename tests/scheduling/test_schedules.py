@@ -403,10 +403,20 @@ async def test_burst_runs_a_delayed_run_that_was_due(mesh: Mesh, mesh_clock: Mes
 
 
 @pytest.mark.usefixtures("slow_maintenance")
-async def test_burst_catches_up_in_turn(mesh: Mesh, mesh_clock: MeshClock) -> None:
+@pytest.mark.parametrize("workflow", ["note", "slow"])
+@pytest.mark.parametrize("started", [False, True], ids=["unstarted", "started by another agent"])
+async def test_burst_catches_up_in_turn(mesh: Mesh, mesh_clock: MeshClock, workflow: str, started: bool) -> None:
     agent, seen = calendar()
-    schedule = await mesh.schedule("hourly", workflow="note", every=3600, missed="all")
+
+    @agent.workflow("slow")
+    async def slow(run: Run) -> None:
+        seen.append(run.id)
+        await run.step(asyncio.sleep, 0.1)
+
+    schedule = await mesh.schedule("hourly", workflow=workflow, every=3600, missed="all")
     await mesh_clock.jump(hours=4, minutes=30)
+    if started:
+        await mesh.schedules.fire("hourly")
     await agent.serve(mesh, burst=True)
     assert (len(seen), seen) == (4, sorted(seen))
     await schedule.remove()
