@@ -97,6 +97,34 @@ async def test_invalid_signal_during_a_journal_write_is_skipped_and_the_run_cont
     assert await run.result(20) == "ada"
 
 
+@pytest.mark.parametrize("steps", [0, 600], ids=["short journal", "long journal"])
+async def test_invalid_signal_is_skipped_if_the_agent_that_it_was_left_to_stops(
+    mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, steps: int
+) -> None:
+    # The other agent leaves before it claims the run, so the run returns with the same journal.
+    others = [["old.9"]]
+    monkeypatch.setattr(Journal, "untried", lambda *_, **__: asyncio.sleep(0, others.pop() if others else []))
+    agent = Agent("new")
+
+    @agent.workflow("order")
+    async def order(run: Run) -> str:
+        for _ in range(steps):
+            await run.step(int)
+        return (await run.signal("stop", as_type=Stop)).by
+
+    async def parked() -> bool:
+        return (await run.head()).state == "parked"
+
+    await serve(agent)
+    run = await mesh.start("order")
+    await eventually(parked)
+    await run.signal("stop", {"who": "x"})
+    await eventually(lambda: asyncio.sleep(0, "skipped a signal" in caplog.text or "is stuck" in caplog.text))
+    await run.signal("stop", {"by": "ada"})
+    assert (await run.result(20), others) == ("ada", [])
+    assert "interrupted" not in caplog.text
+
+
 @pytest.mark.parametrize("once", [False, True])
 async def test_run_that_gets_an_invalid_signal_during_a_drain_finishes_on_another_agent(
     mesh: Mesh, serve: Serve, caplog: pytest.LogCaptureFixture, once: bool

@@ -123,6 +123,8 @@ class JournalLoader:
         self.suffixes = [self.suffix_at_claim]
         found = None if claim.final else self._services.mismatches.find(self._id, self.suffix_at_claim)
         if found is not None:
+            # The activation may restart with a final claim, and then has to read the journal again.
+            claim.length = claim.length or len(texts)
             return found
         if records:
             with self._services.journal_memory.loading():

@@ -712,7 +712,7 @@ class RunActivation:
             if status == "stuck":
                 _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
         elif unread:
-            self._claim.final, self._claim.length = True, self._execution.cursor.seen
+            self._claim.final, self._claim.length = True, self._execution.cursor.seen or self._claim.length
             return True
         else:
             await self._mark_stuck(reason)
