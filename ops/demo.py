@@ -184,7 +184,8 @@ class Demo:
 
     async def runs_twice_reclaimed_task(self, agent: AgentInfo) -> bool:
         """Whether the agent runs a task that has already lost two agents. A third loss would dead-letter the task."""
-        running = await self.mesh.tasks(state="running", limit=200)
+        # With a prefix, the list reads the records. The queues lack an auctioned task that the winner has not read yet.
+        running = await self.mesh.tasks(state="running", prefix=RUN, limit=200)
         return any(task.agent == agent.id and task.attempt >= POISON for task in running)
 
     def pid(self, agent: AgentInfo) -> int:
