@@ -1,6 +1,6 @@
 """Lists what the imported streammesh offers to programs, and compares that with the record of a release.
 
-`record.py` runs this file with the code of a new release.
+`record.py` runs this file with the code and the user docs of a new release. Only what those docs show is recorded.
 
 Only names and signatures are compared. A call that is accepted but behaves differently needs its own test.
 """
@@ -11,7 +11,6 @@ import asyncio
 import dataclasses
 import functools
 import importlib
-import importlib.util
 import inspect
 import json
 import re
@@ -43,13 +42,13 @@ MODULES = (
     "streammesh.integrations.openai_agents",
     "streammesh.integrations.pydantic_ai",
 )
-#: Other import paths that the documentation of a release names.
-DOCUMENTED = (
-    "streammesh.gateway.push:push_agent",
-    "streammesh.health:main",
-    "streammesh.movable:MeshClock",
-    "streammesh.messaging.topics:Subscription",
-    "streammesh.runs.inbox:Inbox",
+#: Public names in modules without `__all__`.
+OTHER_NAMES = ("streammesh.gateway.push:push_agent",)
+#: Git pathspecs. The pages on upgrades are left out, because they name what is gone.
+USER_DOCS = (
+    "README.md",
+    "docs/*.md",
+    *(f":!docs/{page}" for page in ("CONTRIBUTING.md", "architecture.md", "upgrading.md", "*-releases.md")),
 )
 #: Attributes of a client whose methods the API reference lists. Their classes have no public import path.
 SERVICES = ("dead", "inbox", "limits")
@@ -71,6 +70,7 @@ CONSTRUCTED = {
     "Unique",
     "Veto",
 }
+VARIABLE = r"`((?:STREAMMESH|REDIS)_[A-Z_]+)`"
 GONE = object()
 
 
@@ -91,8 +91,8 @@ def resolve(path: str) -> Any:
 
 
 def members(cls: type) -> set[str]:
-    names = set(dir(cls)) - set(dir(BaseException)) - set(dir(str) if issubclass(cls, str) else ())
-    if cls.__module__.startswith("streammesh.integrations."):
+    names = set(dir(cls)) - set(dir(TimeoutError)) - set(dir(str) if issubclass(cls, str) else ())
+    if cls.__module__.startswith("streammesh.integrations.") and cls.__name__ != "Approval":
         # Only the framework calls an adapter's methods, and they change with the framework's version.
         return set()
     if dataclasses.is_dataclass(cls):
@@ -139,7 +139,7 @@ def services() -> SimpleNamespace:
 
 
 def python() -> dict[str, Any]:
-    paths = [path for path in (*(f"mesh:{name}" for name in SERVICES), *DOCUMENTED) if resolve(path) is not GONE]
+    paths = [*(f"mesh:{name}" for name in SERVICES), *OTHER_NAMES]
     for module in MODULES:
         paths += [f"{module}:{name}" for name in importlib.import_module(module).__all__]
     for path in list(paths):
@@ -182,9 +182,7 @@ def python_breaks(released: dict[str, Any]) -> Iterator[str]:
 
 
 def commands() -> Iterator[tuple[click.Command, click.Context]]:
-    # The first release has the root command in cli.root.
-    home = "streammesh.cli.root" if importlib.util.find_spec("streammesh.cli.root") else "streammesh.cli.main"
-    root = importlib.import_module(home).root
+    root = importlib.import_module("streammesh.cli.main").root
     pending = [click.Context(root, info_name="streammesh", **root.context_settings)]
     while pending:
         context = pending.pop()
@@ -202,26 +200,17 @@ def command_path(context: click.Context) -> str:
 
 
 def cli() -> Iterator[str]:
-    """Commands, their flags, and the values of flags and arguments that have a fixed choice."""
+    """Commands, their visible flags, and the values of flags and arguments that have a fixed choice."""
     for command, context in commands():
         path = command_path(context)
         yield path
         for parameter in command.params:
             is_option = isinstance(parameter, click.Option)
+            if is_option and parameter.hidden:
+                continue
             for flag in [*parameter.opts, *parameter.secondary_opts] if is_option else ["ARGUMENT"]:
                 yield f"{path} {flag}"
                 yield from (f"{path} {flag} {choice}" for choice in getattr(parameter.type, "choices", ()))
-
-
-def option_variables() -> Iterator[str]:
-    """The environment variables that set options. Click derives most of them from the name of a Python parameter."""
-    for command, context in commands():
-        for option in command.params:
-            if isinstance(option, click.Option):
-                names = [option.envvar] if isinstance(option.envvar, str) else list(option.envvar or ())
-                if option.allow_from_autoenv and option.name:
-                    names.append(f"{context.auto_envvar_prefix}_{option.name.upper()}")
-                yield from (f"{name} for {command_path(context)}" for name in names)
 
 
 # -- the console, the gateway, the metrics, the pytest plugin and the extras
@@ -248,8 +237,6 @@ def routes_of(app: Any) -> Iterator[str]:
 
 def metrics(url: str, namespace: str) -> Iterator[str]:
     """The name and type of each metric, and the labels of its samples, in a mesh with one task and one limit."""
-    if "streammesh metrics" not in cli():
-        return
     agent = streammesh.Agent("studio")
     agent.capability("resize")(lambda: None)
     agent.limit("resize", concurrency=1)
@@ -277,18 +264,39 @@ def extras() -> Iterator[str]:
     yield from project()["optional-dependencies"]
 
 
-LISTS = {find.__name__: find for find in (cli, option_variables, routes, gateway_routes, fixtures, extras)}
+def variables(docs: str) -> set[str]:
+    """The environment variables in the table of the configuration page. `tests/docs` compares it with the code."""
+    return {name for cell in re.findall(r"^\| (`[^|]+)", docs, re.MULTILINE) for name in re.findall(VARIABLE, cell)}
 
 
-def record() -> str:
+LISTS = {find.__name__: find for find in (cli, routes, gateway_routes, fixtures, extras)}
+
+
+# -- the record
+
+
+def shown(names: dict[str, Any], docs: str) -> dict[str, Any]:
+    """The Python names that the docs show as code. A list of internal names does not count."""
+    internal = " ".join(paragraph for paragraph in docs.split("\n\n") if " are internal" in paragraph)
+    hidden = {f"streammesh:Mesh.{name}" for name in re.findall(r"`(\w+)`", internal) if f"mesh.{name}" not in docs}
+    code = re.findall(r"```.*?```|`[^`]+`|^#+ \w+\.\w+$", docs, re.DOTALL | re.MULTILINE)
+    # The docs show the values of an enum, whose members are in upper case.
+    words = set(re.findall(r"\w+", " ".join(code).lower()))
+    return {path: names[path] for path in names.keys() - hidden if re.split("[:.]", path)[-1].lower() in words}
+
+
+def record(docs: str) -> str:
     """The record of the imported streammesh, as JSON with one entry per line."""
     with tempfile.TemporaryDirectory() as folder:
-        lists = {"metrics": set(metrics(f"embedded://{folder}", "surface"))}
+        lists = {"metrics": set(metrics(f"embedded://{folder}", "surface")), "variables": variables(docs)}
     lists |= {name: set(find()) for name, find in LISTS.items()}
-    entries = ",\n".join(f"{json.dumps(path)}: {json.dumps(value)}" for path, value in sorted(python().items()))
+    # The reference has every command, gateway route and metric. The docs show only some of the console's routes.
+    lists["routes"] = {route for route in lists["routes"] if re.search(f"[` ]{re.escape(route.split()[1])}`", docs)}
+    names = shown(python(), docs)
+    entries = ",\n".join(f"{json.dumps(path)}: {json.dumps(value)}" for path, value in sorted(names.items()))
     sections = [f'"{name}": {json.dumps(sorted(found), indent=0)}' for name, found in lists.items()]
     return "{\n" + ",\n".join([f'"python": {{\n{entries}\n}}', *sections]) + "\n}\n"
 
 
 if __name__ == "__main__":
-    sys.stdout.write(record())
+    sys.stdout.write(record(Path(sys.argv[1]).read_text(encoding="utf-8")))

@@ -15,7 +15,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from tests.releases.release_code import HERE, ROOT, release_python, unpack_release
+from tests.releases.public_surface import USER_DOCS
+from tests.releases.release_code import HERE, ROOT, git, release_python, unpack_release
 from tests.releases.stored_meshes import connect, dump, wait_until_leases_expire
 from tests.support.postgres import Postgres, find_program
 from tests.support.servers import Server
@@ -63,7 +64,9 @@ class Recorder:
         return text
 
     def surface(self) -> bytes:
-        return self.python(HERE / "public_surface.py").encode()
+        docs = git("grep", "-h", "", self.commit, "--", *USER_DOCS).stdout
+        (self.folder / "docs.md").write_bytes(docs)
+        return self.python(HERE / "public_surface.py", self.folder / "docs.md").encode()
 
     def acl_rules(self) -> bytes:
         """The rule of each role, in the form that every supported server accepts."""
@@ -141,6 +144,7 @@ class Recorder:
             HERE / "archives" / f"{self.commit}.json.gz": self.archive,
             HERE / "keys" / f"{self.commit}.json.gz": lambda: self.finished_mesh("keys_app.py"),
             HERE / "features" / f"{self.commit}.json.gz": lambda: self.finished_mesh("features_app.py"),
+            HERE / "panels" / f"{self.commit}.json.gz": lambda: self.finished_mesh("panels_app.py"),
             HERE / "derived" / f"{self.commit}.json": self.derived,
             HERE / "tables" / f"{self.commit}-sqlite.json": self.sqlite_tables,
             HERE / "tables" / f"{self.commit}-postgres.json": self.postgres_tables,

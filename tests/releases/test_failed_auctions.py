@@ -41,11 +41,10 @@ async def work(url, namespace):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("releases", [("previous", "current"), ("current", "previous")], ids=["upgrade", "rollback"])
+@pytest.mark.parametrize("releases", [("6e322737", None), (None, PREVIOUS_RELEASE)], ids=["from 0.6", "rollback"])
 async def test_an_open_run_keeps_the_error_of_its_auction(mesh, url, tmp_path, releases):
     command = release_python(__file__, url, mesh.namespace)
-    environments = {"previous": unpack_release(PREVIOUS_RELEASE, tmp_path / "release"), "current": None}
-    first, second = (environments[name] for name in releases)
+    first, second = (commit and unpack_release(commit, tmp_path / "release") for commit in releases)
     runs = [await mesh.start("pay", id=way) for way in REASONS]
     await asyncio.to_thread(subprocess.run, command, env=first, check=True, timeout=200)
     for run in runs:

@@ -88,6 +88,6 @@ def test_an_upgrade_replaces_the_last_release(source: str, venv: Path, tmp_path:
         commits = git("rev-parse", PREVIOUS_RELEASE, "HEAD").stdout.decode().split()
         old, new = (f"streammesh @ git+file://localhost{ROOT}@{commit}" for commit in commits)
     install(venv, old)
-    assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.6.0\n"
+    assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.7.0\n"
     install(venv, "--upgrade", new)
     assert run(venv / "bin" / "streammesh", "--version") == f"streammesh {streammesh.__version__}\n"

@@ -1,4 +1,4 @@
-"""The previous release ends a role's task or its run without telling the other. The audit then does so."""
+"""Release 0.6 ended a role's task or its run without telling the other. The audit repairs what it has left."""
 
 import asyncio
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 from streammesh import Agent, Ballot, Run
 from streammesh.testing import working
 from streammesh.voting.motion import Motion
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 
@@ -16,23 +16,14 @@ pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
 
 @pytest.mark.parametrize("ended", ["vote", "run"])
-async def test_the_other_side_ends_although_an_old_agent_takes_every_turn_of_the_audit(mesh, tmp_path, ended):
-    env, agent = unpack_release(PREVIOUS_RELEASE, tmp_path / "release"), Agent("person")
+async def test_the_audit_ends_the_other_side(mesh, tmp_path, ended):
+    env, agent = unpack_release("6e322737", tmp_path / "release"), Agent("person")
 
     @agent.votes()
     async def decide(run: Run, ballot: Ballot) -> str:
         return await run.ask(ballot.question, options=ballot.options)
 
-    async def take_turns():
-        while True:
-            seconds, microseconds = await mesh.store.command("TIME")
-            now = int(seconds) * 1000 + int(microseconds) // 1000
-            for shard in range(mesh.keys.shards):
-                await mesh.store.command("HSET", f"{mesh.keys.prefix(shard)}sweep", "audited", now)
-            await asyncio.sleep(0.1)
-
-    async with working(mesh, agent), asyncio.TaskGroup() as background:
-        turns = background.create_task(take_turns())
+    async with working(mesh, agent):
         vote = await mesh.votes.open_for_roles(Motion.make("Sign?", ["yes", "no"]), ["person"])
         (question,) = await eventually(mesh.inbox.questions)
         task = mesh.task((await mesh.run(question.run).head()).fields["answers"])
@@ -47,5 +38,4 @@ async def test_the_other_side_ends_although_an_old_agent_takes_every_turn_of_the
         await asyncio.to_thread(subprocess.run, command, env=env, cwd=tmp_path, check=True, timeout=60)
         await reaches(mesh.run(question.run), "cancelled")
         decision = await asyncio.wait_for(mesh.votes.decision(vote), 30)
-        turns.cancel()
     assert decision.outcome == ("cancelled" if ended == "vote" else "no_quorum")
