@@ -53,7 +53,7 @@ SUBJECTS = {
         "integrations.pydantic_ai.* integrations.openai_agents.* integrations.django.*",
     ),
 }
-#: The names of the async `Mesh` that users may rely on, by purpose. Every other name is in MESH_INTERNALS.
+#: The names of the async `Mesh` that users may rely on, by purpose. Every other name is internal.
 MESH_NAMES = {
     "Connection": "connect open close namespace url",
     "Tasks": "enqueue enqueue_many call map results task tasks dead",
@@ -64,10 +64,6 @@ MESH_NAMES = {
     "Service discovery": "agents peers find members",
     "Administration": "pause resume erase limits boundaries",
 }
-MESH_INTERNALS = (
-    "asking at_work auctions bulk created_at edges journal keys messages queue registry replies roster runlist "
-    "schedules spans status store tasklist testing_hooks timers topics votes"
-)
 #: The modules that users import from. Entries from other modules are reached through an attribute or an argument.
 PUBLIC_MODULE = re.compile(r"streammesh(\.(sql|sync|testing|web|gateway|gateway\.push|integrations\.\w+))?")
 #: Exported names that errors.md describes.
@@ -79,6 +75,11 @@ INSTANTIATED = {
 }
 INTERNAL_FIELDS = {"beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
 INTERNAL_METHODS = {"await_end", "encloses", "make", "of", "through"}
+#: Members without an underscore that only other packages of streammesh call.
+INTERNAL_MEMBERS = {
+    *("Agent.describe", "Backend.validate_task", "Debounce.words", "Gateway.base_url", "Limits.declare"),
+    *("Limits.lines", "Limits.spend", "Membership.read", "Unique.words", "VoteRecord.shown"),
+}
 #: The synchronous members whose docstrings add to those of their async twins. The others are only links to their twins,
 #: unless the signatures differ.
 SYNC_DIFFERENCES = {"Mesh.connect", "Mesh.open", "Mesh.close", "Mesh.map", "Mesh.subscribe", "Subscription.stop"}
@@ -121,7 +122,7 @@ def entries() -> list[Entry]:
 
 
 def index() -> Iterator[str]:
-    """Yield the public and internal names of `Mesh`, and the table of all pages and their entries."""
+    """Yield the public names of `Mesh`, and the table of all pages and their entries."""
     yield from _mesh_names()
     yield "## All entries\n"
     yield "| Page | Entries |\n|---|---|"
@@ -142,8 +143,6 @@ def _mesh_names() -> Iterator[str]:
     yield from (f"| {purpose} | {', '.join(map(link, names.split()))} |" for purpose, names in MESH_NAMES.items())
     yield "\nThe synchronous client lacks `url`, `limits` and `boundaries`. Reach them through"
     yield "[`wait`](api/sync.md#meshwait), which only that client has.\n"
-    yield "These names of `Mesh` are internal. They remain for existing programs, but do not use them in new code:"
-    yield f"{', '.join(f'`{name}`' for name in MESH_INTERNALS.split())}.\n"
 
 
 def subject(page: str) -> Iterator[str]:
@@ -259,7 +258,8 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
         public = not name.startswith("_") and (
             name not in INTERNAL_METHODS or getattr(member, "__qualname__", "") == "Encrypted.of"
         )
-        if public and (inspect.isfunction(member) or isinstance(member, property)) and member.__doc__:
+        is_method = inspect.isfunction(member) or isinstance(member, property)
+        if public and is_method and member.__doc__ and f"{cls.__name__}.{name}" not in INTERNAL_MEMBERS:
             yield name, member
 
 

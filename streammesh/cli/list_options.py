@@ -54,18 +54,11 @@ def search_options(what: str) -> Callable[[F], F]:
 
 
 def limit_option(
-    default: int = 50, most: int = 10_000, help: str = "Show only the newest N entries.", envvar: str | None = None
+    default: int = 50, most: int = 10_000, help: str = "Show only the newest N entries."
 ) -> Callable[[F], F]:
     """Declare ``--limit`` (``-n``), which accepts values from 1 to ``most``."""
     return click.option(
-        "--limit",
-        "-n",
-        type=click.IntRange(1, most),
-        metavar="N",
-        default=default,
-        show_default=True,
-        help=help,
-        envvar=envvar,
+        "--limit", "-n", type=click.IntRange(1, most), metavar="N", default=default, show_default=True, help=help
     )
 
 

@@ -33,14 +33,14 @@ def visible_names(client: object) -> list[str]:
     return [name for name in dir(client) if not name.startswith("_")]
 
 
-async def test_every_name_of_mesh_is_listed_once_as_public_or_internal(mesh: Mesh) -> None:
-    listed = " ".join([*api_reference.MESH_NAMES.values(), api_reference.MESH_INTERNALS]).split()
-    assert visible_names(mesh) == sorted(listed), "update MESH_NAMES or MESH_INTERNALS in ops/api_reference.py"
+async def test_the_index_lists_each_documented_method_of_mesh_and_only_existing_names(mesh: Mesh) -> None:
+    listed = " ".join(api_reference.MESH_NAMES.values()).split()
+    assert set(re.findall(r"^### Mesh\.(\w+)$", renewed("api/client.md"), re.MULTILINE)) <= set(listed)
+    assert set(listed) <= set(visible_names(mesh)), "update MESH_NAMES in ops/api_reference.py"
 
 
 def test_the_docstrings_of_mesh_agree_with_the_index() -> None:
-    public, _, internal = (inspect.getdoc(Mesh) or "").partition("The other attributes are internal.")
-    assert re.findall(r"``(\w+)``", internal) == api_reference.MESH_INTERNALS.split()
+    public = inspect.getdoc(Mesh) or ""
     page = renewed("api/client.md")
     for name in " ".join(api_reference.MESH_NAMES.values()).split():
         assert f"### Mesh.{name}\n" in page or f"``{name}``" in public, f"Mesh.{name} has no description"

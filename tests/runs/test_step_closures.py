@@ -324,3 +324,18 @@ def test_database_row_is_passed_to_a_step_by_reference() -> None:
         return len(row.found) * len(rows)
 
     assert World(Shape("saves", saves)).run() == ("succeeded", 1)
+
+
+async def test_a_step_may_have_a_parameter_named_function(mesh):
+    agent = Agent("press")
+
+    def describe(function: str) -> str:
+        return function
+
+    @agent.workflow("publish")
+    async def publish(run: Run) -> str:
+        return await run.step(describe, function="bind")
+
+    handle = await mesh.start("publish")
+    await run_until_idle(mesh, agent)
+    assert await handle.result(0) == "bind"

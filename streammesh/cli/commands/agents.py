@@ -157,12 +157,11 @@ async def card(mesh: Mesh, out: Output, agent: str) -> None:
 
 @command(agents_command, looks=True)
 @click.option("--after", metavar="CURSOR", default="0-0", help="Only events after this cursor.")
-@click.option("--since", hidden=True, deprecated="Use --after.")
-async def members(mesh: Mesh, out: Output, after: str, since: str | None) -> None:
+async def members(mesh: Mesh, out: Output, after: str) -> None:
     """List the events of agents joining, changing, leaving and dying."""
     rows = [
         Membership.read(cursor, dict(zip(flat[::2], flat[1::2], strict=True)))
-        for cursor, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({since or after}", "+")
+        for cursor, flat in await mesh.store.command("XRANGE", mesh.keys.members, f"({after}", "+")
     ]
     if out.json:
         out.lines(

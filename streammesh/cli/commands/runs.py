@@ -160,7 +160,6 @@ async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int
     epilog="To check whether any open run still uses version 1: streammesh run ls --state open -w NAME@1",
 )
 @run_filters(STATES)
-@click.option("--status", multiple=True, type=click.Choice([*STATES, "open"]), hidden=True, deprecated="Use --state.")
 @cursor_option
 @limit_option()
 @click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
@@ -168,7 +167,6 @@ async def ls(
     mesh: Mesh,
     out: Output,
     states: tuple[str, ...],
-    status: tuple[str, ...],
     cursor: str | None,
     limit: int,
     everything: bool,
@@ -178,7 +176,6 @@ async def ls(
     from streammesh.inspection.list_filters import states_of
     from streammesh.runs.record import RunState
 
-    states += status
     wanted, search = states_of(states or None, RunState), await search_of(mesh, filters)
     listed = await mesh.runlist.runs(wanted, limit=2**31 if everything else limit, cursor=cursor, **search)
     if out.json:

@@ -157,7 +157,7 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
 
 @command(schedule_command, looks=True, name="next")
 @click.argument("name")
-@limit_option(5, 1000, "Number of occurrences.", envvar="STREAMMESH_SCHEDULE_NEXT_COUNT")  # name in the first release
+@limit_option(5, 1000, "Number of occurrences.")
 async def next_(mesh: Mesh, out: Output, name: str, limit: int) -> None:
     """List a schedule's next occurrences in its time zone and in UTC."""
     schedule = mesh.schedules.named(name)
