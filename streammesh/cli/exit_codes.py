@@ -9,6 +9,8 @@ import sys
 
 import click
 
+from streammesh.cli.option_variables import blame_variable
+
 #: Path prefixes of streammesh and the standard library, to tell their frames from the application's.
 _LIBRARY_PATHS = (__file__.rsplit(os.sep, 2)[0], os.__file__.rsplit(os.sep, 1)[0], "<")
 
@@ -100,6 +102,7 @@ def report(error: BaseException, *, verbose: bool, color: bool | None = None) ->
         error.show(sys.stderr)
         return 2
     if isinstance(error, click.ClickException):
+        blame_variable(error)
         # Keep line breaks, because click formats some messages on several lines.
         _print_error(error.format_message(), color, lines=True)
         context = getattr(error, "ctx", None)

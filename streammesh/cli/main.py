@@ -16,6 +16,7 @@ import click
 
 import streammesh
 from streammesh.cli.exit_codes import EXIT_CODES, Unread, report
+from streammesh.cli.option_variables import name_options, name_variables
 from streammesh.cli.session import GLOBALS, Session
 from streammesh.posix_features import HAS_POSIX
 
@@ -90,6 +91,7 @@ class Root(click.Group):
             return None
         module = import_module(f"streammesh.cli.commands.{self._table[cmd_name][0]}")
         found: click.Command = getattr(module, f"{cmd_name}_command")
+        name_variables(found, f"STREAMMESH_{cmd_name}")
         return found
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -123,6 +125,7 @@ def _root(ctx: click.Context) -> None:
     ctx.ensure_object(Session)
 
 
+name_options(GLOBALS, "STREAMMESH")
 root = Root(
     name="streammesh",
     callback=_root,
@@ -138,11 +141,7 @@ root = Root(
         ),
     ],
     help=_root.__doc__,
-    context_settings={
-        "auto_envvar_prefix": "STREAMMESH",
-        "help_option_names": ["-h", "--help"],
-        "max_content_width": 110,
-    },
+    context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
 
 

@@ -180,11 +180,8 @@ class Command(click.Command):
 
 @functools.cache
 def _hidden_globals() -> tuple[click.Option, ...]:
-    """Return copies of the global options for subcommands, without per-command environment variables."""
-    copies = _globals(_HiddenGlobal)
-    for copy in copies:
-        copy.allow_from_autoenv = False
-    return tuple(copies)
+    """Return copies of the global options for subcommands. Only the originals have environment variables."""
+    return tuple(_globals(_HiddenGlobal))
 
 
 class Noun(click.Group):

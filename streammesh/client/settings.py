@@ -13,6 +13,7 @@ from streammesh.text.text_files import describe_read_error
 #: The URL that is used when none is configured.
 DEFAULT_EMBEDDED = "embedded://.streammesh"
 _FALSE_VALUES = ("0", "no", "false", "off")
+_TRUE_VALUES = ("1", "yes", "true", "on")
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,9 +65,9 @@ def from_env(environ: Mapping[str, str] | None = None) -> Settings:
         url=url or DEFAULT_EMBEDDED,
         namespace=environ.get("STREAMMESH_NAMESPACE") or "mesh",
         implied=not url,
-        embedded=environ.get("STREAMMESH_EMBEDDED", "1").strip().lower() not in _FALSE_VALUES,
-        unsafe=(environ.get("STREAMMESH_UNSAFE") or "0").strip().lower() not in _FALSE_VALUES,
-        tracing=(environ.get("STREAMMESH_TRACING") or "0").strip().lower() not in _FALSE_VALUES,
+        embedded=_switch(environ, "STREAMMESH_EMBEDDED", default=True),
+        unsafe=_switch(environ, "STREAMMESH_UNSAFE"),
+        tracing=_switch(environ, "STREAMMESH_TRACING"),
         json_logs=environ.get("STREAMMESH_LOG_FORMAT") == "json",
         storage=environ.get("STREAMMESH_STORAGE_URL", ""),
     )
@@ -78,6 +79,16 @@ def wants_json_logs() -> bool:
         return from_env().json_logs
     except ConfigError:
         return False
+
+
+def _switch(environ: Mapping[str, str], name: str, *, default: bool = False) -> bool:
+    value = environ.get(name, "").strip().lower()
+    if value and value not in (*_TRUE_VALUES, *_FALSE_VALUES):
+        raise ConfigError(
+            f"invalid environment variable {name}={environ[name]!r:.40}: expected 1, true, yes or on, or else 0, "
+            "false, no or off, without quotes"
+        )
+    return value in _TRUE_VALUES if value else default
 
 
 def _read_url_file(environ: Mapping[str, str], name: str) -> str:
