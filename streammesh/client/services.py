@@ -67,9 +67,9 @@ MAX_SHARDS = 1024
 CLUSTER_SHARD_COUNTS = (6, 12, 24)
 
 
-async def create_mesh(store: Store, keys: Keys, shards: int, *, packing: bool = True) -> list[str]:
+async def create_mesh(store: Store, keys: Keys, shards: int) -> list[str]:
     """Create the mesh if it does not exist, and return the reply of the `mesh_open` script."""
-    args = [LAYOUT, shards, " ".join(shard_tags(keys.namespace, shards)), "on" if packing else ""]
+    args = [LAYOUT, shards, " ".join(shard_tags(keys.namespace, shards))]
     reply: list[str] = await store.run("mesh_open", [keys.prefix()], args)
     return reply
 

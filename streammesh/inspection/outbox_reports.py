@@ -33,7 +33,7 @@ REWIND_S = 3600.0
 MAX_ERROR_CHARS = 500
 _KINDS = ("counts", "working", "error")
 
-#: Whether the relay can use ``streammesh_sent``. It is '' if that is unknown, as with a relay of 0.4.
+#: Whether the relay can use ``streammesh_sent``. It is '' if that is unknown, as in a report that 0.4 stored.
 SentTable = Literal["used", "missing", "forbidden", ""]
 
 

@@ -16,7 +16,6 @@ local count = redis.call('LLEN', list)
 redis.call('PERSIST', list)
 redis.call('HSET', key, 'state', 'running', 'verb', ARGV[3], 'choice', ARGV[4], 'by', ARGV[5], 'count', count,
   'done', 0, 'refused', 0, 'began_at', iso(now))
--- This is no separate verb, because an agent of 0.4 would take an unknown verb for `cancel`.
 if ARGV[7] == '1' then redis.call('HSET', key, 'records', '1') end
 redis.call('ZADD', TAG .. 'due', text(now + tonumber(ARGV[6])), 'bulk ' .. id .. '/' .. ARGV[2])
 -- The records of older operations have expired.

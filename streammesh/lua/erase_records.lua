@@ -64,7 +64,7 @@ local function erase_run(id, life)
   local head = fields(soft('HGETALL', key) or {})
   note_run(id, life, id)
   if head.state and index_group(head.state) == 'open' then stop_run(id, head) end
-  -- An earlier release leaves an ended run in its lines.
+  -- A run that a release before 0.4 ended is still in its lines.
   if head.lines then leave_lines(id, now) end
   if head.key then forget_limit_key(head.key) end
   if head.parent then soft('HDEL', TAG .. 'run:' .. head.parent, 'keeps ' .. id) end

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Creates a mesh, or returns the metadata of an existing one.
 -- KEYS 1 prefix of shard 0
--- ARGV 1 layout version  2 number of shards for a new mesh  3 their hash tags  4 'on' if it packs journals
+-- ARGV 1 layout version  2 number of shards for a new mesh  3 their hash tags
 -- Returns {'ok' | 'created', layout, shards, 'movable' (a test mesh with a movable clock) or '', tags, creation time}
 -- Called by client.services.create_mesh
 local meta = TAG .. 'meta'
@@ -17,6 +17,5 @@ if stored[1] and stored[2] == '1' and not stored[4] then
 end
 if stored[1] then return {'ok', stored[1], stored[2], stored[3] or '', stored[4] or '', stored[5] or ''} end
 local at = iso(clock())
-redis.call('HSET', meta, 'layout', ARGV[1], 'shards', ARGV[2], 'tags', ARGV[3], 'created_at', at)
-if ARGV[4] == 'on' then redis.call('HSET', meta, 'packing', 'on') end
+redis.call('HSET', meta, 'layout', ARGV[1], 'shards', ARGV[2], 'tags', ARGV[3], 'created_at', at, 'packing', 'on')
 return {'created', ARGV[1], ARGV[2], '', ARGV[3], at}

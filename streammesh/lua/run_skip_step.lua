@@ -25,7 +25,7 @@ local by = ',"by":' .. cjson.encode(ARGV[4]) .. ',"at":"' .. at .. '"}'
 local record = '{"what":"done","of":' .. cjson.encode(path) .. ',"result":' .. ARGV[3] .. by
 redis.call('HSET', key, 'skipped', ARGV[5])
 if ended then
-  -- The retry count limits the result to the next retry, even if a client of 0.4 ignores it there.
+  -- The retry count limits the result to the next retry.
   redis.call('HSET', key, 'supplied ' .. path, run[4] or '0')
   expect_late_outcome(id, path, 'run ' .. ARGV[6])
   keep_late_outcome(id, path, 'run ' .. ARGV[6], record)

@@ -111,10 +111,7 @@ def queues_of(agent: AgentInfo) -> tuple[str, ...]:
     return agent._queues or agent.capabilities
 
 
-def slots_for(agent: AgentInfo, queue: str) -> int | None:
-    """Return how many tasks of ``queue`` an agent with a whole card runs concurrently, or None if that is unknown."""
-    if "occupied" in agent.fields and "dedicated" not in agent.fields:
-        # Its resources have at_once, which 0.6 does not report.
-        return None
+def slots_for(agent: AgentInfo, queue: str) -> int:
+    """Return how many tasks of ``queue`` an agent with a whole card runs concurrently."""
     counts = dict(pair.rpartition("=")[::2] for pair in agent.fields.get("dedicated", "").split())
     return whole(counts[queue]) if queue in counts else agent.slots

@@ -25,7 +25,7 @@ Kind = Literal["capability", "workflow"]
 #: A larger schema is not published.
 MAX_SCHEMA_BYTES = 256 * 1024
 MAX_DESCRIPTION_CHARS = 16_000
-#: The end of `input` if the newer fields are valid. An agent of 0.3 overwrote `input` without it.
+#: The end of `input` if the other fields are valid. Without it, `input` is a schema that release 0.3 has stored.
 _CURRENT = "\n"
 
 _log = logger("streammesh.agent")

@@ -93,7 +93,7 @@ async def _deliver_row(mesh: Mesh, batch: RowBatch, row: OutboxRow, message: Out
             outcomes[row] = batch.waits[message.run]
             return
     link, sent = batch.chain.link_message(message) if batch.chain else ("", None)
-    # A relay of 0.5 gives a lost row a new ``created_at``.
+    # A row that a relay of 0.5 has restored has a new ``created_at``.
     written = min(row.created_at, message.first_sent or row.created_at) + batch.skew
     try:
         await _send(mesh, batch, message, link, 0 if mesh.store.movable else int(1000 * written))

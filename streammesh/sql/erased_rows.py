@@ -45,7 +45,7 @@ async def _erase_waiting(
         for seq, text, created_at in rows:
             with suppress(MeshError):
                 message = OutboxMessage.decode(text)
-                # A relay of 0.5 gives a lost row a new `created_at`.
+                # A row that a relay of 0.5 has restored has a new `created_at`.
                 if min(created_at, message.first_sent or created_at) > until:
                     continue
                 matches = bool(headers and headers <= {*message.header_digests}) or message.target in targets

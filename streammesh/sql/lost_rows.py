@@ -14,7 +14,7 @@ from streammesh.sql.relay_connection import Transaction
 from streammesh.sql.sent_statements import RESEND_VALUES
 from streammesh.sql.statements import Statements
 
-#: Relays of 0.5 reject the last three. They would ignore a selection in ``resend`` or ``dismiss``.
+#: A relay rejects any other action.
 ACTIONS = ("count", "resend", "dismiss", "list", "resend some", "dismiss some")
 #: How many rows are read to count their kinds, and about how many one answer lists.
 SAMPLE_ROWS, LISTED_ROWS = 200, 5000

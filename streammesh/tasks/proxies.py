@@ -16,7 +16,7 @@ from streammesh.wire.retention import TASK_RETENTION
 if TYPE_CHECKING:
     from streammesh.store.store import Store
 
-#: The ``error`` of a forwarded task. It is stored and compared, also by agents of older releases. Do not reword it.
+#: The ``error`` of a forwarded task. Stored tasks have it, and it is compared, so do not reword it.
 MARKER = "task {} does its work, in the shard of its limits"
 #: How often and how long `Proxies.has_started` waits for an agent to forward a task that it has claimed.
 FORWARDING_CHECKS, FORWARDING_CHECK_S = 50, 0.01
@@ -45,7 +45,7 @@ class Proxies:
     async def has_started(self, id: str) -> bool:
         """Return whether the handler of the task ``id`` has started, in its own shard or in a proxy.
 
-        The field ``proxy`` is not enough: an agent of 0.6 does not set it, and a task may predate its limits.
+        The field ``proxy`` is not enough: tasks that 0.6 forwarded lack it, and a task may predate its limits.
         """
         read = "HMGET", self._keys.task(id), "state", "attempt", "error", "retried"
         for _ in range(FORWARDING_CHECKS):

@@ -5,7 +5,6 @@ import re
 from collections.abc import AsyncIterator
 
 from streammesh import Agent, Mesh
-from streammesh.registry.agent_info import AgentInfo, slots_for
 from streammesh.testing import working
 
 
@@ -52,8 +51,3 @@ async def test_a_batch_counts_its_items_and_leaves_the_other_capabilities_their_
     async with Mesh.connect(cli.url, namespace=cli.namespace) as mesh, working(mesh, agent):
         assert await target(cli, "--only", "embed") == (40, "")
         assert await target(cli, "--only", "notify") == (12, "")
-
-
-def test_the_slots_of_a_model_worker_of_0_6_are_unknown():
-    agent = AgentInfo.of("model.1", {"slots": "32", "occupied": ""}, whole_card=True)
-    assert slots_for(agent, "transcribe") is None

@@ -12,13 +12,11 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.agent import live_declarations
 from streammesh.testing import run_until_idle, working
 from tests.cli.conftest import Cli
-from tests.limits.chats import Chats, end, lines_left, start, waits_for
+from tests.limits.chats import Chats, end, lines_left, start
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.acl_users import Users
-from tests.support.library import reaches
 from tests.support.serving import Serve
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
@@ -57,33 +55,7 @@ def old(mesh: Mesh, tmp_path: Path) -> Old:
     return lambda code: asyncio.to_thread(run, code)
 
 
-async def test_old_client_neither_skips_a_line_nor_leaks_a_slot(
-    mesh: Mesh, serve: Serve, old: Old, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(live_declarations, "COPY_INTERVAL", 0.0)
-    await serve((chats := Chats()).agent)
-    a1, a2, a3, _, b2 = await start(mesh, "a1", "a2", "a3", "b1", "b2")
-    await a1.signal("end", "fail")
-    await reaches(a1, "failed")
-    chats.broken = False
-    await mesh.schedule("a", workflow="turn", every=3600, input={"name": "timed"}, key="a")
-    printed = await old(
-        "mesh.run('a:a1').retry(); mesh.run('a:a3').signal('other'); mesh.run('b:b1').terminate()\n"
-        "print(mesh.wait(lambda inner: inner.schedules.run_now('a', 'old')))"
-    )
-    await mesh.schedules.named("a").remove()
-    waiting = [a3, a1, mesh.run(printed.strip())]
-    for run in waiting:
-        await reaches(run, "parked")
-    assert await waits_for(*waiting) == ["chat:a"] * 3
-    await end(b2)
-    await old("mesh.wait(lambda inner: inner.limits.set('chat', concurrency=2))")
-    await end(*waiting)
-    await end(a2)
-    assert await lines_left(mesh) == []
-
-
-async def test_old_agent_ignores_the_limit_and_its_runs_leak_no_slot(mesh: Mesh, serve: Serve, old: Old) -> None:
+async def test_runs_that_an_old_agent_has_ended_leak_no_slot(mesh: Mesh, serve: Serve, old: Old) -> None:
     a1, a2, a3 = await start(mesh, "a1", "a2", "a3")
     await run_until_idle(mesh, Chats().agent)
     await old(OLD_AGENT)

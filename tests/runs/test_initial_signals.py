@@ -28,18 +28,13 @@ async def test_polls_get_each_initial_signal_also_in_a_retry_and_a_fork(mesh, re
 
 
 @pytest.mark.full
-async def test_runs_move_between_0_6_and_this_release_without_changing_their_branch(mesh, url, tmp_path):
+async def test_an_open_run_of_0_6_keeps_its_branch(mesh, url, tmp_path):
     environment = unpack_release("6e322737", tmp_path / "release")
     command = release_python(polling_app.__file__, url, mesh.namespace)
-    new, without_signals = [await mesh.start("import", parks=True, signals=some) for some in (SIGNALS, [])]
-    await run_until_idle(mesh, agent)
-    for run in (new, without_signals):
-        await run.signal("go")
     old = await mesh.start("import", parks=True, signals=SIGNALS)
     await asyncio.to_thread(subprocess.run, command, env=environment, check=True)
-    assert [(await run.head()).state for run in (new, without_signals, old)] == ["stuck", "succeeded", "parked"]
-    await new.resume()
+    assert (await old.head()).state == "parked"
     await old.signal("go")
     await run_until_idle(mesh, agent)
-    assert [await run.result(0) for run in (new, old)] == [[1, 2, 3, 4], []]
+    assert await old.result(0) == []
     assert_replays(agent, await old.history())

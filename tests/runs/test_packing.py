@@ -214,40 +214,19 @@ async def test_a_run_is_offered_again_after_its_packer_has_crashed(mesh):
     assert await form_of(mesh, "a") == "compressed"
 
 
-@pytest.mark.parametrize("card", [["version", "0.5.0"], ["state", "ready"], []], ids=["0.5", "0.3", "overdue"])
-async def test_packing_waits_for_an_agent_that_may_be_older(mesh, card):
-    await finish(mesh, a={})
-    await mesh.store.command("ZADD", mesh.keys.agents, 1, "old.1")
-    if card:
-        await mesh.store.command("HSET", mesh.keys.agent("old.1"), *card)
-        assert "paused" in (await finding(mesh)).text
-    await sweep_after(mesh, minutes=61)
-    refusal = await command(mesh, "packing", "on")
-    assert (refusal.code, "old.1" in refusal.err, await form_of(mesh, "a")) == (2, True, "plain")
-    await mesh.store.command("ZREM", mesh.keys.agents, "old.1")
-    await sweep_after(mesh, minutes=10)
-    assert await form_of(mesh, "a") == "compressed"
-
-
-async def test_a_mesh_of_0_5_packs_on_request_and_can_roll_back(url, namespace, tmp_path):
+async def test_a_mesh_of_0_5_packs_only_on_request(url, namespace, tmp_path):
     environment = unpack_release("c2447581", tmp_path / "release")
-
-    async def previous(*words):
-        line = release_python("-m", "streammesh", "-u", url, "-N", namespace, *words)
-        return await asyncio.to_thread(subprocess.run, line, env=environment, capture_output=True, text=True)
-
-    assert (await previous("enqueue", "greet")).returncode == 0
+    line = release_python("-m", "streammesh", "-u", url, "-N", namespace, "enqueue", "greet")
+    await asyncio.to_thread(subprocess.run, line, env=environment, check=True)
     async with Mesh.connect(url, namespace=namespace) as mesh:
-        await finish(mesh, a={"size": 20_000})
-        before = (await previous("run", "history", "a", "--json")).stdout
+        before = await finish(mesh, a={"size": 20_000})
         await sweep_after(mesh, hours=2)
         assert await form_of(mesh, "a") == "plain"
         assert "streammesh packing on" in (await finding(mesh)).cure
         assert (await command(mesh, "packing", "on", "--json")).json == {"packing": True, "packed": 1}
         assert (await finding(mesh)).verdict == "ok"
-        assert "upgrade streammesh" in (await previous("run", "show", "a")).stderr
         await command(mesh, "packing", "off")
-        assert (await previous("run", "history", "a", "--json")).stdout == before != ""
+        assert (await form_of(mesh, "a"), await mesh.run("a").history()) == ("plain", before["a"])
 
 
 async def test_redis_keeps_the_records_unless_the_archive_has_the_same(stored, volume, tmp_path):

@@ -21,8 +21,10 @@ import pytest
 import tenacity
 from pydantic import BaseModel, PrivateAttr
 
+from streammesh import Agent
 from streammesh.errors import ConfigError
 from streammesh.runs.run import Run
+from streammesh.testing import run_until_idle
 from tests.runs.shapes import Shape
 from tests.runs.world import World, replayed
 

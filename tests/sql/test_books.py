@@ -1,11 +1,7 @@
 """Each committed purchase is charged and booked once, although Redis loses writes and processes are killed."""
 
-import json
-import subprocess
-
 import pytest
 
-from tests.releases.release_code import release_python, unpack_release
 from tests.sql import lost_writes
 from tests.support.postgres import find_program
 
@@ -61,17 +57,3 @@ def test_books_are_right_after_many_faults(tmp_path, seed, cluster):
     report = lost_writes.run(tmp_path, seed=seed, purchases=2000, faults=40, cluster=cluster)
     assert report["violations"] == []
     assert report["charges requested again"] > 0
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("durability", ["", "replicas:2"])
-def test_books_of_release_0_5_are_wrong(tmp_path, seed, durability):
-    options = "--purchases=200", "--faults=5", "--patience=15", f"--durability={durability}", f"--logs={tmp_path}"
-    environment = unpack_release("c2447581", tmp_path / "release") | {"PYTHONSAFEPATH": "1"}
-    command = release_python("-m", lost_writes.__name__, *options)
-    done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, check=False)
-    assert any(
-        "has {'charges'" in violation or "has the outcomes" in violation
-        for violation in json.loads(done.stdout)["violations"]
-    )

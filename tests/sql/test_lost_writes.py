@@ -219,13 +219,6 @@ async def test_an_operator_selects_rows_by_id_name_and_time(sql, mesh, monkeypat
     assert (await task_ids(mesh), await signals_of(mesh, "old"), await signals_of(mesh, "new")) == ([], [], ["first"])
 
 
-@pytest.mark.usefixtures("restored")
-async def test_a_relay_of_release_0_5_counts_rows_and_takes_no_selection(sql, mesh, monkeypatch):
-    monkeypatch.setattr(lost_rows, "ACTIONS", ("count", "resend", "dismiss"))
-    assert "upgrade streammesh" in (await recover(mesh, "--dismiss", "--yes", "--id", "lost")).stderr
-    assert json.loads((await recover(mesh, "--dry-run", "--json")).stdout)["rows"] == 4
-
-
 @pytest.mark.parametrize("kind", ["sqlalchemy-async", "django-sqlite"])
 async def test_a_lost_task_past_its_deadline_waits_for_an_operator(sql, mesh):
     async with relaying(sql.db, mesh):

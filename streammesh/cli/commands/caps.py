@@ -92,9 +92,7 @@ def _target(out: Output, pool: NamePatterns, agents: Sequence[AgentInfo]) -> int
     slots: dict[str, int] = {}
     for agent in agents:
         for name in pool.select(queues_of(agent)):
-            if (count := slots_for(agent, name)) is None:
-                out.warn(f"agent {agent.id} does not report its at_once, so 1 is assumed for {name}; check targetValue")
-            slots[name] = max(slots.get(name, 1), count or 1)
+            slots[name] = max(slots.get(name, 1), slots_for(agent, name))
     if not slots:
         out.note("no live agent has this pool's capabilities; set targetValue to the slots of one pod")
         return 8

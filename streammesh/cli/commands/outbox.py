@@ -94,18 +94,12 @@ async def _find(
     if not (filters or lists):
         return await _ask(mesh, name, "count")
     items: list[dict[str, Any]] = []
-    try:
-        while True:
-            page = await _ask(mesh, name, "list", after=items[-1]["position"] if items else 0)
-            items += page["items"]
-            if not page["more"]:
-                break
-            out.note(f"read {_rows(len(items))} so far")
-    except WrongState as error:
-        if filters or "upgrade streammesh" not in str(error):
-            raise
-        out.warn("a relay of release 0.5 can only count the rows; upgrade the agents to list them")
-        return await _ask(mesh, name, "count")
+    while True:
+        page = await _ask(mesh, name, "list", after=items[-1]["position"] if items else 0)
+        items += page["items"]
+        if not page["more"]:
+            break
+        out.note(f"read {_rows(len(items))} so far")
     items = await _selected(mesh, items, filters) if filters else items
     first, last = (items[at]["position"] / 1e6 if items else None for at in (0, -1))
     kinds = dict(Counter(f"{item['verb']} {item['name']}" for item in items).most_common(20))

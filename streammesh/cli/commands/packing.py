@@ -30,8 +30,7 @@ def packing_command() -> None:
 
 @command(
     packing_command,
-    epilog="Upgrade all agents and clients first. Release 0.5 cannot read a packed journal. "
-    "With a storage, clients need STREAMMESH_STORAGE_URL to read histories, and the storage must keep each run for "
+    epilog="With a storage, clients need STREAMMESH_STORAGE_URL to read histories, and the storage must keep each run for "
     "its whole retention.",
 )
 async def on(mesh: Mesh, out: Output) -> None:
@@ -48,7 +47,7 @@ async def on(mesh: Mesh, out: Output) -> None:
 
 @command(packing_command, epilog="Redis needs the memory for the unpacked journals. `streammesh prune` frees some.")
 async def off(mesh: Mesh, out: Output) -> None:
-    """Stop packing, and unpack every journal for a rollback. If it fails or is interrupted, run it again."""
+    """Stop packing, and unpack every journal, as before you give up a storage. If it is interrupted, run it again."""
     from streammesh.runs.packing.switch import turn_off
 
     with progress_bar(out, 0) as advance:

@@ -109,7 +109,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         _runs(store, keys, overview),
         examine_storage(store, keys, overview),
         examine_archive(store, keys, overview),
-        examine_packing(store, keys, overview),
+        examine_packing(store, keys),
         examine_outboxes(store, keys, overview.now_ms),
         _schedules(store, keys, overview),
         _limits(store, keys, overview.now_ms),

@@ -320,7 +320,7 @@ def _ended(run: RunSteps, now: int) -> tuple[str, str]:
     if head.state == "failed" and of_kind("retry", run.records) and not of_kind("end", run.records):
         # The retry has superseded the end, and changes the state last.
         return "retrying", (
-            f"its retry is in progress or was interrupted, and any live agent of 0.5 or later completes it; the run "
+            f"its retry is in progress or was interrupted, and any live agent completes it; the run "
             f"had failed with {error}"
         )
     return head.state, f"{error}; {ago}"

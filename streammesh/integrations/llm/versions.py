@@ -8,10 +8,7 @@ _PATCH = "streammesh-llm"
 
 
 def is_current(run: Run) -> bool:
-    """Return whether the run's first LLM agent started on 0.4 or later. Call it whenever an LLM agent starts.
-
-    The record also makes a 0.3 worker hand the run over, instead of misreading its steps.
-    """
+    """Return whether the run's first LLM agent started on 0.4 or later. Call it whenever an LLM agent starts."""
     return run.patched(_PATCH)
 
 

@@ -43,8 +43,6 @@ local function archive_generation(id, head, next_name, now)
   end
   record.state, record.archive, record.continued_as = 'continued', '-1', next_name
   record.generation, record.finished_at, record.waits, record.lines = text(generation), iso(now), nil, nil
-  -- Release 0.4 builds the object's name from `retries`. This value makes it choose the name of the generation.
-  record.retries, record.real_retries = string.format('-%010d-generation', generation), head.retries
   -- The workflow has seen the whole journal.
   record.committed_at = text(append_journal(id, '{"what":"end","state":"continued","at":"' .. iso(now) .. '"}') or 0)
   set_aside_for_archive(id, (current_life(id) or '') .. ' ' .. record.generation, now, record)

@@ -12,7 +12,7 @@ end
 -- Adds finished tasks to `{mesh}:ended:<suffix>`, where `suffix` is `<state>:<capability>`.
 local function note_ended(suffix, ids) remember_last(TAG .. 'ended:' .. suffix, 200, unpack(ids)) end
 
--- Adds an indexed run to its workflow's list of recent starts, which earlier releases read and write as well. See
+-- Adds an indexed run to its workflow's list of recent starts, which the index gaps and the storage check read. See
 -- index_gaps for the tally's fields.
 local function note_started(id, workflow)
   local list, tally = TAG .. 'started:' .. workflow, TAG .. 'tally:' .. workflow

@@ -1,7 +1,7 @@
 -- The lines of limits on runs. A bucket is a limit, or one key of it. Its line has the runs that hold a slot, and then
 -- the waiting runs in arrival order. A slot is free if the run at the last allowed rank is not a holder, so there is
 -- no counter that could leak.
--- The keys and commands are among those that the ACL roles of earlier releases allow, which rules out ZRANK and ZCARD.
+-- The keys and commands are among those that the old ACL rules in users' servers allow: no ZRANK and no ZCARD.
 
 local function limits_key(part) return TAG .. 'started:~limit:' .. part end
 

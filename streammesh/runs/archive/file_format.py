@@ -108,7 +108,7 @@ async def generation_key(storage: ExternalStorage, id: str, generation: int) -> 
 
 
 def stored_record(id: str, fields: dict[str, str]) -> RunRecord:
-    """Return the record with these stored fields. `lua/lib/continue_as_new.lua` misuses ``retries`` for release 0.4."""
+    """Return the record with these stored fields. Generations that 0.5 to 0.7 archived have a false ``retries``."""
     if fields.get("retries", "").endswith("-generation"):
         del fields["retries"]
         if "real_retries" in fields:

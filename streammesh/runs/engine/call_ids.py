@@ -63,7 +63,7 @@ class CallIds:
                 fields["identity"] = repeated["identity"]
         elif what in ("call", "child") and "task" not in fields and "run" not in fields:
             fields["task" if what == "call" else "run"] = self._new(what, name, source)
-            # Release 0.5 uses a recorded ID only if the record has this field.
+            # A replay reuses a recorded ID only if the record has this field. Older journals derive IDs from paths.
             fields.setdefault("retry", 0)
 
     def cause_of(self, child: str, fields: Record) -> str:

@@ -4,7 +4,7 @@ A retry keeps every journal record. It marks the failure, the commands without a
 the failure as ``superseded``. A replay skips such records, and their ``was`` field holds their former kind. The retry
 then appends:
 
-    {"what":"patched","path":"retry/2",…}                     makes agents of earlier releases report a mismatch
+    {"what":"patched","path":"retry/2",…}                     tells a replay that the run was retried
     {"what":"retry","by":"ada","steps":["summarize.3"],"kept":4,"children":{"doc-7:a":true},…}
 
 A later command that repeats a superseded one has that record's index in ``repeats``, and keeps its ID. An auction needs

@@ -345,8 +345,8 @@ MAX_COMMANDS = 20_000
 
 #: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
 OLD_WAY = "unpatched/"
-#: The paths of the marks that make agents report a mismatch if they are too old for the journal. The first stops
-#: releases before 0.4 in a retried run. The second stops 0.4, which ignores the field ``more``.
+#: The paths of marks that no workflow code issues. A replay detects a retry by the first. The journals of wide retries
+#: and forks from releases 0.5 to 0.7 have the second, which readers skip.
 RETRY_MARK, PIECES_MARK = FENCES = "retry/2", "resend/"
 #: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
 _ENGINE_MARK = re.compile(

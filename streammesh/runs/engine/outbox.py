@@ -10,7 +10,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from streammesh.errors import PayloadTooLarge
-from streammesh.runs.engine.journal_records import PIECES_MARK, Record, of_kind
+from streammesh.runs.engine.journal_records import Record, of_kind
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
 from streammesh.wire.rewording import error_message
@@ -105,7 +105,7 @@ class StepStart:
 class Outbox:
     """Collects new work until the caller takes it."""
 
-    __slots__ = ("_is_fenced", "_ordered_after", "effects", "given_up", "records", "starts")
+    __slots__ = ("_ordered_after", "effects", "given_up", "records", "starts")
 
     def __init__(self) -> None:
         self.records: list[Record] = []
@@ -113,7 +113,6 @@ class Outbox:
         self.starts: list[StepStart] = []
         #: The paths of commands that nothing awaits any more. The caller stops the local steps among them.
         self.given_up: set[str] = set()
-        self._is_fenced = False
         self._ordered_after = -1
 
     def add_effect(self, effect: Effect) -> None:
@@ -247,10 +246,6 @@ class Outbox:
             self.records.insert(0, resent)
             return []
         self.records.insert(0, {**resent, "paths": [path for path in resent["paths"] if path in sent], "more": True})
-        if not self._is_fenced:
-            self._is_fenced = True
-            name = "a wide retry or fork, which needs a newer agent"
-            self.records.insert(0, {"what": "patched", "path": PIECES_MARK, "name": name, "after": 0})
         return [{**resent, "paths": rest}]
 
     def _regroup(self, ended: bool) -> None:

@@ -7,14 +7,11 @@ one script, and a run stays on offer until it is reported as done, so a crash on
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
 from streammesh.errors import InvalidPayload, StorageUnavailable
-from streammesh.registry.agent_info import AgentInfo
-from streammesh.registry.registry import Registry
 from streammesh.runs.archive.file_format import key_of_ending, life_of
 from streammesh.runs.packing.stored_form import MAX_BYTES, MAX_RECORDS, archived_texts, compressed, in_archive
 from streammesh.runs.run_store import Journal, is_placeholder
@@ -32,10 +29,6 @@ CONCURRENT_JOURNALS = 4
 MAX_INLINE_CHARS = 64 * 1024
 
 
-def reads_packed(agent: AgentInfo) -> bool:
-    return [*map(int, re.findall(r"\d{1,9}", agent.fields.get("version", "")))] >= [0, 6]
-
-
 class Packer:
     """Packs the journals of one mesh."""
 
@@ -48,11 +41,6 @@ class Packer:
     async def is_on(self) -> bool:
         return bool(await self._store.look("HGET", self._keys.meta, "packing") == "on")
 
-    async def older_agents(self) -> list[str]:
-        """Return the agents that may be unable to read a packed journal. The version of an overdue one is unknown."""
-        agents, overdue = await Registry(self._store, self._keys).agents_and_overdue()
-        return sorted([*overdue, *(agent.id for agent in agents if not reads_packed(agent))])
-
     async def due_among(self, shard: int, ids: Sequence[str]) -> list[str]:
         """Return the runs to pack now. Agents are offered the younger ones in time."""
         return await self._act(shard, "offer", *ids)
@@ -61,8 +49,6 @@ class Packer:
         """Pack runs that are on offer, if the mesh allows it. Return how many journals have changed."""
         if not await self.is_on():
             await self._act(shard, "done", *ids)
-            return 0
-        if await self.older_agents():
             return 0
         #: The runs that stay on offer, because the storage has failed.
         unverified: set[str] = set()

@@ -1,7 +1,7 @@
 """A packed journal: a stub and one zlib block of the records, or only a stub that names an object of the archive.
 
-The stub begins like a start record, so the scripts of every release find the run's life in it. It has one key twice,
-like the reference of a large value, so an earlier release fails with an error that quotes the key.
+The stub begins like a start record, so the scripts find the run's life in it. It has one key twice, like the
+reference of a large value, so no user's JSON can be taken for it.
 """
 
 from __future__ import annotations

@@ -18,13 +18,8 @@ from streammesh.wire.keys import Keys
 
 
 async def turn_on(store: Store, keys: Keys, progress: Callable[[int], object] = int) -> int:
-    """Return the number of journals that were packed. Raises ConfigError if an older agent may be running."""
+    """Return the number of journals that were packed. Raises ConfigError if the storage URL is missing."""
     packer, count = Packer(store, keys), 0
-    if older := await packer.older_agents():
-        raise ConfigError(
-            f"nothing was changed, because these agents run a release before 0.6 or have missed their heartbeats: "
-            f"{', '.join(older[:10])}; upgrade all agents and clients, keep one agent running, and try again"
-        )
     if store.external is None and await store.look("HGET", keys.archive_state(), "where"):
         raise ConfigError("nothing was changed, because this mesh has an archive; set STREAMMESH_STORAGE_URL")
     for shard in range(keys.shards):
