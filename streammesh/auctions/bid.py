@@ -12,7 +12,6 @@ from streammesh.serialization import codec
 from streammesh.wire.names import check_name, is_agent_name
 from streammesh.wire.option_checks import number, one_of, seconds
 from streammesh.wire.reserved_entry_fields import BIDDERS
-from streammesh.wire.rewording import error_message
 
 #: The default weight of each scoring term.
 WEIGHTS: Mapping[str, float] = {"eta": 1.0, "cost": 1.0, "quality": 1.0, "history": 1.0}
@@ -98,7 +97,7 @@ def terms_of(
 ) -> dict[str, Any]:
     """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
 
-    Raises `ConfigError` or `InvalidPayload`. Workflows can catch these errors, so reword them with `error_message`.
+    Raises `ConfigError` or `InvalidPayload`.
     """
     capability = check_name(capability, "capability")
     window, confirm = (
@@ -110,26 +109,16 @@ def terms_of(
         min_score = number(min_score, "min_score", least=-1e15, most=1e15)
     if score is not None and not callable(score) and not isinstance(score, Mapping):
         raise ConfigError(
-            error_message(
-                "score-type",
-                "invalid score={score!r:.80}: expected weights, such as {{'eta': 2, 'cost': 1}}, or a function that "
-                "returns a number for each bid",
-                score=score,
-            )
+            f"invalid score={score!r:.80}: expected weights, such as {{'eta': 2, 'cost': 1}}, or a function that "
+            "returns a number for each bid"
         )
     weights = dict(score) if isinstance(score, Mapping) else dict(WEIGHTS)
     for term, weight in weights.items():
         number(weight, f"score[{term!r:.40}]", least=0, most=10**6)
         if term not in TERMS:
             raise ConfigError(
-                error_message(
-                    "score-term",
-                    "invalid score={{{term!r}: {weight!r}}}: bids cannot be scored by {term!r}; expected one of these "
-                    "keys: {terms}",
-                    term=term,
-                    weight=weight,
-                    terms=", ".join(sorted(TERMS)),
-                )
+                f"invalid score={{{term!r}: {weight!r}}}: bids cannot be scored by {term!r}; expected one of these "
+                f"keys: {', '.join(sorted(TERMS))}"
             )
     terms: dict[str, Any] = {
         "capability": capability,

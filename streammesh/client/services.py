@@ -34,7 +34,6 @@ from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, switch
-from streammesh.wire.rewording import error_message
 from streammesh.wire.runaway_limits import FlowLimits
 
 if TYPE_CHECKING:
@@ -232,11 +231,8 @@ class Services:
         """
         if in_workflow():
             raise ConfigError(
-                error_message(
-                    "client-in-workflow",
-                    "workflow code cannot open a Mesh, because every replay would repeat its calls; use the methods "
-                    "of run, such as run.call(…), or open the Mesh inside run.step(…)",
-                )
+                "workflow code cannot open a Mesh, because every replay would repeat its calls; use the methods of "
+                "run, such as run.call(…), or open the Mesh inside run.step(…)"
             )
         guard = self.store.process_guard
         if self._opened and (guard is None or not guard.gone):

@@ -14,7 +14,6 @@ from typing import Any, get_origin
 from streammesh.errors import ConfigError
 from streammesh.serialization.annotations import resolved
 from streammesh.serialization.pydantic_models import fields_of
-from streammesh.wire.rewording import error_message
 
 
 def check_decorator(decorator: str, name: object) -> None:
@@ -34,13 +33,8 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
         raise ConfigError(f"{where}: put @{type(function).__name__} above the decorator of the agent, not below it")
     if isinstance(function, type):
         raise ConfigError(
-            error_message(
-                "handler-class",
-                "{where}: {name} is a class, but a function is required; declare a function that creates and uses an "
-                "instance",
-                where=where,
-                name=name,
-            )
+            f"{where}: {name} is a class, but a function is required; declare a function that creates and uses an "
+            "instance"
         )
     if not callable(function):
         raise ConfigError(f"{where}: expected a function, got {function!r}")
@@ -50,23 +44,12 @@ def check_function(where: str, function: Any, *, yields: bool | None = False) ->
             raise ConfigError(f"{where}: {name} must be an async def with one yield")
     elif yields is False and is_generator(function):
         raise ConfigError(
-            error_message(
-                "handler-generator",
-                "{where}: {name} is a generator, which is not supported here; return a single value, such as a list",
-                where=where,
-                name=name,
-            )
+            f"{where}: {name} is a generator, which is not supported here; return a single value, such as a list"
         )
     if _is_unbound_method(function):
         raise ConfigError(
-            error_message(
-                "handler-unbound",
-                "{where}: {name} is an unbound method; declare a bound method, as in "
-                "agent.capability(…)(shop.{method}), or a function outside the class",
-                where=where,
-                name=getattr(inner, "__qualname__", name),
-                method=getattr(inner, "__name__", "method"),
-            )
+            f"{where}: {getattr(inner, '__qualname__', name)} is an unbound method; declare a bound method, as in "
+            f"agent.capability(…)(shop.{getattr(inner, '__name__', 'method')}), or a function outside the class"
         )
 
 
@@ -114,22 +97,12 @@ def check_uncalled(method: str, function: Any) -> None:
         function.close()
         name = function.__name__
         raise ConfigError(
-            error_message(
-                "step-called",
-                "{method} takes a function followed by its arguments, but the function was already called; write "
-                "{method}({name}, …), not {method}({name}(…))",
-                method=method,
-                name=name,
-            )
+            f"{method} takes a function followed by its arguments, but the function was already called; write "
+            f"{method}({name}, …), not {method}({name}(…))"
         )
     raise ConfigError(
-        error_message(
-            "step-not-callable",
-            "{method} takes a function followed by its arguments, as in {method}(charge, 5), but got a {kind}; pass "
-            "the function without calling it",
-            method=method,
-            kind=type(function).__name__,
-        )
+        f"{method} takes a function followed by its arguments, as in {method}(charge, 5), but got a "
+        f"{type(function).__name__}; pass the function without calling it"
     )
 
 
@@ -147,14 +120,9 @@ def check_options(method: str, function: Any, args: Sequence[Any], options: Coll
         if name in signature.parameters and name not in bound:
             function_name = getattr(function, "__name__", "function")
             raise ConfigError(
-                error_message(
-                    "option-or-parameter",
-                    "{name}= is an option of {method} and also a parameter of {function}, so the call is ambiguous; "
-                    "to pass the value to {function}, write {method}(functools.partial({function}, {name}=…), …)",
-                    name=name,
-                    method=method,
-                    function=function_name,
-                )
+                f"{name}= is an option of {method} and also a parameter of {function_name}, so the call is ambiguous; "
+                f"to pass the value to {function_name}, write {method}(functools.partial({function_name}, {name}=…), "
+                "…)"
             )
 
 

@@ -23,7 +23,6 @@ from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.text.printable import logger
 from streammesh.wire import option_checks
 from streammesh.wire.names import check_name
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.
@@ -125,31 +124,20 @@ def _check_wording(commands: Commands, path: str, name: str, digest: str | None)
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:
     """Validate a question, and return its stored form and the answer's decoder."""
-    # Workflows can catch these errors in a replay, so reword them only with `error_message`.
     if not isinstance(question, str) or not question.strip():
         raise InvalidPayload(
-            error_message(
-                "question",
-                "invalid question {question!r:.80}: expected a non-empty string, such as 'Refund 480 EUR?'",
-                question=question,
-            )
+            f"invalid question {question!r:.80}: expected a non-empty string, such as 'Refund 480 EUR?'"
         )
     body: dict[str, Any] = {"question": question, "to": check_text(to, "to")}
     if options is not None:
         if schema is not None:
-            raise ConfigError(
-                error_message("question-schema", "run.ask got both options= and schema=; pass one of them, not both")
-            )
+            raise ConfigError("run.ask got both options= and schema=; pass one of them, not both")
         listed = [
             check_text(item, "option") for item in option_checks.several(options, "options", error=InvalidPayload)
         ]
         if not listed or len(set(listed)) < len(listed) or "" in listed:
             raise InvalidPayload(
-                error_message(
-                    "question-options",
-                    "invalid options={listed!r:.80}: expected one or more non-empty strings, without duplicates",
-                    listed=listed,
-                )
+                f"invalid options={listed!r:.80}: expected one or more non-empty strings, without duplicates"
             )
         return {**body, "options": listed}, None
     if schema is None:

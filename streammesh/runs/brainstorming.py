@@ -25,8 +25,7 @@ from streammesh.errors import VoteError
 from streammesh.runs.run import Run
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, VoteOptions
-from streammesh.voting.scatter_gather import Collected, errors_of
-from streammesh.wire.rewording import error_message
+from streammesh.voting.scatter_gather import Collected, with_errors
 
 
 async def solve(
@@ -71,14 +70,8 @@ async def solve(
     answers = await collect("brainstorm", brainstorm, {"problem": problem}, at_least)
     ideas = [{"id": f"idea-{n}", "author": author, "idea": idea} for n, (author, idea) in enumerate(answers, 1)]
     if not ideas:
-        raise VoteError(
-            error_message(
-                "solve-ideas",
-                "run {run} has no ideas to vote on, because no agent proposed an idea; check what the agents' "
-                "brainstorming handlers return",
-                run=run.id,
-            )
-        )
+        # Open runs may have passed this text to a step, so do not reword it.
+        raise VoteError(f"solving {run.id}: all who were asked answered, and none had an idea")
     responses: list[tuple[str, Any]] = []
     if critique is not None:
         responses = await collect("critique", critique, {"problem": problem, "ideas": ideas}, critiques)
@@ -142,20 +135,10 @@ async def _vote_phase(
         }
     )
     if decision.winner is None:
-        error = VoteError(
-            error_message(
-                "solve-vote",
-                "run {run} could not choose an idea, because vote {vote} has no winner: it ended with the outcome "
-                "{outcome} ({reason}{errors})",
-                run=run.id,
-                vote=decision.id,
-                outcome=decision.outcome,
-                reason=decision.reason,
-                errors=errors_of(decision.invalid),
-            )
-        )
+        # Open runs may have passed this text to a step, so do not reword it.
+        error = VoteError(f"solving {run.id}: the vote {decision.id} came to {decision.outcome} ({decision.reason})")
         run.blame(error, run.last_path)
-        raise error
+        raise with_errors(error, decision.invalid)
     return next(idea for idea in ideas if idea["id"] == decision.winner)
 
 

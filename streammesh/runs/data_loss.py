@@ -26,7 +26,6 @@ from streammesh.serialization.ciphertext import Encryption
 from streammesh.serialization.dropped_fields import dropped_fields
 from streammesh.serialization.value_builders import Build
 from streammesh.serialization.value_errors import ValueMismatch
-from streammesh.wire.rewording import current_wording
 
 #: Finds the kind and the name in the place of a value, such as ``0:signal/change.3``.
 _PLACE = re.compile(r"(?:.*:)?((?:signal/|update/)?(.+?))(?:\.\d+)?")
@@ -123,11 +122,7 @@ def _in_unread_value(kind: str, source: str, build: Build, value: Any) -> list[D
         return _in_value(source, build, value)
     except (ValueMismatch, PayloadError) as error:
         outcome = "skipped" if kind == "signal" else "rejected"
-        return [
-            DroppedValue(
-                source, f"this unread {kind} would be {outcome} ({current_wording(str(error))}); change the type"
-            )
-        ]
+        return [DroppedValue(source, f"this unread {kind} would be {outcome} ({error}); change the type")]
 
 
 def _bind(takes: Arguments, fields: Any) -> dict[str, Any]:

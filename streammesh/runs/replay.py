@@ -28,7 +28,6 @@ from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
-from streammesh.wire.rewording import current_wording
 from streammesh.wire.work_key import IN_WORKFLOW, current_work
 
 #: The run ID that is used if neither the caller nor a child's name provides one.
@@ -245,9 +244,6 @@ def _remark(last: Record, ended: str, value: Any) -> str:
         return f"the journal ends as {last['state']}, the code as {ended}"
     actual = codec.decode(value, what="result", limit=codec.MAX_VALUE_BYTES) if ended == "succeeded" else value
     expected = last.get("result") if ended == "succeeded" else last.get("error")
-    if ended in ("failed", "cancelled") and isinstance(expected, str):
-        # The journal has the released or the current text of a reworded error, depending on the agent that wrote it.
-        actual, expected = current_wording(actual), current_wording(expected)
     return "" if actual == expected else f"the journal ends with {_brief(expected)}, the code with {_brief(actual)}"
 
 

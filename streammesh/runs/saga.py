@@ -36,12 +36,13 @@ from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable
 from streammesh.wire.error_text import error_text
 from streammesh.wire.names import check_name
-from streammesh.wire.rewording import current_wording, error_message
 from streammesh.wire.task_options import RUN_CALL_OPTIONS
 from streammesh.wire.text_checks import truncated
 
 _METHOD_AS_STEP = "undo-of-a-module-as-step"
 _STEP_OPTIONS = frozenset(("at_most_once", "retries"))
+#: Open runs may have passed this text to a step, so do not reword it.
+_COMPENSATION_FAILED = "what was done could not be undone as a whole"
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -120,23 +121,15 @@ class Saga:
         """
         if self.over and not self.undone:
             raise ConfigError(
-                error_message(
-                    "saga-finished",
-                    "saga.undo(…) was called too late: the `async with run.saga()` block has already ended "
-                    "successfully; inside the block, await every asyncio task that calls saga.undo(…)",
-                )
+                "saga.undo(…) was called too late: the `async with run.saga()` block has already ended successfully; "
+                "inside the block, await every asyncio task that calls saga.undo(…)"
             )
         if isinstance(step, str):
             step = check_name(step, "capability")
             if len(args) > 1:
                 raise ConfigError(
-                    error_message(
-                        "saga-payloads",
-                        "saga.undo({step!r}, …) got {count} positional arguments after the capability name; pass the "
-                        "payload as one dict or as keyword arguments",
-                        step=step,
-                        count=len(args),
-                    )
+                    f"saga.undo({step!r}, …) got {len(args)} positional arguments after the capability name; pass the "
+                    "payload as one dict or as keyword arguments"
                 )
             self._check(step, *args, **kwargs)
             compensation = _Compensation(self._with_current_arguments(self._call, step, args, kwargs))
@@ -155,12 +148,8 @@ class Saga:
             function.close()  # Avoids a "never awaited" warning in addition to the error below.
         if not callable(function):
             raise ConfigError(
-                error_message(
-                    "saga-not-callable",
-                    "saga.undo(…) takes a capability name, or a function followed by its arguments, but got a "
-                    '{kind}; write saga.undo("refund", payment=p) or saga.undo(release_seat, 5)',
-                    kind=type(function).__name__,
-                )
+                "saga.undo(…) takes a capability name, or a function followed by its arguments, but got a "
+                f'{type(function).__name__}; write saga.undo("refund", payment=p) or saga.undo(release_seat, 5)'
             )
         clients = _clients_of(function, (*args, *kwargs.values()))
         lifetime = (
@@ -400,12 +389,12 @@ async def open_saga(
             raise failures[0] from cause
         if failures and isinstance(cause, asyncio.CancelledError | GeneratorExit):
             # Re-raise the same exception, which is how `asyncio.timeout` recognizes its own cancellation.
-            group = BaseExceptionGroup(_compensation_failed(), failures)
-            commands.loop.call_exception_handler({"message": current_wording(group.message), "exception": group})
+            group = BaseExceptionGroup(_COMPENSATION_FAILED, failures)
+            commands.loop.call_exception_handler({"message": group.message, "exception": group})
             cause.add_note(error_text(group))
             raise cause from group
         if failures:
-            raise BaseExceptionGroup(_compensation_failed(), [cause, *failures]) from None
+            raise BaseExceptionGroup(_COMPENSATION_FAILED, [cause, *failures]) from None
         raise
     finally:
         saga.over, saga.cause = True, None
@@ -522,7 +511,3 @@ def _without_result(function: Callable[..., Any], clients: list[Any], *, unless_
 
 async def _discard(result: Awaitable[Any]) -> None:
     await result
-
-
-def _compensation_failed() -> str:
-    return error_message("compensation-failed", "the saga was not fully undone, because a compensation failed")

@@ -17,7 +17,6 @@ from streammesh.runtime.guarded_call import Raised, on_loop, single_error
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
 from streammesh.wire.error_text import error_text, reason_text
-from streammesh.wire.rewording import current_wording, error_message
 from streammesh.wire.text_checks import check_text
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -43,13 +42,8 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
         known, takes = name in commands.updates, Arguments.of(where, function)
         if takes.injected:
             raise ConfigError(
-                error_message(
-                    "update-injected",
-                    "{where}: the parameter {name!r} is injected, but workflow code cannot use injected resources; "
-                    "remove the parameter, and inject the resource into a step function instead",
-                    where=where,
-                    name=takes.injected[0][0],
-                )
+                f"{where}: the parameter {takes.injected[0][0]!r} is injected, but workflow code cannot use injected "
+                "resources; remove the parameter, and inject the resource into a step function instead"
             )
         commands.updates[name] = function, takes
 
@@ -100,9 +94,9 @@ async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tu
         if not isinstance(error, PayloadError | GeneratorExit):
             context = {"message": f"the update {name!r} failed: {error_text(error)}", "exception": error}
             commands.loop.call_exception_handler(context)
-        return "failed", current_wording(error_text(error))
+        return "failed", error_text(error)
     except PayloadError as error:
-        return "failed", current_wording(error_text(error))
+        return "failed", error_text(error)
     except asyncio.CancelledError:
         if commands.lifecycle.winding_up:
             raise

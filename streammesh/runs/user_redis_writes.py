@@ -1,7 +1,6 @@
 """Implements `Run.redis`: validates the writes that a workflow commits together with its journal.
 
 The allowed commands must match the list in ``lua/run_commit.lua``, which also has each command's key type.
-Workflows can catch the errors raised here in a replay, so their texts must not change.
 """
 
 from __future__ import annotations
@@ -19,7 +18,6 @@ from streammesh.runs.engine.cpython.asyncio_tasks import cancel_again, take_canc
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
-from streammesh.wire.rewording import error_message
 
 #: Commands that write only the key in their first argument, and whose reply can be stored as JSON.
 _NAMES = """
@@ -76,13 +74,8 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
     size = sum(len(word.encode()) for word in flat)
     if size > MAX_BYTES:
         raise InvalidPayload(
-            error_message(
-                "redis-size",
-                "the writes of this run.redis call have {size} bytes, but the limit is {limit}; write large values "
-                "from a step instead",
-                size=size,
-                limit=MAX_BYTES,
-            )
+            f"the writes of this run.redis call have {size} bytes, but the limit is {MAX_BYTES}; write large values "
+            "from a step instead"
         )
     return flat
 
@@ -90,48 +83,24 @@ def checked(writes: Sequence[Sequence[Any]], prefix: str) -> list[str]:
 def _words(write: Sequence[Any], prefix: str) -> list[str]:
     """Validate one write, and return its command name, key and arguments."""
     if isinstance(write, str | bytes) or len(write) < 2:
-        raise InvalidPayload(
-            error_message(
-                "redis-write",
-                "invalid write {write!r}: expected a tuple such as ('SET', run.key('stock'), 5)",
-                write=write,
-            )
-        )
+        raise InvalidPayload(f"invalid write {write!r}: expected a tuple such as ('SET', run.key('stock'), 5)")
     name, key = _argument(write[0]).upper(), write[1]
     if name not in COMMANDS:
         raise InvalidPayload(
-            error_message(
-                "redis-command",
-                "run.redis does not support the command {name}; the supported commands are: {commands}",
-                name=name,
-                commands=" ".join(sorted(COMMANDS)),
-            )
+            f"run.redis does not support the command {name}; the supported commands are: {' '.join(sorted(COMMANDS))}"
         )
     if not isinstance(key, str) or not key.startswith(prefix) or key == prefix:
         raise InvalidPayload(
-            error_message(
-                "redis-key",
-                "run.redis cannot write the key {key!r}, because it writes only keys under the prefix {prefix!r}; "
-                "build the key with run.key(name)",
-                key=key,
-                prefix=prefix,
-            )
+            f"run.redis cannot write the key {key!r}, because it writes only keys under the prefix {prefix!r}; build "
+            "the key with run.key(name)"
         )
     if name == "DEL" and len(write) > 2:
-        raise InvalidPayload(
-            error_message("redis-delete", "DEL takes only one key in run.redis; use a separate DEL for each key")
-        )
+        raise InvalidPayload("DEL takes only one key in run.redis; use a separate DEL for each key")
     words = [name, key, *(_argument(value) for value in write[2:])]
     if len(words) > MAX_ARGUMENTS:
         raise InvalidPayload(
-            error_message(
-                "redis-arguments",
-                "the {name} command has {count} arguments including its name, but the limit is {limit}; split it into "
-                "several writes",
-                name=name,
-                count=len(words),
-                limit=MAX_ARGUMENTS,
-            )
+            f"the {name} command has {len(words)} arguments including its name, but the limit is {MAX_ARGUMENTS}; "
+            "split it into several writes"
         )
     return words
 
@@ -139,24 +108,16 @@ def _words(write: Sequence[Any], prefix: str) -> list[str]:
 def _argument(value: Any) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise InvalidPayload(
-            error_message(
-                "redis-value",
-                "run.redis takes strings and numbers, got {value!r}; encode the value, for example as JSON",
-                value=value,
-            )
+            f"run.redis takes strings and numbers, got {value!r}; encode the value, for example as JSON"
         )
     if value != value:
-        raise InvalidPayload(error_message("redis-nan", "run.redis cannot write NaN; use a string, or delete the key"))
+        raise InvalidPayload("run.redis cannot write NaN; use a string, or delete the key")
     text = str(value.value if isinstance(value, Enum) else value)
     try:
         text.encode()
     except UnicodeEncodeError:
         raise InvalidPayload(
-            error_message(
-                "redis-encoding",
-                "run.redis cannot write {text!r}, because the string is not valid UTF-8; escape it first, for example "
-                "with json.dumps(…)",
-                text=text[:80],
-            )
+            f"run.redis cannot write {text[:80]!r}, because the string is not valid UTF-8; escape it first, for "
+            "example with json.dumps(…)"
         ) from None
     return text

@@ -44,7 +44,6 @@ from streammesh.runtime.value_kinds import (
     per_class,
     slots_of,
 )
-from streammesh.wire.rewording import error_message
 
 _Value = TypeVar("_Value")
 #: A function, its arguments, and the IDs of the objects among them that are passed by reference.
@@ -390,21 +389,13 @@ class _Copies:
     def _refuse(value: Any) -> NoReturn:
         if isinstance(value, _ASYNCIO_TYPES):
             raise ConfigError(
-                error_message(
-                    "step-asyncio-object",
-                    "a step cannot use the workflow's asyncio object ({kind}), because the step's changes to the "
-                    "object would be lost when the run is replayed; return a value from the step, and update the "
-                    "object in the workflow",
-                    kind=type(value).__name__,
-                )
+                f"a step cannot use the workflow's asyncio object ({type(value).__name__}), because the step's "
+                "changes to the object would be lost when the run is replayed; return a value from the step, and "
+                "update the object in the workflow"
             )
         raise ConfigError(
-            error_message(
-                "step-iterator",
-                "a step cannot consume the workflow's iterator ({kind}), because the iterator's position would be lost "
-                "when the run is replayed; pass a list to the step, or create the iterator in the step",
-                kind=type(value).__name__,
-            )
+            f"a step cannot consume the workflow's iterator ({type(value).__name__}), because the iterator's position "
+            "would be lost when the run is replayed; pass a list to the step, or create the iterator in the step"
         )
 
     def whole(self, value: Any) -> Any:

@@ -25,7 +25,6 @@ from streammesh.runtime.protected_tasks import listed, unlisted
 from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.task_control_exceptions import Refuse
 from streammesh.wire.error_text import error_text
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 #: How long cancelled code gets to finish before it is abandoned.
@@ -45,11 +44,8 @@ class Raised(Exception):
         super().__init__()
         self.error = error
         if isinstance(error, asyncio.CancelledError):
-            note = error_message(
-                "self-cancelled",
-                "the code cancelled itself or awaited a cancelled asyncio task; streammesh did not request the "
-                "cancellation",
-            )
+            # Open runs may have passed this text to a step, so do not reword it.
+            note = "nobody asked for it: the code cancelled itself"
             if note not in getattr(error, "__notes__", ()):
                 error.add_note(note)
         _shorten(error)

@@ -16,7 +16,6 @@ from streammesh.serialization.ciphertext import is_encrypted
 from streammesh.serialization.pydantic_models import has_non_finite, is_table
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text, message_of
-from streammesh.wire.rewording import error_message
 
 #: Validators whose result changes over time, keyed by their marker in the repr of a core schema.
 _TIME_DEPENDENT = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathType.validate_new": "NewPath"}
@@ -41,9 +40,7 @@ def is_bare_model(kind: Any) -> bool:
 def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
     if is_bare_model(annotation):
-        raise Unbuildable(
-            error_message("bare-model", "BaseModel has no fields to deserialize; annotate with your own subclass")
-        )
+        raise Unbuildable("BaseModel has no fields to deserialize; annotate with your own subclass")
     try:
         from pydantic import TypeAdapter, ValidationError
     except ImportError:
@@ -61,13 +58,8 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     table = is_table(annotation)
     if not table and (inner := _table_in(adapter.core_schema)):
         raise Unbuildable(
-            error_message(
-                "nested-table",
-                "Pydantic does not validate the table model {table} inside {annotation}; replace {table} with a "
-                "model that does not have table=True",
-                table=inner.__name__,
-                annotation=name_of(annotation),
-            )
+            f"Pydantic does not validate the table model {inner.__name__} inside {name_of(annotation)}; replace "
+            f"{inner.__name__} with a model that does not have table=True"
         )
 
     validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_non_init_fields(adapter)
@@ -88,10 +80,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
             raise ValueMismatch(error_text(error), error) from None
         if _has_nan_string(text) and _parsed_nan(adapter, built):
             raise ValueMismatch(
-                error_message(
-                    "nan-string",
-                    "it contains a string that Pydantic parses as NaN or an infinity; use a finite number or null",
-                )
+                "it contains a string that Pydantic parses as NaN or an infinity; use a finite number or null"
             )
         return built
 

@@ -29,7 +29,6 @@ from weakref import WeakSet
 
 from streammesh.text.printable import logger
 from streammesh.wire.error_text import error_text
-from streammesh.wire.rewording import current_wording, error_message
 
 #: Serializer options in order of preference: the defaults; without computed fields and with `Json` as a string; and the
 #: same with field names instead of aliases.
@@ -58,11 +57,8 @@ def check_secret(value: Any) -> None:
     """Raise TypeError for a secret outside a model, which would be serialized as asterisks."""
     if hasattr(type(value), "get_secret_value"):
         raise TypeError(
-            error_message(
-                "secret",
-                "it is a secret and would be serialized as asterisks; pass a reference to the secret, or pass "
-                "streammesh.Encrypted.of(secret.get_secret_value())",
-            )
+            "it is a secret and would be serialized as asterisks; pass a reference to the secret, or pass "
+            "streammesh.Encrypted.of(secret.get_secret_value())"
         )
 
 
@@ -117,11 +113,9 @@ def round_trip_options(value: Any) -> Mapping[str, bool]:
             else:
                 rebuilt = kind.__pydantic_validator__.validate_json(text, by_alias=True, by_name=True)
         except Exception as error:
-            lost = lost or error_message(
-                "model-unreadable",
-                "the model rejects its own JSON ({error}); make its validators accept what it serializes, or "
-                "pass value.model_dump(mode='json') instead of the model",
-                error=_error_summary(error),
+            lost = lost or (
+                f"the model rejects its own JSON ({_error_summary(error)}); make its validators accept what it "
+                "serializes, or pass value.model_dump(mode='json') instead of the model"
             )
             continue
         # Comparing NumPy fields raises. A custom `==` is not trusted, because it may compare only IDs.
@@ -148,9 +142,7 @@ def _chosen(kind: Any, options: Mapping[str, bool], reason: str) -> Mapping[str,
     if options.get("round_trip") and kind not in _warned:
         _warned.add(kind)
         if "'computed-field'" in str(getattr(kind, "__pydantic_core_schema__", "")):
-            _log.warning(
-                "%s is serialized without its computed fields; with them, %s", kind.__name__, current_wording(reason)
-            )
+            _log.warning("%s is serialized without its computed fields; with them, %s", kind.__name__, reason)
     return options
 
 
@@ -199,12 +191,9 @@ def describe_mismatch(value: Any, rebuilt: Any, values: bool = False, unsure: fr
         if other is kind:
             pairs = ((getattr(value, name, None), getattr(rebuilt, name, None)) for name in fields)
             return next((problem for old, new in pairs if (problem := describe_mismatch(old, new, values, unsure))), "")
-        return error_message(
-            "other-class",
-            "this {kind} would be deserialized as {other}; annotate it with only {kind}, or give each class "
-            "of the union a distinguishing field, such as kind: Literal[…]",
-            kind=kind.__name__,
-            other=other.__name__,
+        return (
+            f"this {kind.__name__} would be deserialized as {other.__name__}; annotate it with only {kind.__name__}, "
+            "or give each class of the union a distinguishing field, such as kind: Literal[…]"
         )
     if isinstance(value, dict) and isinstance(rebuilt, dict) and len(value) == len(rebuilt):
         return next(
@@ -213,11 +202,9 @@ def describe_mismatch(value: Any, rebuilt: Any, values: bool = False, unsure: fr
     if isinstance(value, ARRAYS) and isinstance(rebuilt, ARRAYS):
         return next(filter(None, map(describe_mismatch, value, rebuilt, repeat(values), repeat(unsure))), "")
     if values and kind is other and not same(value, rebuilt):
-        return error_message(
-            "annotated-serializer",
-            "this {kind} would be deserialized as a different value, because an Annotated serializer applies "
-            "only inside a Pydantic model; move the field into a model",
-            kind=kind.__name__,
+        return (
+            f"this {kind.__name__} would be deserialized as a different value, because an Annotated serializer "
+            "applies only inside a Pydantic model; move the field into a model"
         )
     return ""
 
@@ -227,22 +214,17 @@ def _as_another_value(value: Any, rebuilt: Any) -> str:
     kind, other = type(value), type(rebuilt)
     if issubclass(kind, other) or issubclass(other, kind):
         if kind is other and not isinstance(value, Enum) and _is_changed(value, rebuilt):
-            return error_message(
-                "scalar-constructor",
-                "this {kind} would be deserialized as a different value, because its constructor runs again "
-                "with only the JSON value; move the conversion to a classmethod, or use a dataclass to "
-                "hold several values",
-                kind=kind.__name__,
+            return (
+                f"this {kind.__name__} would be deserialized as a different value, because its constructor runs again "
+                "with only the JSON value; move the conversion to a classmethod, or use a dataclass to hold several "
+                "values"
             )
         return ""
     if isinstance(value, str) and value == rebuilt:
         return ""
-    return error_message(
-        "other-scalar",
-        "this {kind} would be deserialized as {other}; annotate it with only {kind}, or use a union whose "
-        "members differ in JSON",
-        kind=kind.__name__,
-        other=other.__name__,
+    return (
+        f"this {kind.__name__} would be deserialized as {other.__name__}; annotate it with only {kind.__name__}, or "
+        "use a union whose members differ in JSON"
     )
 
 
@@ -365,17 +347,13 @@ def _describe_change(value: Any, rebuilt: Any, place: str) -> str:
     if same(value, rebuilt):
         return ""
     if hasattr(kind, "get_secret_value"):
-        return error_message(
-            "model-secret",
-            "{place} is a secret and would be serialized as asterisks; pass a reference to the secret, or "
-            "annotate the field as streammesh.Encrypted[str]",
-            place=place,
+        return (
+            f"{place} is a secret and would be serialized as asterisks; pass a reference to the secret, or annotate "
+            "the field as streammesh.Encrypted[str]"
         )
-    return error_message(
-        "model-changed",
-        "{place} would be deserialized as a different value; make the field's serializer and validators preserve the "
-        "value, or pass value.model_dump(mode='json') instead of the model",
-        place=place or "it",
+    return (
+        f"{place or 'it'} would be deserialized as a different value; make the field's serializer and validators "
+        "preserve the value, or pass value.model_dump(mode='json') instead of the model"
     )
 
 
@@ -384,13 +362,9 @@ def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], p
     kind = type(value)
     if type(rebuilt) is not kind:
         other = type(rebuilt).__name__
-        return error_message(
-            "model-subclass",
-            "{place} would be deserialized as {other}; annotate the field with {kind}, or pass "
-            "value.model_dump(mode='json') instead of the model",
-            place=place or "it",
-            kind=kind.__name__,
-            other=other,
+        return (
+            f"{place or 'it'} would be deserialized as {other}; annotate the field with {kind.__name__}, or pass "
+            "value.model_dump(mode='json') instead of the model"
         )
     for name, field in names.items():
         item, inner = getattr(value, name, None), f"{place}.{name}".lstrip(".")
@@ -398,11 +372,9 @@ def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], p
         if not changed:
             continue
         if getattr(field, "exclude", None):
-            return error_message(
-                "model-excluded",
-                "{field} has exclude=True, so its value would be lost; remove exclude=True, or pass "
-                "value.model_dump(mode='json') instead of the model",
-                field=inner,
+            return (
+                f"{inner} has exclude=True, so its value would be lost; remove exclude=True, or pass "
+                "value.model_dump(mode='json') instead of the model"
             )
         if name not in getattr(value, "__pydantic_fields_set__", names) and _is_harmless(item):
             # Pydantic does not validate defaults, so this one is converted to the field's type on arrival.
@@ -414,22 +386,16 @@ def _describe_field_change(value: Any, rebuilt: Any, names: Mapping[str, Any], p
         _check_lossless(item)
     more, others = getattr(value, "__pydantic_extra__", None), getattr(rebuilt, "__pydantic_extra__", None)
     if (more or {}).keys() != (others or {}).keys():
-        return error_message(
-            "model-extra",
-            "{place} would gain or lose extra fields when it is deserialized; make the model serialize exactly its "
-            "own fields, or pass value.model_dump(mode='json') instead of the model",
-            place=place or "it",
+        return (
+            f"{place or 'it'} would gain or lose extra fields when it is deserialized; make the model serialize "
+            "exactly its own fields, or pass value.model_dump(mode='json') instead of the model"
         )
     _check_lossless(more)
     return ""
 
 
 def _lost_key_error() -> TypeError:
-    return TypeError(
-        error_message(
-            "model-key", "it contains a dict with keys that JSON cannot store unchanged; use unique string keys"
-        )
-    )
+    return TypeError("it contains a dict with keys that JSON cannot store unchanged; use unique string keys")
 
 
 def _is_harmless(default: Any) -> bool:
@@ -445,22 +411,9 @@ def _check_not_iterator(value: Any, place: str) -> None:
 def _check_scalar(value: Any, place: str) -> None:
     """Raise TypeError for a value that Pydantic writes as a string but the codec rejects outside a model."""
     if isinstance(value, time) and value.tzinfo is not None and value.utcoffset() is None:
-        raise TypeError(
-            error_message(
-                "model-time-zone",
-                "{place} would lose its time zone, whose UTC offset depends on the date; use a datetime",
-                place=place,
-            )
-        )
+        raise TypeError(f"{place} would lose its time zone, whose UTC offset depends on the date; use a datetime")
     if isinstance(value, Decimal) and not value.is_finite():
-        raise TypeError(
-            error_message(
-                "model-decimal",
-                "{place} is {value}, which JSON cannot represent; use None or a string",
-                place=place,
-                value=value,
-            )
-        )
+        raise TypeError(f"{place} is {value}, which JSON cannot represent; use None or a string")
 
 
 def _check_lossless(value: Any) -> None:

@@ -13,7 +13,6 @@ from typing import Any
 from uuid import UUID
 
 from streammesh.serialization.value_errors import ValueMismatch
-from streammesh.wire.rewording import error_message
 
 EXACT_SECONDS = re.compile(r"-?[0-9]{1,14}\.[0-9]{6}")
 KINDS = {
@@ -30,11 +29,7 @@ KINDS = {
 def expected(what: str, value: Any) -> ValueMismatch:
     """Return the error for a ``value`` that is not the expected ``what``."""
     # Name only the type, because error messages are logged.
-    return ValueMismatch(
-        error_message(
-            "json-kind", "expected {what}, got {kind}", kind=KINDS.get(type(value), type(value).__name__), what=what
-        )
-    )
+    return ValueMismatch(f"expected {what}, got {KINDS.get(type(value), type(value).__name__)}")
 
 
 def exactly(kinds: tuple[type, ...], what: str, value: Any) -> Any:
@@ -51,7 +46,7 @@ def of_text(kind: str, parse: Callable[[str], Any], value: Any) -> Any:
     try:
         return parse(value)
     except (ValueError, TypeError):
-        raise ValueMismatch(error_message("scalar-format", "the string is not a valid {kind}", kind=kind)) from None
+        raise ValueMismatch(f"the string is not a valid {kind}") from None
 
 
 def _decimal(value: Any) -> Decimal:
@@ -64,11 +59,7 @@ def _decimal(value: Any) -> Decimal:
         raise expected("a finite decimal number, such as '9.99'", value)
     if type(value) is float and float(f"{value:.15g}") != value:
         raise ValueMismatch(
-            error_message(
-                "decimal-digits",
-                "this number has more than 15 digits, so it may have been rounded in JSON; pass the Decimal as a "
-                "string",
-            )
+            "this number has more than 15 digits, so it may have been rounded in JSON; pass the Decimal as a string"
         )
     return found
 
@@ -114,11 +105,6 @@ def member_key(kind: type[Enum], members: Mapping[str | None, Enum], name: str) 
     """Return the enum member for an object key, or raise ValueMismatch."""
     if name not in members:
         raise ValueMismatch(
-            error_message(
-                "enum-key",
-                "the key is not a value of the enum {kind}; expected one of: {members}",
-                kind=kind.__name__,
-                members=", ".join(map(str, members)),
-            )
+            f"the key is not a value of the enum {kind.__name__}; expected one of: {', '.join(map(str, members))}"
         )
     return members[name]

@@ -51,7 +51,6 @@ from streammesh.serialization.scalar_builders import KINDS, SIMPLE, exactly, exp
 from streammesh.serialization.unions import memoized, typed_dicts_by_keys, unless_changed
 from streammesh.serialization.value_errors import Quoted, Unbuildable, ValueMismatch, describe_fields, spelled_out
 from streammesh.wire.error_text import error_text
-from streammesh.wire.rewording import error_message
 
 Build = Callable[[Any], Any]
 
@@ -243,11 +242,7 @@ class _ShapeCompiler:
 
     @staticmethod
     def _unsupported(annotation: Any) -> Unbuildable:
-        return Unbuildable(
-            error_message(
-                "unsupported-type", "{annotation} cannot be deserialized from JSON", annotation=name_of(annotation)
-            )
-        )
+        return Unbuildable(f"{name_of(annotation)} cannot be deserialized from JSON")
 
     def _once(self, key: Any, make: Callable[[], Build]) -> Shape:
         """Compile a class once. Recursive references call the builder through a cell that is filled afterwards."""
@@ -507,25 +502,13 @@ def _build_items(items: list[Any], build: Build) -> list[Any]:
 
 
 def _union_error(errors: list[str], quoted: Quoted) -> ValueMismatch:
-    return ValueMismatch(
-        error_message(
-            "union",
-            "the value matches no member of the union: {members}",
-            negated=", no ".join(errors),
-            members=", ".join(errors),
-        ),
-        quoted=quoted,
-    )
+    return ValueMismatch(f"the value matches no member of the union: {', '.join(errors)}", quoted=quoted)
 
 
 def _tuple_error(length: int, value: Any) -> ValueMismatch:
     kind = KINDS.get(type(value), type(value).__name__)
     got = f"length {len(value)}" if type(value) is list else kind
-    return ValueMismatch(
-        error_message(
-            "tuple-length", "expected an array of length {length}, got {got}", got=got, length=length, kind=kind
-        )
-    )
+    return ValueMismatch(f"expected an array of length {length}, got {got}")
 
 
 def _object_error(
@@ -537,14 +520,7 @@ def _object_error(
     missing = ", ".join(sorted(required - names))
     unknown = ", ".join(sorted(names - known))[:200] if known is not None and not names <= known else ""
     return ValueMismatch(
-        error_message(
-            "object-fields",
-            "the object for {kind} {problem}; it takes {fields}",
-            kind=kind.__name__,
-            problem=describe_fields(missing, unknown),
-            usage=accepted,
-            fields=spelled_out(accepted),
-        )
+        f"the object for {kind.__name__} {describe_fields(missing, unknown)}; it takes {spelled_out(accepted)}"
     )
 
 
@@ -577,11 +553,7 @@ def key_builder(annotation: Any) -> Callable[[str], Any] | None:
         # A `type X = ...` alias (Python 3.12).
         return key_builder(annotation.__value__)
     raise Unbuildable(
-        error_message(
-            "unsupported-key-type",
-            "{annotation} cannot be used as the key of a JSON object; use a key type such as str or int",
-            annotation=name_of(annotation),
-        )
+        f"{name_of(annotation)} cannot be used as the key of a JSON object; use a key type such as str or int"
     )
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeVar
 
-from streammesh.wire.rewording import error_message
-
 _Error = TypeVar("_Error", bound=BaseException)
 
 
@@ -77,9 +75,9 @@ def describe_fields(missing: str, unknown: str) -> str:
     """Return the part of an error message that lists an object's missing and unknown fields."""
     parts = []
     if missing:
-        parts.append(error_message("fields-missing", "is missing {missing}", missing=missing))
+        parts.append(f"is missing {missing}")
     if unknown:
-        parts.append(error_message("fields-unknown", "has unknown fields: {unknown}", unknown=unknown))
+        parts.append(f"has unknown fields: {unknown}")
     return " and ".join(parts)
 
 

@@ -7,10 +7,9 @@ import os
 from contextlib import suppress
 from typing import NoReturn
 
-from streammesh.errors import ConfigError
+from streammesh.errors import ConfigError, note_error_text
 from streammesh.posix_features import register_at_fork
 from streammesh.runtime.protected_tasks import agent_loop
-from streammesh.wire.rewording import error_message
 
 _FORKED = (
     "this mesh was opened in process {parent} and cannot be used in its forked child {child}; after the fork, call "
@@ -28,12 +27,10 @@ _OTHER_LOOP = (
 
 def uncopied(_: object) -> NoReturn:
     """Raise TypeError. Clients use this as ``__reduce__``, because their connections cannot be copied."""
+    note_error_text()
     raise TypeError(
-        error_message(
-            "mesh-copied",
-            "cannot copy or pickle a Mesh, or an object that contains one, because it holds connections; pass "
-            "the URL and the task or run IDs instead, and call Mesh.connect(…) where you need them",
-        )
+        "cannot copy or pickle a Mesh, or an object that contains one, because it holds connections; pass the URL and "
+        "the task or run IDs instead, and call Mesh.connect(…) where you need them"
     )
 
 

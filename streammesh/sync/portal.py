@@ -30,7 +30,6 @@ from streammesh.store.patience import KnownOutage, for_agent, in_agent
 from streammesh.store.thread_link import ImpatientLink
 from streammesh.sync.log_relay import relay_log
 from streammesh.wire.durability import PRIMARY
-from streammesh.wire.rewording import error_message
 
 _Result = TypeVar("_Result")
 
@@ -397,12 +396,9 @@ class Portal:
         running = running_loop()
         if running is not None and (running is agent_loop.get() or in_workflow()):
             raise ConfigError(
-                error_message(
-                    "sync-on-loop",
-                    "a streammesh.sync call would block the agent's event loop. In an async handler, use `await "
-                    "ctx.mesh.enqueue(…)`. In a workflow, use run.call(…). Alternatively, make the handler or step a "
-                    "plain def, which runs in a thread",
-                )
+                "a streammesh.sync call would block the agent's event loop. In an async handler, use `await "
+                "ctx.mesh.enqueue(…)`. In a workflow, use run.call(…). Alternatively, make the handler or step a "
+                "plain def, which runs in a thread"
             )
         # An async web route can share its loop with an agent. A call that waits for that agent would deadlock.
         timeout, started_at = (

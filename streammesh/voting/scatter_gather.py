@@ -1,7 +1,4 @@
-"""Scatter-gather requests, which ask many agents and wait for enough answers.
-
-Workflows can catch the errors raised here and pass their text to a step. Reword them only with `error_message`.
-"""
+"""Scatter-gather requests, which ask many agents and wait for enough answers."""
 
 from __future__ import annotations
 
@@ -11,12 +8,11 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, TypedDict
 
-from streammesh.errors import InvalidVote, TooFewAnswers
+from streammesh.errors import InvalidVote, MeshError, TooFewAnswers
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, _seconds, roll
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 
@@ -63,13 +59,8 @@ class Collection:
         expected = None if expected is None else whole(expected, "expected", error=InvalidVote)
         if at_least < 0 or (expected is not None and expected < max(1, at_least)):
             raise InvalidVote(
-                error_message(
-                    "collect-counts",
-                    "cannot collect answers with at_least={at_least} and expected={expected}; expected= must be 1 or "
-                    "more, and at_least= must be from 0 to that number",
-                    at_least=at_least,
-                    expected=expected,
-                )
+                f"cannot collect answers with at_least={at_least} and expected={expected}; expected= must be 1 or "
+                "more, and at_least= must be from 0 to that number"
             )
         return Collection(
             check_id(type, "message type"), payload, expected, at_least, float(timeout), stall, has_deadline
@@ -79,13 +70,8 @@ class Collection:
         """Return the hash fields for `vote_open`. Raises `InvalidVote` if ``at_least`` exceeds the agents asked."""
         if not self.at_least <= len(asked):
             raise InvalidVote(
-                error_message(
-                    "collect-agents",
-                    "at_least={at_least} exceeds the number of agents to ask, which is {agents}; lower at_least= or "
-                    "start more agents",
-                    at_least=self.at_least,
-                    agents=len(asked),
-                )
+                f"at_least={self.at_least} exceeds the number of agents to ask, which is {len(asked)}; lower "
+                "at_least= or start more agents"
             )
         return {
             "question": self.type,
@@ -142,33 +128,26 @@ def collected(result: Mapping[str, Any], at_least: int, *, by_roles: bool = Fals
         for name, agents in (("silent", answers.silent), ("refused", answers.refused), ("dead", answers.dead))
         if agents
     )
-    errors = errors_of(answers.refused)
-    if by_roles:
-        # No earlier release has given a workflow this text without the errors.
-        missing, errors = missing + errors, ""
     reason = (
         f"it was {answers.reason}"
         if outcome == "cancelled"
-        else error_message(
-            "collect-answers",
-            "got {count} of the {at_least} required answers",
-            count=len(answers.responses),
-            at_least=at_least,
-        )
+        else f"{len(answers.responses)} of at least {at_least} answers came"
     )
-    raise TooFewAnswers(
-        error_message(
-            "collect-failure",
-            "collection {id}: {reason} ({missing}{errors})",
-            id=answers.id,
-            reason=reason,
-            missing=missing,
-            errors=errors,
-        ),
+    # Open runs may have passed this text to a step, so do not reword it. It has the errors only of roles.
+    error = TooFewAnswers(
+        f"collection {answers.id}: {reason} ({missing}{errors_of(answers.refused) if by_roles else ''})",
         silent=answers.silent,
         refused=dict(answers.refused),
         dead=answers.dead,
     )
+    raise error if by_roles else with_errors(error, answers.refused)
+
+
+def with_errors(error: MeshError, refused: Mapping[str, str]) -> MeshError:
+    """Attach the agents' errors as a note, which tracebacks and a failed run's error show."""
+    if refused:
+        error.add_note(errors_of(refused).removeprefix("; "))
+    return error
 
 
 def errors_of(refused: Mapping[str, str]) -> str:

@@ -10,7 +10,6 @@ from enum import Enum
 from types import TracebackType
 from typing import Any
 
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import LONGEST_ERROR, truncated, utf8_safe
 
 #: Maximum characters for one member of an exception group, or for one note.
@@ -21,6 +20,8 @@ _MAX_TRACEBACK_CHARS = 16384
 MAX_PARTS_SHOWN = 5
 #: An exception with more group members and causes than this gets a simplified traceback.
 _MAX_LINKED_ERRORS = 2000
+#: Open runs may have passed this text to a step, so do not reword it.
+_UNPRINTABLE = "its text cannot be told"
 
 #: Matches the class name, in any alphabet, at the start of an `error_text`.
 _CLASS_NAME = re.compile(r"([^\W\d]\w*)(?::| \(note: |\Z)")
@@ -31,7 +32,7 @@ def message_of(error: BaseException) -> str:
     try:
         return truncated(str(error))
     except BaseException:
-        return _unprintable()
+        return _UNPRINTABLE
 
 
 def error_text(error: BaseException) -> str:
@@ -45,11 +46,7 @@ def error_text(error: BaseException) -> str:
             text = f"{truncated(text, _MAX_PART_CHARS)}: {'; '.join(parts)}"
         return truncated(text)
     except BaseException:
-        return f"{type(error).__name__}: {_unprintable()}"
-
-
-def _unprintable() -> str:
-    return error_message("unprintable", "<unprintable message>")
+        return f"{type(error).__name__}: {_UNPRINTABLE}"
 
 
 def _describe(error: BaseException) -> str:

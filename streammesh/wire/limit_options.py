@@ -6,7 +6,6 @@ import re
 from uuid import UUID
 
 from streammesh.errors import InvalidName
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import plain, shown
 
 #: A task's key as callers may give it. It is stored as a string.
@@ -25,10 +24,6 @@ def check_key(key: object) -> str:
     if isinstance(key, str) and _KEY.match(key):
         return plain(key)
     raise InvalidName(
-        error_message(
-            "key",
-            "invalid key={value}: expected 1 to 128 printable ASCII characters without spaces or braces, such as a "
-            "customer ID. Because key= is an option of the call, a payload field named key must be passed in a dict",
-            value=shown(key),
-        )
+        f"invalid key={shown(key)}: expected 1 to 128 printable ASCII characters without spaces or braces, such as a "
+        "customer ID. Because key= is an option of the call, a payload field named key must be passed in a dict"
     )

@@ -13,7 +13,6 @@ from streammesh.errors import ConfigError, InvalidName, InvalidPayload, MeshErro
 from streammesh.wire.keys import LANES
 from streammesh.wire.names import check_id
 from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text, plain, shown
 
 #: Option values for type checkers. They are also validated at run time.
@@ -29,16 +28,11 @@ def addressee(to: object) -> str:
     """Validate ``to``, an agent's ID or name. The error also explains how to send a payload field called ``to``."""
     try:
         return check_id(to, "to")
-    except InvalidName as error:
+    except InvalidName:
         raise InvalidName(
-            error_message(
-                "to-option",
-                "invalid to={value}: expected an agent's ID or name, with 1 to 128 characters (ASCII letters, digits, "
-                "underscores, dots, colons or hyphens). The keyword to= is an option of the call; to send a payload "
-                'field named \'to\', pass a dict, as in call("send", {{"to": …}})',
-                error=error,
-                value=shown(to),
-            )
+            f"invalid to={shown(to)}: expected an agent's ID or name, with 1 to 128 characters (ASCII letters, "
+            "digits, underscores, dots, colons or hyphens). The keyword to= is an option of the call; to send a "
+            'payload field named \'to\', pass a dict, as in call("send", {"to": …})'
         ) from None
 
 
@@ -63,27 +57,12 @@ def seconds(
             span = math.inf
     else:
         raise error(
-            error_message(
-                "seconds-type",
-                "invalid {what}={value}: expected seconds or a timedelta, such as 300 or timedelta(minutes=5), got "
-                "{kind}",
-                what=what,
-                value=shown(value),
-                kind=kind(value),
-            )
+            f"invalid {what}={shown(value)}: expected seconds or a timedelta, such as 300 or timedelta(minutes=5), "
+            f"got {kind(value)}"
         )
     if not least <= span <= most:
-        raise error(
-            error_message(
-                "seconds-range",
-                "invalid {what}={value}: expected {bounds} {most} seconds",
-                bounds="a finite duration of at most" if least < 0 else f"{figure(least)} to",
-                what=what,
-                value=shown(value),
-                least=figure(least),
-                most=figure(most),
-            )
-        )
+        bounds = "a finite duration of at most" if least < 0 else f"{figure(least)} to"
+        raise error(f"invalid {what}={shown(value)}: expected {bounds} {figure(most)} seconds")
     return span
 
 
@@ -96,16 +75,7 @@ def number(value: object, what: str, *, least: float, most: float, error: type[M
     """Return a finite number within the bounds as a float. Raises ``error`` for anything else, including bools."""
     if type(value) is not bool and isinstance(value, Real) and least <= float(value) <= most:
         return float(value)
-    raise error(
-        error_message(
-            "number-range",
-            "invalid {what}={value}: expected a number from {least} to {most}",
-            what=what,
-            value=shown(value),
-            least=figure(least),
-            most=figure(most),
-        )
-    )
+    raise error(f"invalid {what}={shown(value)}: expected a number from {figure(least)} to {figure(most)}")
 
 
 def whole(
@@ -113,27 +83,10 @@ def whole(
 ) -> int:
     """Return an integer within the bounds. Raises ``error`` for anything else, including floats and bools."""
     if not isinstance(value, int) or isinstance(value, bool):
-        raise error(
-            error_message(
-                "integer-type",
-                "invalid {what}={value}: expected an integer, such as {example}, got {kind}",
-                what=what,
-                value=shown(value),
-                example=max(1, least),
-                kind=kind(value),
-            )
-        )
+        raise error(f"invalid {what}={shown(value)}: expected an integer, such as {max(1, least)}, got {kind(value)}")
     if value < least or (most is not None and value > most):
         bounds = f"{least} to {most}" if most is not None else f"{least} or more"
-        raise error(
-            error_message(
-                "integer-range",
-                "invalid {what}={value}: expected an integer, {bounds}",
-                what=what,
-                value=shown(value),
-                bounds=bounds,
-            )
-        )
+        raise error(f"invalid {what}={shown(value)}: expected an integer, {bounds}")
     return int(value)
 
 
@@ -141,30 +94,14 @@ def switch(value: object, what: str, *, error: type[MeshError] = ConfigError) ->
     """Return a bool. Raises ``error`` for anything else, including 1 and 'yes'."""
     if isinstance(value, bool):
         return value
-    raise error(
-        error_message(
-            "bool-type",
-            "invalid {what}={value}: expected True or False, got {kind}",
-            what=what,
-            value=shown(value),
-            kind=kind(value),
-        )
-    )
+    raise error(f"invalid {what}={shown(value)}: expected True or False, got {kind(value)}")
 
 
 def several(values: object, what: str, *, error: type[MeshError] = ConfigError) -> Iterable[Any]:
     """Return an iterable. Raises ``error`` for anything else, and for a string, which would yield its characters."""
     if isinstance(values, Iterable) and not isinstance(values, str | bytes | bytearray):
         return values
-    raise error(
-        error_message(
-            "list-type",
-            "invalid {what}={value}: expected a list, such as [{value}], got {kind}",
-            what=what,
-            value=shown(values),
-            kind=kind(values),
-        )
-    )
+    raise error(f"invalid {what}={shown(values)}: expected a list, such as [{shown(values)}], got {kind(values)}")
 
 
 def ids_in_order(ids: object) -> Iterable[str]:
@@ -199,16 +136,8 @@ def one_of(value: object, what: str, known: Iterable[str], *, error: type[MeshEr
     choices = tuple(known)
     if isinstance(value, str) and value in choices:
         return plain(value)
-    raise error(
-        error_message(
-            "choice",
-            "invalid {what}={value}: expected {allowed}",
-            allowed=repr(choices[0]) if len(choices) == 1 else f"one of {', '.join(choices)}",
-            what=what,
-            value=shown(value),
-            choices=", ".join(choices),
-        )
-    )
+    allowed = repr(choices[0]) if len(choices) == 1 else f"one of {', '.join(choices)}"
+    raise error(f"invalid {what}={shown(value)}: expected {allowed}")
 
 
 def priority_of(value: object) -> str:
@@ -223,46 +152,27 @@ def sent_headers(headers: object) -> tuple[str, ...]:
         return ()
     if not isinstance(headers, Mapping):
         raise InvalidPayload(
-            error_message(
-                "headers-type",
-                "invalid headers={value}: expected a dict of strings, such as {{'user': 'ada'}}, got {kind}",
-                value=shown(headers),
-                kind=kind(headers),
-            )
+            f"invalid headers={shown(headers)}: expected a dict of strings, such as {{'user': 'ada'}}, got "
+            f"{kind(headers)}"
         )
     sent: list[str] = []
     size = 0
     for name, value in headers.items():
         if name in HEADERS_TAKEN:
             raise InvalidPayload(
-                error_message(
-                    "header-reserved",
-                    "the header name {name} is reserved; use a name other than {reserved}",
-                    name=shown(name),
-                    reserved=", ".join(sorted(HEADERS_TAKEN)),
-                )
+                f"the header name {shown(name)} is reserved; use a name other than {', '.join(sorted(HEADERS_TAKEN))}"
             )
         if not is_text(value):
             raise InvalidPayload(
-                error_message(
-                    "header-value",
-                    "invalid value {value} for header {name}: expected a valid UTF-8 string; convert it with "
-                    "str(value), or omit it",
-                    name=shown(name),
-                    value=shown(value),
-                )
+                f"invalid value {shown(value)} for header {shown(name)}: expected a valid UTF-8 string; convert it "
+                "with str(value), or omit it"
             )
         size += len(value)
         sent += (f"header.{check_id(name, 'header name')}", plain(value))
     if len(sent) > 128 or size > 65536:
         raise InvalidPayload(
-            error_message(
-                "headers-size",
-                "too many headers, or headers too long: got {count} with {size} characters in total, but the limits "
-                "are 64 headers and 65536 characters; move large values into the payload",
-                count=len(sent) // 2,
-                size=size,
-            )
+            f"too many headers, or headers too long: got {len(sent) // 2} with {size} characters in total, but the "
+            "limits are 64 headers and 65536 characters; move large values into the payload"
         )
     return tuple(sent)
 

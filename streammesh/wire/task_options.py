@@ -12,7 +12,6 @@ from streammesh.wire.deduplication import Debounce, Deduplication, Unique
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.option_checks import number, seconds, whole
 from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import shown
 
 #: The options that every caller accepts and that become a field of the task record, with their validators.
@@ -79,11 +78,7 @@ class TaskOptions(NamedTuple):
         if unique is None and debounce is None:
             return None
         if unique is not None and debounce is not None:
-            raise ConfigError(
-                error_message(
-                    "unique-and-debounce", "pass unique= or debounce=, not both; a debounced task is already unique"
-                )
-            )
+            raise ConfigError("pass unique= or debounce=, not both; a debounced task is already unique")
         if debounce is not None and not (self.id is None and self.delay is None and self.at is None):
             raise ConfigError(
                 "debounce= cannot be combined with id=, delay= or at=, because debouncing decides which call runs and "
@@ -98,12 +93,8 @@ class TaskOptions(NamedTuple):
             kind, option = "unique", Unique(unique) if isinstance(unique, str) else unique
         else:
             raise ConfigError(
-                error_message(
-                    "unique-type",
-                    "invalid unique={value}: expected a string or Unique(…). If you meant a payload field named "
-                    "'unique', pass the payload as a dict",
-                    value=shown(unique),
-                )
+                f"invalid unique={shown(unique)}: expected a string or Unique(…). If you meant a payload field named "
+                "'unique', pass the payload as a dict"
             )
         key = option.key if option.key is not None else self.key
         return Deduplication(kind, option.words(), capability if key is None else check_key(key))
@@ -126,10 +117,6 @@ def _check_list(payload: Mapping[str, Any]) -> None:
         if isinstance(value, list | tuple) and str(name).isascii() and str(name).isidentifier():
             return
     raise InvalidPayload(
-        error_message(
-            "collect-payload",
-            "collect=True needs a payload with exactly one field, whose value is a list, such as docs=[…]; got "
-            "{payload}",
-            payload=shown(dict(payload)),
-        )
+        "collect=True needs a payload with exactly one field, whose value is a list, such as docs=[…]; got "
+        f"{shown(dict(payload))}"
     )

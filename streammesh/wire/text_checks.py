@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from streammesh.errors import InvalidPayload
-from streammesh.wire.rewording import error_message
 
 #: Maximum characters of a stored error message.
 LONGEST_ERROR = 4096
@@ -29,35 +28,15 @@ def plain(text: str) -> str:
 def check_text(value: object, what: str) -> str:
     """Return ``value`` if it is a short, encodable string. Raises InvalidPayload, naming it ``what``."""
     if not isinstance(value, str):
-        raise InvalidPayload(
-            error_message(
-                "string-type",
-                "{what} must be a string, got {value} of type {kind}",
-                what=what,
-                value=repr(value)[:80],
-                kind=type(value).__name__,
-            )
-        )
+        raise InvalidPayload(f"{what} must be a string, got {repr(value)[:80]} of type {type(value).__name__}")
     if not is_text(value):
         raise InvalidPayload(
-            error_message(
-                "string-encoding",
-                "{what} {value!r} is not valid UTF-8, because it has a lone surrogate; use value.encode('utf-8', "
-                "'replace').decode()",
-                what=what,
-                value=value[:80],
-            )
+            f"{what} {value[:80]!r} is not valid UTF-8, because it has a lone surrogate; use value.encode('utf-8', "
+            "'replace').decode()"
         )
     if len(value) > LONGEST_TEXT:
         raise InvalidPayload(
-            error_message(
-                "string-length",
-                "{what} {value!r}… has {length} characters, but the limit is {limit}; shorten it",
-                what=what,
-                value=value[:40],
-                length=len(value),
-                limit=LONGEST_TEXT,
-            )
+            f"{what} {value[:40]!r}… has {len(value)} characters, but the limit is {LONGEST_TEXT}; shorten it"
         )
     return plain(value)
 

@@ -1,4 +1,4 @@
-"""Each option has the environment variable that the manual derives from its flag, and switches reject unknown values."""
+"""Each option reads the variable that the manual derives from its flag, and switches reject unknown values."""
 
 import click
 import pytest

@@ -260,7 +260,9 @@ async def test_step_that_cancels_its_own_asyncio_task_returns_or_fails_instead_o
     if worst in (_returns, _takes_back):
         assert result == 5
     else:
-        assert result.startswith(("CancelledError (note: the code cancelled itself", "ValueError: as well"))
+        assert result.startswith(
+            ("CancelledError (note: nobody asked for it: the code cancelled itself", "ValueError: as well")
+        )
 
 
 async def test_step_fails_if_other_code_cancels_its_asyncio_task_before_it_starts(mesh: Mesh, serve: Serve) -> None:

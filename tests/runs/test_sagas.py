@@ -245,7 +245,7 @@ async def test_timeout_is_still_raised_when_a_compensation_fails(
     said = await (await mesh.start("late")).result(10)
     assert "could not be undone as a whole" in said
     assert "cannot refund" in said
-    [told] = [record for record in caplog.records if "was not fully undone" in record.message]
+    [told] = [record for record in caplog.records if "could not be undone" in record.message]
     assert told.levelname == "ERROR"
 
 
@@ -255,7 +255,7 @@ async def test_cancelled_run_reports_its_failed_compensation(mesh: Mesh, serve: 
     run = await mesh.start("order", payments=[1, 2, 3], then="wait")
     await reaches(run, "parked")
     await run.cancel(by="ada")
-    with pytest.raises(RunCancelled, match=r"cancelled by ada; .*was not fully undone.*cannot refund 2"):
+    with pytest.raises(RunCancelled, match=r"cancelled by ada; .*could not be undone.*cannot refund 2"):
         await run.result(10)
     assert undone == [3, 2, 1]
 

@@ -331,5 +331,5 @@ async def test_generator_as_a_compensation_counts_as_failed(mesh: Mesh) -> None:
             raise KeyError("lamp")
 
     async with serving(mesh, agent):
-        with pytest.raises(RunFailed, match="was not fully undone"):
+        with pytest.raises(RunFailed, match="could not be undone"):
             await (await mesh.start("order")).result(20)

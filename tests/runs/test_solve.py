@@ -96,7 +96,7 @@ async def test_solve_continues_without_an_agent_that_never_answers_and_reports_t
     assert (first["answered"], first["silent"], first["reason"]) == ([ann], [bob], "stall")
     assert solved["owner"] == ann
     run = await mesh.start("solve", problem={"goal": "cross the river"}, at_least=2, timeout=0.3)
-    with pytest.raises(RunFailed, match="got 1 of the 2 required answers"):
+    with pytest.raises(RunFailed, match="1 of at least 2 answers came"):
         await run.result(20)
     never.set()
 

@@ -40,7 +40,6 @@ from streammesh.serialization.ciphertext import Encryption
 from streammesh.store.reply_listener import Answer
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.rewording import current_wording
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import iso
 from streammesh.wire.work_key import IN_WORKFLOW, current_work
@@ -173,7 +172,7 @@ class RunActivation:
             # The middleware failed, so the run is retried.
             raise
         except NonDeterminism as error:
-            return await self._handle_mismatch(current_wording(str(error)), isinstance(error, UnreadInvalidValue))
+            return await self._handle_mismatch(str(error), isinstance(error, UnreadInvalidValue))
         except (HistoryFull, PayloadError, WorkflowRunaway) as error:
             await self._mark_stuck(str(error))
         except MeshError:
@@ -407,7 +406,7 @@ class RunActivation:
     def _failed_compensation(self) -> str:
         path, reason = next(iter(self._execution.commands.holds.items()))
         return (
-            f"a compensation failed: {current_wording(reason)}; fix it by hand, then run: streammesh run skip "
+            f"a compensation failed: {reason}; fix it by hand, then run: streammesh run skip "
             f"{self._id} {path}, and streammesh run resume {self._id}"
         )
 
@@ -597,7 +596,7 @@ class RunActivation:
             value = "working" if execution.commands.pending and not execution.signals.count() else "waiting"
         self._marked_working = then == "continue" and value == "working"
         if then in ("failed", "cancelled"):
-            value = truncated(current_wording(value))
+            value = truncated(value)
         if then == "again":
             following = self._next_generation(value)
             written, encoded = [*records, *following], [*encoded, *map(codec.encode_record, following)]

@@ -30,8 +30,8 @@ def packing_command() -> None:
 
 @command(
     packing_command,
-    epilog="With a storage, clients need STREAMMESH_STORAGE_URL to read histories, and the storage must keep each run for "
-    "its whole retention.",
+    epilog="With a storage, clients need STREAMMESH_STORAGE_URL to read histories, and the storage must keep each "
+    "run for its whole retention.",
 )
 async def on(mesh: Mesh, out: Output) -> None:
     """Let agents pack journals, and pack those that are already old enough. If it is interrupted, run it again."""

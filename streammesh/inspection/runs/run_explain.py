@@ -25,7 +25,6 @@ from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.store import Store
 from streammesh.voting.record import role_tasks
 from streammesh.wire.keys import Keys
-from streammesh.wire.rewording import current_wording
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration
 
@@ -284,7 +283,7 @@ def _skipped_note(run: RunSteps) -> str:
         return ""
     name, problem = skipped[-1]
     more = f" and {len(skipped) - 1} before it" if len(skipped) > 1 else ""
-    return f"; skipped the invalid signal {name}{more}: {truncated(current_wording(problem), 200)}"
+    return f"; skipped the invalid signal {name}{more}: {truncated(problem, 200)}"
 
 
 def _workflow_version(head: RunRecord) -> str:

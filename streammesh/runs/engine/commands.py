@@ -24,7 +24,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import HeadCache, sketched
-from streammesh.runs.engine.journal_records import OLD_WAY, Kind, Record, named, only
+from streammesh.runs.engine.journal_records import OLD_WAY, WORDING, Kind, Record, named, only
 from streammesh.runs.engine.lifecycle import Lifecycle, compensating
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
@@ -161,10 +161,7 @@ class Commands:
         fields |= (found := digest())
         if type(found) is OnceRejected and self._was_passed():
             raise found.error
-        if handling:
-            fields["handling"] = handling
-        if self.lifecycle.compensated and compensating.get():
-            fields["compensation"] = True
+        self._add_circumstances(fields, handling)
         if cursor.retry and cursor.compares:
             self._check_not_moved(what, name, path, cursor.retry.displaced_from((what, name), fields))
             try:
@@ -177,6 +174,23 @@ class Commands:
         if cursor.call_ids and what != "step":
             repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
             cursor.call_ids.assign(what, name, fields, repeated, identifying)
+
+    def _add_circumstances(self, fields: Record, handling: str) -> None:
+        if handling:
+            fields["handling"] = handling
+        if self.loop.knows_error_text:
+            fields["wording"] = WORDING
+        if self.lifecycle.compensated and compensating.get():
+            fields["compensation"] = True
+
+    def compares(self, known: Record) -> bool:
+        """Return whether the arguments of the recorded command ``known`` have to be the same again.
+
+        They may contain an error's text that the workflow has read, and that another release worded differently.
+        """
+        if not self.loop.knows_error_text or known["what"] in ("timer", "patched"):
+            return True
+        return known.get("wording") == WORDING
 
     def _was_passed(self) -> bool:
         """Return whether an earlier execution went past this point without the command that is now issued."""
@@ -215,7 +229,7 @@ class Commands:
             return False
         known = cursor.known.get(path)
         if known is not None:
-            if difference := cursor.compare(known, what, name, fields):
+            if difference := cursor.compare(known, what, name, fields, self.compares(known)):
                 self.mismatch(f"at path {path!r} the journal has {difference}")
             if cursor.fork:
                 cursor.fork.given(path, effect)
@@ -280,7 +294,7 @@ class Commands:
             self.issue("begin" if once else "step", name, fields, None, path)
             # One difference is enough, unless the unknown ID of the run may explain it.
             compares = cursor.compares_fields(known) and not (self.changed_steps and cursor.compares)
-            if compares and (now := changed_digest(known, function, args, kwargs, replayed)):
+            if compares and self.compares(known) and (now := changed_digest(known, function, args, kwargs, replayed)):
                 self.changed_steps.append(ChangedStep(path, name, now, self.lifecycle.where()))
             if known["what"] == "step":
                 return

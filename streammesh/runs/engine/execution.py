@@ -36,7 +36,6 @@ from streammesh.runs.engine.run_fork import stopped
 from streammesh.runs.engine.signals import Signals
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import caller_text
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import is_text
 
 #: Journal records that are read without yielding to the caller.
@@ -257,9 +256,8 @@ class Execution:
                     commands.fired = record["of"], self.cursor.consumed
                     self.loop.fire(timer)
                 else:
-                    timeout = TimeoutError(
-                        error_message("question-timeout", "the question timed out without an answer")
-                    )
+                    # Open runs may have passed this text to a step, so do not reword it.
+                    timeout = TimeoutError("nobody has answered in time")
                     blame(timeout, [record["of"]])
                     commands.resolve(record["of"], None, timeout)
             # Signals and cancellations that arrive after the end are carried over by continue-as-new.

@@ -103,6 +103,8 @@ class CommandRecord(Header, Fingerprint, DigestFields, total=False):
     copies: int
     #: Set if the workflow cancelled the command before a retry had sent it.
     unsent: bool
+    #: `WORDING`, if the workflow had read the text of an error, which may be among the arguments.
+    wording: int
 
 
 class CallCommand(CommandRecord, total=False):
@@ -342,6 +344,10 @@ _UNTOLD = frozenset(kind for kind, traits in KINDS.items() if not traits.is_noti
 #: The journal length, in commands, at which a run gets a warning, and the limit.
 WARN_COMMANDS = 4_000
 MAX_COMMANDS = 20_000
+
+#: The version of the texts of the errors that call `errors.note_error_text`. Raise it once in a release that
+#: rewords any of them. Journals from before 0.8 have no version.
+WORDING = 1
 
 #: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
 OLD_WAY = "unpatched/"

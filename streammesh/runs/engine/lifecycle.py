@@ -19,7 +19,6 @@ from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.saga_blocks import Block
 from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import error_text, leaves_of
-from streammesh.wire.rewording import error_message
 from streammesh.wire.text_checks import truncated
 
 _CAUGHT_CONTINUE_AS_NEW = (
@@ -39,11 +38,8 @@ class ContinueAsNew(BaseException):
 
     def __init__(self, fields: dict[str, Any], target: tuple[str, int] | None = None) -> None:
         super().__init__(
-            error_message(
-                "continue-elsewhere",
-                "run.continue_as_new(…) was called outside the main workflow function; set an asyncio.Event instead, "
-                "and let the workflow function wait for that event and then call run.continue_as_new(…)",
-            )
+            "run.continue_as_new(…) was called outside the main workflow function; set an asyncio.Event instead, and "
+            "let the workflow function wait for that event and then call run.continue_as_new(…)"
         )
         self.fields, self.target = fields, target
 

@@ -13,7 +13,6 @@ from streammesh.errors import PayloadTooLarge
 from streammesh.runs.engine.journal_records import Record, of_kind
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
-from streammesh.wire.rewording import error_message
 
 if TYPE_CHECKING:
     from streammesh.runs.engine.plain_steps import PlainStep
@@ -349,13 +348,8 @@ class Status:
         body = b"{%b}" % b",".join(new.values())
         if len(body) > codec.MAX_BYTES:
             raise PayloadTooLarge(
-                error_message(
-                    "status-size",
-                    "the status has {size} bytes, but the limit is {limit}; store large values elsewhere and "
-                    "put a reference in the status",
-                    size=len(body),
-                    limit=codec.MAX_BYTES,
-                )
+                f"the status has {len(body)} bytes, but the limit is {codec.MAX_BYTES}; store large values elsewhere "
+                "and put a reference in the status"
             )
         self._fields = new
         return body

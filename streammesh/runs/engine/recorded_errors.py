@@ -5,12 +5,20 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any
 
-from streammesh.errors import Declined, NoBids, NonDeterminism, StepFailed, StepInDoubt, TaskCancelled, TaskExpired
+from streammesh.errors import (
+    Declined,
+    NoBids,
+    NonDeterminism,
+    StepFailed,
+    StepInDoubt,
+    TaskCancelled,
+    TaskExpired,
+    note_error_text,
+)
 from streammesh.runs.engine.journal_records import INVALID_UTF8, FailureDetails, OutcomeRecord, Record, StepRecord
 from streammesh.runtime.root_causes import cause_of, cause_type_in, with_cause
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.wire.error_text import error_type_of, leaves_of, reason_text
-from streammesh.wire.rewording import error_message
 
 
 class UnreadInvalidValue(NonDeterminism):
@@ -77,8 +85,10 @@ def _with_recorded_cause(error: StepFailed, record: FailureDetails) -> StepFaile
 
 
 def _as_raised(message: str) -> str:
-    """Records are decoded outside the workflow, so a message from the decoder gets its released text only here."""
-    return error_message("result-encoding", "{message}", message=message) if message == INVALID_UTF8 else message
+    if message == INVALID_UTF8:
+        # The decoder has supplied this text, so it is not in the journal.
+        note_error_text()
+    return message
 
 
 def _rejected(error: StepFailed, rejection: str | None) -> StepFailed:

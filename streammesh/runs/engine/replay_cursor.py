@@ -189,7 +189,7 @@ class ReplayCursor:
                 self.unguarded = record["name"]
         return None
 
-    def compare(self, known: Record, what: Kind, name: str, fields: Record) -> str:
+    def compare(self, known: Record, what: Kind, name: str, fields: Record, with_arguments: bool) -> str:
         """Describe how a command differs from its record ``known``. Return '' if they match."""
         fork = self.fork
         same_kind = known["what"] == what or (what == "begin" and known["what"] == "step")
@@ -197,7 +197,7 @@ class ReplayCursor:
         same_child = was == now or (fork and was and now and fork.same_child(known["path"], was, now, self.id))
         if not same_kind or known.get("name", name) != name or not same_child:
             return f"{named(known)}, but the code issues {what} {name!r}{f' {now}' if now else ''}"
-        arguments = difference(known, fields) if self.compares else ""
+        arguments = difference(known, fields) if self.compares and with_arguments else ""
         if arguments and not (fork and fork.excuses(known, fields)):
             return f"{named(known)} with {arguments}"
         if known["after"] != self.consumed:

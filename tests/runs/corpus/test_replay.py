@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from streammesh.runs.replay import journal_of, replay_every_prefix
+from streammesh.runs.replay import journal_of, replay, replay_every_prefix
 from tests.runs.corpus.workflows import agent
 
 JOURNALS = sorted(Path(__file__).parent.glob("*/*.jsonl*"))
@@ -47,3 +47,11 @@ def test_recorded_journals_cover_every_sample_workflow_and_every_engine_compatib
     records = [record for path in JOURNALS for record in read(path)]
     assert {record["name"] for record in records if record["what"] == "patched"} >= ENGINE_MARKS | {"made", "unfit"}
     assert {record["workflow"] for record in records if record["what"] == "start"} == set(agent.workflows) - {"double"}
+
+
+def test_a_replay_skips_the_mark_that_earlier_releases_wrote_into_a_wide_fork() -> None:
+    journal = read(Path(__file__).parent / "c2b8cee7" / "concurrent-fork.jsonl")
+    count = journal[0]["fork"]["records"]
+    mark = {"what": "patched", "path": "resend/", "name": "a wide retry or fork, which needs a newer agent", "after": 0}
+    marked = [*journal[:count], mark, *journal[count:]]
+    assert replay(agent.workflows["concurrent"], marked, id="concurrent-fork").ended == "succeeded"

@@ -1,33 +1,24 @@
-"""Workflows that provoke the errors in `streammesh.wire.released_error_texts`.
+"""Workflows that pass the text of each error that was reworded after release 0.3 to a step.
 
-Release 0.3 recorded the journals in this folder, so do not change these workflows. To cover a newly reworded error, add
-a workflow, and record it with the latest release and then the repository on PYTHONPATH:
-``python workflows.py WORKFLOW``.
+Release 0.3 recorded the journals in this folder, so do not change these workflows.
 """
 
-import asyncio
-import json
 import socket
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime, time
 from decimal import Decimal
-from pathlib import Path
 from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from streammesh import Agent, Debounce, Mesh, Run, injected
-from streammesh.testing import run_until_idle
+from streammesh import Agent, Debounce, Run, injected
 from tests.runs.released_errors.more_mistakes import value_mistakes, workflow_mistakes
 from tests.runs.released_errors.rare_mistakes import rare_mistakes
 
 agent = Agent("errors")
 #: Two shards, so that a unique key can belong to another shard than the run.
 SHARDS = 2
-#: The record fields that contain local paths. A replay does not read them.
-PATHS = ("where", "detail")
 
 
 @dataclass
@@ -257,17 +248,3 @@ async def report_errors(run: Run, calls: list[Callable[[], Any]]) -> None:
 @agent.workflow("uncaught")
 async def uncaught(run: Run) -> None:
     await run.step(connect)
-
-
-async def journal_of(workflow: str) -> list[dict[str, Any]]:
-    """Run a workflow on a new in-memory mesh until it ends or waits, and return its journal."""
-    async with Mesh.connect(f"memory://released-errors-{workflow}", namespace="mesh", shards=SHARDS) as mesh:
-        run = await mesh.start(workflow, id=workflow)
-        await run_until_idle(mesh, agent, timeout=120)
-        return await run.history()
-
-
-if __name__ == "__main__":
-    records = asyncio.run(journal_of(sys.argv[1]))
-    lines = [json.dumps({key: value for key, value in record.items() if key not in PATHS}) for record in records]
-    Path(__file__).with_name(f"{sys.argv[1]}.jsonl").write_text("\n".join(lines) + "\n")

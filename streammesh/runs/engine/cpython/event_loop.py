@@ -21,7 +21,7 @@ from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 from zlib import crc32
 
-from streammesh.errors import WorkflowRunaway
+from streammesh.errors import WorkflowRunaway, note_error_text
 from streammesh.runs.engine.async_generators import AsyncGenerators, aclose
 from streammesh.runs.engine.code_location import is_ours, maker, place
 from streammesh.runs.engine.cpython.asyncio_tasks import RunFuture, RunTask, Scope
@@ -30,7 +30,6 @@ from streammesh.runs.engine.cpython.refused_calls import forbid_methods, refuse,
 from streammesh.runs.engine.cpython.thread_interrupt import UNINTERRUPTIBLE, Overdue, raise_overdue, raise_pending
 from streammesh.runs.engine.sections import current_section
 from streammesh.runtime.protected_tasks import unlist
-from streammesh.wire.rewording import error_message
 
 #: The most callbacks that may run between two events.
 MAX_TURNS = 200_000
@@ -95,6 +94,8 @@ class RunLoop(asyncio.AbstractEventLoop):
         self.now = 0.0
         #: Whether an earlier execution has already run the current code.
         self.replays = False
+        #: Set by `errors.note_error_text`.
+        self.knows_error_text = False
         #: Called with a new timer and its kind: 'sleep', 'until' or 'timeout'.
         self.on_timer_set: Callable[[asyncio.TimerHandle, str], None] = _ignore
         self.on_timer_cancelled: Callable[[asyncio.TimerHandle], None] = _ignore
@@ -303,14 +304,10 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, when: float, callback: Callable[..., object], *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
         if when != math.inf and not when - self.now <= MAX_TIMER_S:
+            note_error_text()
             raise ValueError(
-                error_message(
-                    "timer-length",
-                    "cannot set a timer for {delay!r} seconds, because the limit in a workflow is {limit:.0f} seconds; "
-                    "use a shorter sleep or timeout",
-                    delay=when - self.now,
-                    limit=MAX_TIMER_S,
-                )
+                f"cannot set a timer for {when - self.now!r} seconds, because the limit in a workflow is "
+                f"{MAX_TIMER_S:.0f} seconds; use a shorter sleep or timeout"
             )
         when = max(when, 0.0)
         handle = asyncio.TimerHandle(when, callback, args, self, context)
@@ -334,21 +331,18 @@ class RunLoop(asyncio.AbstractEventLoop):
         self, work: Any, *, name: str | None = None, context: Any = None, eager_start: bool | None = None
     ) -> RunTask:
         if eager_start:
-            raise TypeError(
-                error_message("eager-start", "a workflow cannot create a task with eager_start=True; omit eager_start")
-            )
+            note_error_text()
+            raise TypeError("a workflow cannot create a task with eager_start=True; omit eager_start")
         if work in self._ahead:
             return self._ahead.pop(work)
         by, awaitables = maker()
         if by == "as_completed":
             # `as_completed` iterates over a set, and coroutines are hashed by address.
             if not isinstance(awaitables, (list, tuple)):
+                note_error_text()
                 raise TypeError(
-                    error_message(
-                        "as-completed",
-                        "in a workflow, asyncio.as_completed cannot take coroutines from a set or an iterator, because "
-                        "their order could differ in a replay; pass a list of coroutines, or pass tasks",
-                    )
+                    "in a workflow, asyncio.as_completed cannot take coroutines from a set or an iterator, because "
+                    "their order could differ in a replay; pass a list of coroutines, or pass tasks"
                 )
             made = {
                 coro: self._make(coro, None, None) for coro in filter(asyncio.iscoroutine, dict.fromkeys(awaitables))

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, NoReturn
 
-from streammesh.wire.rewording import error_message
+from streammesh.errors import note_error_text
 
 #: Forbidden operations, and the event loop methods that perform them.
 METHODS = {
@@ -53,23 +53,18 @@ WATCHED = {
 
 
 def refuse_outside() -> NoReturn:
+    note_error_text()
     raise RuntimeError(
-        error_message(
-            "run-outside",
-            "the workflow's `run` object was used in a step, a thread or a finalizer, but only workflow code may use "
-            "the Run; call run's methods in the workflow function, and pass only plain values to steps",
-        )
+        "the workflow's `run` object was used in a step, a thread or a finalizer, but only workflow code may use the "
+        "Run; call run's methods in the workflow function, and pass only plain values to steps"
     )
 
 
 def refuse(what: str) -> NoReturn:
+    note_error_text()
     raise RuntimeError(
-        error_message(
-            "forbidden-operation",
-            "a workflow cannot {what}, because a replay could not repeat that operation; move the operation into "
-            "run.step(…) or a capability",
-            what=what,
-        )
+        f"a workflow cannot {what}, because a replay could not repeat that operation; move the operation into "
+        "run.step(…) or a capability"
     )
 
 

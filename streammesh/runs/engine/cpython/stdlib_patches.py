@@ -18,11 +18,11 @@ from collections.abc import Callable, Iterator
 from types import FunctionType
 from typing import Any
 
+from streammesh.errors import note_error_text
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again
 from streammesh.runs.engine.cpython.event_loop import RunLoop, on_garbage_collection
 from streammesh.runs.engine.cpython.refused_calls import install_audit_hook
 from streammesh.runs.engine.sections import current_section
-from streammesh.wire.rewording import error_message
 
 _GatheringFuture: Any = tasks._GatheringFuture  # type: ignore[attr-defined]
 _WAIT_FOR: Any = tasks.wait_for
@@ -122,14 +122,11 @@ def _checking_hashes(wait: Any) -> Any:
                 return _in_order(order, wait(futures, timeout, return_when, loop))
             for kind in map(type, futures):
                 if kind.__hash__ is by_address:
+                    note_error_text()
                     raise TypeError(
-                        error_message(
-                            "wait-order",
-                            "in a workflow, asyncio.wait cannot mix a directly constructed {kind} with other "
-                            "awaitables, because their order could differ in a replay; use asyncio.create_task(…) or "
-                            "get_running_loop().create_future() instead",
-                            kind=kind.__name__,
-                        )
+                        f"in a workflow, asyncio.wait cannot mix a directly constructed {kind.__name__} with other "
+                        "awaitables, because their order could differ in a replay; use asyncio.create_task(…) or "
+                        "get_running_loop().create_future() instead"
                     )
         return wait(futures, timeout, return_when, loop)
 
