@@ -25,6 +25,20 @@ def name_options(parameters: Iterable[click.Parameter], prefix: str) -> None:
             option.envvar = [*dict.fromkeys([*_variables_of(option), derived])]
 
 
+def reject_unknown_variables(command: click.Command, context: click.Context) -> None:
+    """Raise UsageError for a misnamed variable of a command that asks for confirmation. It may be meant as a filter."""
+    known = {name for option in command.params for name in _variables_of(option)}
+    for prefix in (name.removesuffix("YES") for name in known if name.endswith("_YES")):
+        if unknown := sorted(
+            name for name, value in os.environ.items() if value and name.startswith(prefix) and name not in known
+        ):
+            raise click.UsageError(
+                f"the environment variable {unknown[0]} sets no option of this command; name it {prefix}<OPTION> "
+                "after the option's long flag, or unset it",
+                context,
+            )
+
+
 def blame_variable(error: click.ClickException) -> None:
     """If an invalid value came from the environment, make the error name its variable instead of the flag."""
     if not (isinstance(error, click.BadParameter) and error.param and error.ctx):

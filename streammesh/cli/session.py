@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from streammesh.cli.name_completion import KnownName, kind_of
+from streammesh.cli.option_variables import reject_unknown_variables
 
 if TYPE_CHECKING:
     from streammesh.cli.output import Output
@@ -168,6 +169,10 @@ class Command(click.Command):
         own = super().get_params(ctx)
         taken = {opt for parameter in own for opt in parameter.opts}
         return [*own, *(copy for copy in _hidden_globals() if not taken.intersection(copy.opts))]
+
+    def invoke(self, ctx: click.Context) -> Any:
+        reject_unknown_variables(self, ctx)
+        return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_epilog(ctx, formatter)

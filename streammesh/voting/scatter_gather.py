@@ -8,7 +8,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, TypedDict
 
-from streammesh.errors import InvalidVote, MeshError, TooFewAnswers
+from streammesh.errors import InvalidVote, TooFewAnswers
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, _seconds, roll
 from streammesh.wire.names import check_id
@@ -134,20 +134,12 @@ def collected(result: Mapping[str, Any], at_least: int, *, by_roles: bool = Fals
         else f"{len(answers.responses)} of at least {at_least} answers came"
     )
     # Open runs may have passed this text to a step, so do not reword it. It has the errors only of roles.
-    error = TooFewAnswers(
+    raise TooFewAnswers(
         f"collection {answers.id}: {reason} ({missing}{errors_of(answers.refused) if by_roles else ''})",
         silent=answers.silent,
         refused=dict(answers.refused),
         dead=answers.dead,
     )
-    raise error if by_roles else with_errors(error, answers.refused)
-
-
-def with_errors(error: MeshError, refused: Mapping[str, str]) -> MeshError:
-    """Attach the agents' errors as a note, which tracebacks and a failed run's error show."""
-    if refused:
-        error.add_note(errors_of(refused).removeprefix("; "))
-    return error
 
 
 def errors_of(refused: Mapping[str, str]) -> str:

@@ -40,6 +40,14 @@ def test_a_variable_filters_a_list_unless_the_command_line_has_the_option(cli, m
     assert cli.ok("run", "ls", "-q", "--header", "customer=bob").out.split() == ["bob"]
 
 
+def test_a_destructive_command_rejects_a_misnamed_filter(cli, monkeypatch):
+    monkeypatch.setenv("STREAMMESH_PRUNE_WORKFLOW", "invoice")
+    cli.ok("prune", "--older-than", "1s", "--yes")
+    monkeypatch.setenv("STREAMMESH_PRUNE_WORKFLOWS", "invoice")
+    outcome = cli("prune", "--older-than", "1s", "--yes")
+    assert (outcome.code, "STREAMMESH_PRUNE_WORKFLOWS" in outcome.err) == (2, True)
+
+
 def test_a_version_in_the_environment_is_not_the_version_flag(cli, monkeypatch):
     monkeypatch.setenv("STREAMMESH_VERSION", "0.8.0")
     cli.ok("run", "ls")

@@ -1,14 +1,13 @@
 """Open runs of 0.7 finish, whichever command got the text of an error. Workflow code saw other texts there."""
 
 import asyncio
-import json
 import subprocess
 import sys
 from dataclasses import dataclass
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, solve
+from streammesh import Agent, Mesh, Run, __version__, idempotency_key, solve
 from streammesh.errors import InvalidName, MeshError
 from streammesh.runs.replay import replay
 from streammesh.testing import run_until_idle, working
@@ -21,6 +20,11 @@ agent = Agent("desk", gossip=False)
 @dataclass
 class Note:
     text: str
+
+
+@dataclass
+class Problem:
+    error: Exception
 
 
 @agent.capability("echo")
@@ -110,25 +114,78 @@ async def report(run: Run) -> list[str]:
     return [before, await run.call(echo, text=text)]
 
 
+def refund(error: Exception) -> str:
+    return idempotency_key()
+
+
+def read_problem(problem: Problem) -> None: ...
+
+
+@agent.capability("ship", retries=0)
+def ship() -> None:
+    if __version__ == "0.7.0":
+        fail()
+
+
+@agent.workflow("order")
+async def order(run: Run, cause: str) -> str:
+    """Passes the error itself to steps, which succeed after the failure that ends the run."""
+    [shipped] = await asyncio.gather(run.call(ship), return_exceptions=True)
+    try:
+        await (OUTCOMES[cause](run) if cause in OUTCOMES else run.call("Not A Name"))
+    except (MeshError, TimeoutError, ExceptionGroup) as error:
+        key = await run.step(refund, error)
+        await run.step(read_problem, Problem(error))
+    if shipped:
+        raise shipped
+    return key
+
+
 async def serve(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
         await asyncio.Event().wait()
 
 
-@pytest.mark.full
-async def test_runs_of_a_killed_agent_of_0_7_finish_without_repeating_a_command(mesh, url, tmp_path):
-    async def all_wait_for_the_signal():
-        heads = [await run.head() for run in runs]
-        return {(head.state, head.fields.get("waits")) for head in heads} == {("parked", json.dumps(["go"]))}
+async def work_on_0_7(mesh, tmp_path, runs, state):
+    """Let an agent of 0.7 work until the runs have ended or wait for their signal, and kill it."""
 
-    runs = [await mesh.start("report", id=id) for id in (*USES, *OUTCOMES)]
-    command, env = release_python(__file__, url, mesh.namespace), unpack_release("c2b8cee7", tmp_path / "release")
+    async def all_arrived():
+        heads = [await run.head() for run in runs]
+        return all(
+            head.state == state and (state != "parked" or head.fields.get("waits") == '["go"]') for head in heads
+        )
+
+    command, env = release_python(__file__, mesh.url, mesh.namespace), unpack_release("c2b8cee7", tmp_path / "release")
     with subprocess.Popen(command, env=env) as old:
         try:
-            await eventually(all_wait_for_the_signal, 120)
+            await eventually(all_arrived, 120)
         finally:
             old.kill()
-    await mesh.registry.evict((await mesh.agents())[0].id)
+    for dead in await mesh.agents():
+        await mesh.registry.evict(dead.id)
+
+
+@pytest.mark.full
+async def test_a_retry_repeats_no_step_that_took_an_error_on_0_7(mesh, tmp_path):
+    async def refunds(run):
+        return [record["result"] for record in await run.history() if record.get("name") == "refund"]
+
+    runs = [await mesh.start("order", id=cause, cause=cause) for cause in ("invalid", "timeout", "processes", "roles")]
+    await work_on_0_7(mesh, tmp_path, runs, "failed")
+    keys = [await refunds(run) for run in runs]
+    for run in runs:
+        assert replay(agent.workflows["order"], await run.history(), id=run.id, keys=mesh.keys).ended == "failed"
+        await run.retry()
+    await run_until_idle(mesh, agent, timeout=60)
+    invalid, *others = runs
+    assert [[await run.result(0)] for run in others] == keys[1:]
+    assert ((await invalid.head()).state, await refunds(invalid)) == ("stuck", keys[0])
+
+
+@pytest.mark.full
+async def test_runs_of_a_killed_agent_of_0_7_finish_without_repeating_a_command(mesh, tmp_path):
+    runs = [await mesh.start("report", id=id) for id in (*USES, *OUTCOMES)]
+    await work_on_0_7(mesh, tmp_path, runs, "parked")
     with pytest.raises(InvalidName) as raised:
         await mesh.enqueue("Not A Name")
     for run in runs:

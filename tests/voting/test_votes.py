@@ -374,7 +374,7 @@ async def test_collect_gathers_responses_from_agents(mesh: Mesh, serve: Serve) -
     )
     got = await mesh.collect("idea", expected=1, timeout=60)
     assert got.reason == "expected"
-    with pytest.raises(TooFewAnswers, match="2 of the 3 required") as caught:
+    with pytest.raises(TooFewAnswers, match="2 of at least 3") as caught:
         await mesh.collect("idea", at_least=3, to=[*ids, slow], timeout=0.3)
     assert (caught.value.silent, caught.value.dead) == ((slow,), ())
     with pytest.raises(TooFewAnswers, match="refused"):

@@ -91,6 +91,7 @@ class CallMatcher:
         if call is None and "run" in fields:
             call = self._with_same_id(name, fields["run"])
         if call is None:
+            self._check_wording(path, name, fields)
             self._check_new(path, name, once, others)
             self._check_same_item(path, name, fields)
         else:
@@ -193,6 +194,16 @@ class CallMatcher:
         """Return the reopened child that the workflow has given this ID."""
         calls = self._by_name.get(name, ()) if id in self._children else ()
         return next((call for call in calls if not call.repeated and call.record["run"] == id), None)
+
+    def _check_wording(self, path: str, name: Name, fields: Record) -> None:
+        """Raise Ambiguous if a successful call may differ from a new command only by the wording of an error."""
+        place = scope_of(path), fields.get("handling")
+        for call in self._by_name.get(name, ()) if "wording" in fields else ():
+            is_reworded = call.succeeded and not call.repeated and call.record.get("wording") != fields["wording"]
+            if is_reworded and (scope_of(call.path), call.record.get("handling")) == place:
+                raise Ambiguous(
+                    call, "The arguments differ, but possibly only because an upgrade has reworded an error in them"
+                )
 
     def _check_new(self, path: str, name: Name, once: bool, others: Callable[[], set[str]]) -> None:
         """Raise Ambiguous if a command that matches nothing may be a successful call with changed arguments."""

@@ -294,7 +294,8 @@ class Commands:
             self.issue("begin" if once else "step", name, fields, None, path)
             # One difference is enough, unless the unknown ID of the run may explain it.
             compares = cursor.compares_fields(known) and not (self.changed_steps and cursor.compares)
-            if compares and self.compares(known) and (now := changed_digest(known, function, args, kwargs, replayed)):
+            # Digesting an error reads its text, so `compares` is asked afterwards.
+            if compares and (now := changed_digest(known, function, args, kwargs, replayed)) and self.compares(known):
                 self.changed_steps.append(ChangedStep(path, name, now, self.lifecycle.where()))
             if known["what"] == "step":
                 return
