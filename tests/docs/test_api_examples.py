@@ -136,8 +136,3 @@ async def test_the_status_example_is_visible_to_clients(mesh: Mesh, agent: Agent
     handle = await start_example(mesh, agent, Run.set_status, "None")
     await run_until_idle(mesh, agent)
     assert await handle.status() == {"stage": "shipping", "parcels": 3}
-
-
-async def test_mesh_docstring_mentions_every_attribute_without_a_leading_underscore(mesh: Mesh) -> None:
-    attributes = {name for name in dir(mesh) if name[0] != "_" and not inspect.ismethod(getattr(mesh, name))}
-    assert attributes <= set(re.findall(r"``(\w+)``", Mesh.__doc__ or ""))

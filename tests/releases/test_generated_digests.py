@@ -47,7 +47,7 @@ async def generated(run: Run, seed: int) -> list[str]:
             try:
                 await send("ignore", values.payload(value), headers=values.choice([None, {"tenant": "a"}]))
             except PayloadError as error:
-                errors.append(str(error))
+                errors.append(f"{turn} {type(error).__name__}")
         value = values.changed(value)
     return errors
 

@@ -149,7 +149,7 @@ async def test_step_result_that_failed_type_validation_raises_the_same_error_in_
         await run.signal("go")
         said = await run.result(10)
         assert len(said) == 2
-        assert all("misses country" in one for one in said)
+        assert all("is missing country" in one for one in said)
         journal = await run.history()
         agent.stop()
         await working
@@ -157,5 +157,5 @@ async def test_step_result_that_failed_type_validation_raises_the_same_error_in_
     assert replay_every_prefix(workflow, journal).remark == ""
     # A parked run, as an older agent would have left it.
     unmarked = [record for record in journal if record["what"] != "patched"]
-    with pytest.raises(NonDeterminism, match="accepted now fails validation: what the step 'lies'"):
+    with pytest.raises(NonDeterminism, match="accepted now fails validation: the result of step 'lies'"):
         replay(workflow, unmarked[:2])

@@ -324,7 +324,7 @@ async def test_workflow_cannot_run_stop_or_close_its_loop(mesh: Mesh, serve: Ser
         return "ended"
 
     await serve(agent)
-    assert "a workflow cannot run, stop or close its loop" in await (await mesh.start("closer")).result(10)
+    assert "a workflow cannot run, stop or close its event loop" in await (await mesh.start("closer")).result(10)
 
 
 @pytest.mark.full

@@ -269,7 +269,7 @@ def test_self_of_a_workflow_defined_as_a_method_is_passed_to_steps_by_reference(
 def test_step_rejects_an_iterator_that_the_workflow_still_holds_in_a_nested_container() -> None:
     async def reads(run: Run) -> Any:
         held = {"rows": [iter([1, 2])]}
-        with pytest.raises(ConfigError, match="give the step a list"):
+        with pytest.raises(ConfigError, match="pass a list to the step"):
             await asyncio.gather(run.step(next, held["rows"][0]))
         return await asyncio.gather(run.step(sum, iter([1, 2])), run.step(sum, iter([3])))
 

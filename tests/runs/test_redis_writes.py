@@ -77,9 +77,9 @@ def test_writing_nan_raises_invalid_payload() -> None:
 @pytest.mark.parametrize(
     ("write", "said"),
     [
-        (["FLUSHALL", "KEY"], "InvalidPayload: run.redis cannot do FLUSHALL"),
-        (["SET", "other", 1], "InvalidPayload: the key 'other' is not one that lives with the run"),
-        (["SET", "KEY", {"a": 1}], "InvalidPayload: {'a': 1} is neither text nor a number"),
+        (["FLUSHALL", "KEY"], "InvalidPayload: run.redis does not support the command FLUSHALL"),
+        (["SET", "other", 1], "InvalidPayload: run.redis cannot write the key 'other'"),
+        (["SET", "KEY", {"a": 1}], "InvalidPayload: run.redis takes strings and numbers, got {'a': 1}"),
         (["HSET", "KEY", "odd"], "StepFailed: write 1 of 1"),
     ],
 )
@@ -229,7 +229,7 @@ async def test_non_utf8_reply_fails_the_step(mesh: Mesh, serve: Serve, redis: Re
     for shard in range(mesh.keys.shards):
         await redis.set(mesh.keys.user("b", shard), b"\xff\xfe", ex=60)
     run = await mesh.start("swap")
-    assert await run.result(10) == "its result holds bytes that are no UTF-8"
+    assert await run.result(10) == "the recorded result is not valid UTF-8, so the journal record is damaged"
     assert [record["what"] for record in await run.history()][:2] == ["start", "step"]
 
 

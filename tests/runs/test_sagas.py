@@ -290,7 +290,7 @@ async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, s
         await run.signal("go on")
         async with run.saga() as other:
             pass
-        with pytest.raises(ConfigError, match="this saga has ended well"):
+        with pytest.raises(ConfigError, match="was called too late"):
             other.undo("unbook", what="nothing")
         return "home"
 

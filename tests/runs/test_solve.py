@@ -120,12 +120,12 @@ async def test_solve_assigns_the_winning_idea_to_another_agent_if_its_author_can
 async def test_solve_fails_and_reports_why_if_there_are_no_ideas_or_no_majority(mesh: Mesh, serve: Serve) -> None:
     await serve(thinker("ann", None))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
-    with pytest.raises(RunFailed, match="no ideas to vote on"):
+    with pytest.raises(RunFailed, match="none had an idea"):
         await run.result(20)
     for name in ("bob", "eve"):
         await serve(thinker(name, f"{name}'s boat"))
     run = await mesh.start("solve", problem={"goal": "cross the river"})
-    with pytest.raises(RunFailed, match="ended with the outcome no_majority"):
+    with pytest.raises(RunFailed, match="came to no_majority"):
         await run.result(20)
 
 

@@ -345,8 +345,8 @@ async def test_passing_a_non_callable_to_run_step_raises_config_error_with_a_hin
 
     await serve(agent)
     coroutine, *others = await (await mesh.start("order")).result(10)
-    assert "you called it: write run.step(charge, …), not run.step(charge(…))" in coroutine
-    assert all("as in run.step(charge, 5); it got a " in one for one in others)
+    assert "was already called; write run.step(charge, …), not run.step(charge(…))" in coroutine
+    assert all("as in run.step(charge, 5), but got a " in one for one in others)
 
 
 async def test_run_step_option_with_the_same_name_as_a_function_parameter_raises_config_error(
@@ -479,7 +479,7 @@ async def test_nested_iterators_events_and_queues_are_rejected_as_arguments(mesh
             try:
                 await run.step(function, *args)
             except ConfigError as error:
-                said.append(str(error).partition(" of the workflow (")[2].partition(")")[0])
+                said.append(str(error).partition(" (")[2].partition(")")[0])
         # Nobody else has this one.
         await run.step(_use, {"in": iter([1])})
         return said

@@ -129,7 +129,7 @@ def test_step_that_changes_a_workflow_asyncio_event_or_queue_raises_config_error
     async def tells(run: Run) -> int:
         event, queue = asyncio.Event(), asyncio.Queue[int]()
         for step in (event.set, lambda: event.set(), partial(lambda n: queue.put_nowait(n), 1)):
-            with pytest.raises(ConfigError, match="let the step return a value"):
+            with pytest.raises(ConfigError, match="return a value from the step"):
                 await run.step(step)
         return queue.qsize()
 
@@ -281,7 +281,7 @@ def test_function_passed_as_an_argument_cannot_change_workflow_state() -> None:
 def test_passing_an_asyncio_event_created_by_the_workflow_to_a_step_raises_config_error() -> None:
     async def gives(run: Run) -> bool:
         event = asyncio.Event()
-        with pytest.raises(ConfigError, match="let the step return a value"):
+        with pytest.raises(ConfigError, match="return a value from the step"):
             await run.step(lambda one: one.set(), event)
         await run.step(lambda one: one.set(), LASTING)
         return event.is_set()
@@ -307,9 +307,9 @@ def test_step_cannot_consume_a_workflow_iterator() -> None:
     async def reads(run: Run) -> Any:
         rows, files = (n for n in range(3)), zip([1, 2], [3, 4], strict=True)
         for step in (lambda: next(rows), partial(next, rows), rows.__next__, lambda: list(files)):
-            with pytest.raises(ConfigError, match="give the step a list"):
+            with pytest.raises(ConfigError, match="pass a list to the step"):
                 await run.step(step)
-        with pytest.raises(ConfigError, match="give the step a list"):
+        with pytest.raises(ConfigError, match="pass a list to the step"):
             await run.step(sum, rows)
         # Nobody else can read on in this one.
         return [await run.step(sum, (2 * n for n in range(3))), *rows]

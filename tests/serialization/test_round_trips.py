@@ -364,7 +364,7 @@ async def test_step_fails_if_its_return_annotation_is_unsupported_or_does_not_ma
         await first.result(30)
     assert done == []
     assert (
-        "what the step 'lies' returned is not what its annotation says: the object for Order misses lines"
+        "the result of step 'lies' does not match its return annotation: the object for Order is missing lines"
         in await second.result(30)
     )
 
