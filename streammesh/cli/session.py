@@ -78,7 +78,7 @@ class Session:
     def mesh(self, *, unsafe: bool = True, looking: bool = False) -> Mesh:
         """Return an unopened client.
 
-        With ``unsafe``, it accepts a server that may evict keys. With ``looking``, it creates no keys.
+        With ``unsafe``, it accepts a server that may lose work. With ``looking``, it creates no keys.
         """
         from streammesh.client.mesh import Mesh
         from streammesh.client.settings import from_env

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from streammesh.client.default_clients import default_clients
 from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
+from streammesh.client.persistence_check import check_persistence
 from streammesh.client.settings import from_env
 from streammesh.client.testing_hooks import TestingHooks
 from streammesh.errors import ConfigError, MeshMismatch
@@ -66,9 +67,13 @@ MAX_SHARDS = 1024
 CLUSTER_SHARD_COUNTS = (6, 12, 24)
 
 
-async def create_mesh(store: Store, keys: Keys, shards: int) -> list[str]:
-    """Create the mesh if it does not exist, and return the reply of the `mesh_open` script."""
-    args = [LAYOUT, shards, " ".join(shard_tags(keys.namespace, shards))]
+async def create_mesh(store: Store, keys: Keys, shards: int, *, checked: bool) -> list[str]:
+    """Create the mesh if it does not exist, and return the reply of the `mesh_open` script.
+
+    ``checked`` records that the mesh has passed `check_persistence`.
+    """
+    tags = " ".join(shard_tags(keys.namespace, shards))
+    args = [LAYOUT, shards, tags, "checked" if checked else ""]
     reply: list[str] = await store.run("mesh_open", [keys.prefix()], args)
     return reply
 
@@ -105,6 +110,8 @@ class Services:
         self._shards = None if shards is None else int(shards)
         #: The stored creation time of the mesh. If it changes, Redis has lost the mesh.
         self.created_at = ""
+        #: Whether the mesh has passed `check_persistence`.
+        self._persistence_checked = False
         self._unsafe = switch(unsafe, "unsafe")
         #: A read-only client creates nothing and needs only read permissions.
         self._looking = looking
@@ -167,7 +174,7 @@ class Services:
         - ``patience``: How many seconds to retry a call while Redis is unavailable. None retries indefinitely.
           If you omit it, the 10 seconds apply to the whole outage, and later calls fail quickly until Redis answers.
         - ``name``: The client name that Redis shows for the connections.
-        - ``unsafe``: Accept a server that may evict keys, which can lose work.
+        - ``unsafe``: Accept a server that may evict keys or has no append-only file, which can lose work.
         - ``tracing``: Create OpenTelemetry spans, including for agents that run on this client. Requires the ``otel``
           extra. ``STREAMMESH_TRACING=1`` enables it for the whole process.
         - ``credential_provider``: A redis-py credential provider, for IAM or Entra ID tokens. It replaces the password
@@ -222,7 +229,7 @@ class Services:
         Raises:
 
         - `StoreUnavailable` if Redis cannot be reached.
-        - `ServerUnfit` if the server is too old, may evict keys or is a replica.
+        - `ServerUnfit` if the server is too old, may evict keys, is a replica, or would lose work in a crash.
         - `MeshMismatch` if the mesh has a different key layout or shard count.
         - `ConfigError` if the client is already open. A client that was opened before a fork, or in an event loop that
           has ended, is reopened instead.
@@ -262,6 +269,9 @@ class Services:
             self.url = self._embedded.url
             self.store.servers.use(self.url)
         await self.store.check_servers(unsafe=self._unsafe, looking=self._looking)
+        chose_level = self._durability or self.store.servers.connections.durability
+        if not (self._looking or self._unsafe or chose_level):
+            self._persistence_checked = await check_persistence(self.store, Keys(self.namespace))
         self.keys, self.store.movable = await self._find_mesh()
         if not self._looking:
             await self.store.confirmations.effective_level(self.store.confirmations.default)
@@ -398,7 +408,8 @@ class Services:
             fields = await self.store.command("HMGET", keys.meta, "layout", "shards", "clock", "tags")
             layout, shards, clock, tags = fields if fields[0] else (str(LAYOUT), "1", None, None)
         else:
-            found = await create_mesh(self.store, keys, self._shards or self._default_shards())
+            wanted = self._shards or self._default_shards()
+            found = await create_mesh(self.store, keys, wanted, checked=self._persistence_checked)
             _, layout, shards, clock, tags, self.created_at = found
         if layout in ("1", IN_PROGRESS):
             problem = "has key layout 1, from an earlier release" if layout == "1" else "is only partly migrated"

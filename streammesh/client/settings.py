@@ -28,7 +28,7 @@ class Settings:
     embedded: bool = True
     #: Whether to create OpenTelemetry spans.
     tracing: bool = False
-    #: Whether to accept a server that may evict keys.
+    #: Whether to accept a server that may evict keys or has no append-only file.
     unsafe: bool = False
     #: Whether the default log handler prints JSON.
     json_logs: bool = False

@@ -2,10 +2,16 @@
 -- Creates a mesh, or returns the metadata of an existing one.
 -- KEYS 1 prefix of shard 0
 -- ARGV 1 layout version  2 number of shards for a new mesh  3 their hash tags
+--      4 'checked' if it has passed the persistence check
 -- Returns {'ok' | 'created', layout, shards, 'movable' (a test mesh with a movable clock) or '', tags, creation time}
 -- Called by client.services.create_mesh
 local meta = TAG .. 'meta'
-local stored = redis.call('HMGET', meta, 'layout', 'shards', 'clock', 'tags', 'created_at')
+local stored = redis.call('HMGET', meta, 'layout', 'shards', 'clock', 'tags', 'created_at', 'persistence')
+if ARGV[4] == 'checked' and not stored[6] then
+  -- A producer may only read this key, and leaves the record to an agent. Asking first keeps the ACL log clean.
+  local known, allowed = pcall(_G.redis.acl_check_cmd, 'HSET', meta, 'persistence', 'checked')
+  if allowed or not known then try('HSET', meta, 'persistence', 'checked') end
+end
 if stored[1] and stored[2] == '1' and not stored[4] then
   -- This mesh predates the `tags` field and the index of capabilities with dead letters. Add both.
   for _, capability in ipairs(soft('SMEMBERS', TAG .. 'caps') or {}) do

@@ -21,7 +21,7 @@ The registry, membership, control, broadcast and limits are in shard 0. Scripts 
 and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for new keys
 (see `inspection/acl_roles.py`).
 
-    {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, epoch (the last one assigned)
+    {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, persistence, epoch (the latest)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
     {mesh}:by-producer:shortage    HASH    how many replicas confirm writes while some are missing, and since when; TTL

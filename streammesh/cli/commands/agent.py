@@ -113,7 +113,7 @@ def agent_options(function: Any) -> Any:
     envvar="STREAMMESH_LOG_FORMAT",
     help="Format of the log on stderr, unless the app configures logging itself (default: text).",
 )
-@click.option("--unsafe", is_flag=True, help="Accept a server that may evict keys, which can lose work.")
+@click.option("--unsafe", is_flag=True, help="Accept a server that may evict keys or has no append-only file.")
 @click.option("--supervised", is_flag=True, hidden=True)
 def agent(
     session: Session,

@@ -38,7 +38,7 @@ def mcp(session: Session, expose: tuple[str, ...], pending_after: float | None) 
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
     async def main() -> int:
-        async with session.mesh() as mesh:
+        async with session.mesh(unsafe=False) as mesh:
             await serve_stdio(Calls(mesh, expose), pending_after)
         return 0
 
