@@ -70,8 +70,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
 
 EPILOG = """\
 The server URL is the first of --url, $STREAMMESH_REDIS_URL, the file named by $STREAMMESH_REDIS_URL_FILE, and
-$REDIS_URL. Without any, an embedded server starts with its data in ./.streammesh ($STREAMMESH_EMBEDDED=0 prevents
-that). You can set every option as STREAMMESH_<COMMAND>_<OPTION>, and global options as STREAMMESH_<OPTION>."""
+$REDIS_URL. Without any, commands join the `streammesh dev` that runs in this directory.
+You can set every option as STREAMMESH_<COMMAND>_<OPTION>, and global options as STREAMMESH_<OPTION>."""
 
 
 class Root(click.Group):

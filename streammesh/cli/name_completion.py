@@ -56,7 +56,7 @@ class KnownName(click.types.StringParamType):
         session: Any = ctx.find_root().obj
         session.quiet = True
         try:
-            url, _ = session.settings()
+            url, _ = session.settings(accepts_work=False)
             if url.startswith("embedded://") and not Embedded.at(url).alive():
                 return []
             session.log("CRITICAL")

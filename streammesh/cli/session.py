@@ -54,8 +54,12 @@ class Session:
 
         return Output(json=self.json, quiet=self.quiet, color=self.colored, time=self.time)
 
-    def settings(self) -> tuple[str, str]:
-        """Return the URL and the namespace. Options override environment variables, which override defaults."""
+    def settings(self, *, accepts_work: bool = True) -> tuple[str, str]:
+        """Return the URL and the namespace. Options override environment variables, which override defaults.
+
+        Without a URL, a command that ``accepts_work`` needs a running `streammesh dev`, or raises ConfigError. The
+        others may start the embedded server, to get at the data of a stopped one.
+        """
         from streammesh.client.settings import from_env
 
         environment = from_env(os.environ)
@@ -63,11 +67,14 @@ class Session:
         if "credential_provider=" in url and os.getcwd() not in sys.path:
             # Look for the provider's module in the current directory, as for --app.
             sys.path.insert(0, os.getcwd())
-        if environment.implied and not self.url and not self.quiet and not self._announced_embedded:
+        if environment.implied and not self.url:
+            from streammesh.client.under_test import in_test
             from streammesh.store.embedded import Embedded
 
-            self._announced_embedded = True
-            if not Embedded.at(url).alive():
+            if accepts_work and not (environment.starts_embedded or in_test()):
+                Embedded.at(url).require_in_use()
+            elif not (self.quiet or self._announced_embedded or Embedded.at(url).alive()):
+                self._announced_embedded = True
                 notice = (
                     "no Redis URL is set, so an embedded server for this directory is starting in ./.streammesh; "
                     "to use your own, set --url or $STREAMMESH_REDIS_URL"
@@ -83,7 +90,7 @@ class Session:
         from streammesh.client.mesh import Mesh
         from streammesh.client.settings import from_env
 
-        url, namespace = self.settings()
+        url, namespace = self.settings(accepts_work=not looking)
         environment = from_env(os.environ)
         return Mesh(
             url,

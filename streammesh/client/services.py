@@ -13,6 +13,7 @@ from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.persistence_check import check_persistence
 from streammesh.client.settings import from_env
 from streammesh.client.testing_hooks import TestingHooks
+from streammesh.client.under_test import in_test
 from streammesh.errors import ConfigError, MeshMismatch
 from streammesh.migration import IN_PROGRESS
 from streammesh.posix_features import register_at_fork
@@ -122,7 +123,7 @@ class Services:
         #: None if tracing is disabled.
         self.spans = Spans() if tracing else None
         self._opened = False
-        self._implied = False
+        self._implied = self._starts_embedded = False
         self._embedded = Embedded.at(url) if url.startswith("embedded://") else None
         self._create_store()
 
@@ -166,8 +167,8 @@ class Services:
         """Create a client. It connects when you enter ``async with`` or call `open`.
 
         - ``url``: The Redis URL. The default is the first of ``$STREAMMESH_REDIS_URL``, ``$STREAMMESH_REDIS_URL_FILE``
-          and ``$REDIS_URL`` that is set. If none is set, an embedded server starts in ``.streammesh`` and a warning is
-          logged. With ``STREAMMESH_EMBEDDED=0``, `ConfigError` is raised instead.
+          and ``$REDIS_URL`` that is set. If none is set, the client joins the ``streammesh dev`` that runs in the
+          working directory, or raises `ConfigError`. In tests and with ``STREAMMESH_EMBEDDED=1``, it starts a server.
         - ``namespace``: The name of the mesh. The default is ``$STREAMMESH_NAMESPACE``, or ``"mesh"``.
         - ``shards``: The number of shards, which is fixed when the mesh is created. The default is 1, or at least two
           per primary on a cluster.
@@ -209,7 +210,7 @@ class Services:
             tracing=switch(tracing or False, "tracing") or settings.tracing,
             storage=storage or settings.storage_for(settings.server(url)),
         )
-        mesh._implied = settings.implied and not url
+        mesh._implied, mesh._starts_embedded = settings.implied and not url, settings.starts_embedded
         if not (url or namespace):  # Under test, the options that describe the application's servers are dropped.
             default_clients[mesh] = partial(cls.connect, patience=patience, name=name, unsafe=unsafe, tracing=tracing)
         return mesh
@@ -229,6 +230,7 @@ class Services:
         Raises:
 
         - `StoreUnavailable` if Redis cannot be reached.
+        - `ConfigError` if there is neither a URL nor a running ``streammesh dev``.
         - `ServerUnfit` if the server is too old, may evict keys, is a replica, or would lose work in a crash.
         - `MeshMismatch` if the mesh has a different key layout or shard count.
         - `ConfigError` if the client is already open. A client that was opened before a fork, or in an event loop that
@@ -258,13 +260,15 @@ class Services:
 
     async def _open(self) -> Self:
         if self._embedded:
-            if self._implied and not await in_own_thread(self._embedded.alive):
+            if self._implied and not (self._starts_embedded or in_test()):
+                await in_own_thread(self._embedded.require_in_use)
+            elif self._implied and not await in_own_thread(self._embedded.alive):
                 _log.warning(
                     "no Redis URL is configured; starting an embedded server in %s for this directory only. Set "
                     "STREAMMESH_REDIS_URL or pass a URL to Mesh.connect(). STREAMMESH_EMBEDDED=0 makes this an error",
                     self._embedded.folder,
                 )
-            await in_own_thread(self._embedded.start)
+            await in_own_thread(partial(self._embedded.start, looking=self._looking))
             # The embedded server's password is known only after it has started.
             self.url = self._embedded.url
             self.store.servers.use(self.url)

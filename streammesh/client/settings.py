@@ -26,6 +26,8 @@ class Settings:
     implied: bool = False
     #: Whether to fall back to the embedded server if no URL is configured.
     embedded: bool = True
+    #: Whether that fallback may start the server. Otherwise it only joins one that is in use.
+    starts_embedded: bool = False
     #: Whether to create OpenTelemetry spans.
     tracing: bool = False
     #: Whether to accept a server that may evict keys or has no append-only file.
@@ -66,6 +68,7 @@ def from_env(environ: Mapping[str, str] | None = None) -> Settings:
         namespace=environ.get("STREAMMESH_NAMESPACE") or "mesh",
         implied=not url,
         embedded=_switch(environ, "STREAMMESH_EMBEDDED", default=True),
+        starts_embedded=_switch(environ, "STREAMMESH_EMBEDDED"),
         unsafe=_switch(environ, "STREAMMESH_UNSAFE"),
         tracing=_switch(environ, "STREAMMESH_TRACING"),
         json_logs=environ.get("STREAMMESH_LOG_FORMAT") == "json",
@@ -98,9 +101,15 @@ def _read_url_file(environ: Mapping[str, str], name: str) -> str:
     from streammesh.store.connections import URLInFile
 
     try:
-        return URLInFile.read(Path(path))
+        url = URLInFile.read(Path(path))
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(
             f"the file {path}, which the environment variable {name} points to, cannot be read: "
             f"{describe_read_error(error)}"
         ) from None
+    if not url:
+        raise ConfigError(
+            f"the file {path}, which the environment variable {name} points to, is empty; write the Redis URL to the "
+            "file, or unset the variable"
+        )
+    return url

@@ -34,9 +34,11 @@ if HAS_POSIX:
     import fcntl
 
 _MAX_SOCKET_PATH = 100
+#: How long a process without a URL waits for a `streammesh dev` that was started alongside it.
+JOIN_TIMEOUT_S = 3.0
 
 #: A directory with only these files belongs to the server, so its permissions may be tightened.
-_SERVER_FILES = frozenset(("lock", "users", "password", "valkey.log", "valkey.sock", "appendonlydir"))
+_SERVER_FILES = frozenset(("lock", "users", "looking", "password", "valkey.log", "valkey.sock", "appendonlydir"))
 
 
 class Embedded:
@@ -93,13 +95,45 @@ class Embedded:
         except FileNotFoundError:
             return ""
 
-    def start(self, timeout: float = 20.0) -> None:
-        """Start the server unless it is already running.
+    def require_in_use(self) -> None:
+        """For a process without a URL: raise ConfigError unless another process is using the server for work."""
+        deadline = time.monotonic() + JOIN_TIMEOUT_S
+        while not self._in_use():
+            if time.monotonic() > deadline:
+                raise ConfigError(
+                    f"no Redis URL is set, and `streammesh dev` is not running in {self.folder.parent}. Set "
+                    "STREAMMESH_REDIS_URL=redis://HOST:6379. For development, run `streammesh dev` in that directory, "
+                    "or set STREAMMESH_EMBEDDED=1 to start a local server on demand"
+                )
+            time.sleep(0.05)
+
+    def _in_use(self) -> bool:
+        """A server that a crashed process has left, or that was started only to be read, has no agents."""
+        if not os.path.exists(self.socket):
+            return False
+        with self._locked():
+            return self._has_users() and not (self.folder / "looking").exists()
+
+    def _has_users(self) -> bool:
+        """Return whether any client holds the shared lock. Call it only within `_locked`."""
+        with _open_private(self.folder / "users") as users:
+            try:
+                fcntl.flock(users, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return True
+        return False
+
+    def start(self, timeout: float = 20.0, *, looking: bool = False) -> None:
+        """Start the server unless it is already running. ``looking`` is for a client that accepts no work.
 
         Raises ConfigError if no server program is found, if another user owns the directory or socket, or if the server
         is running without the requested port. Raises StoreUnavailable if it fails to start.
         """
         with self._locked():
+            if not looking:
+                (self.folder / "looking").unlink(missing_ok=True)
+            elif not self._has_users():
+                _open_private(self.folder / "looking").close()
             if self._users_lock is None:
                 # This shared lock tells `release` in other processes that the server is in use. A crash frees it.
                 self._users_lock = _open_private(self.folder / "users")
@@ -186,7 +220,8 @@ class Embedded:
 
     def release(self) -> bool:
         """Stop the server if no other client is using it. Returns True if it was stopped."""
-        stopped = self._stop_if_last()
+        # A client that never got to use the server must not create its directory.
+        stopped = bool(self._users_lock or self._server) and self._stop_if_last()
         if self._server is not None:
             # Reap a stopped server. A running one is meant to outlive this process, so silence Popen's warning.
             self._server.returncode = self._server.wait(5) if stopped else 0

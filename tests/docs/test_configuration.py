@@ -41,7 +41,7 @@ def test_every_environment_variable_is_listed() -> None:
 
 def test_documented_environment_variable_defaults_match_the_code() -> None:
     listed = {name: cells[0] for name, cells in table("Environment variables").items()}
-    switches = ("STREAMMESH_NAMESPACE", "STREAMMESH_EMBEDDED", "STREAMMESH_UNSAFE", "STREAMMESH_TRACING")
+    switches = ("STREAMMESH_NAMESPACE", "STREAMMESH_UNSAFE", "STREAMMESH_TRACING")
     assert from_env({name: listed[name] for name in switches}) == from_env({})
     assert f"the URL is `{from_env({}).url}`" in PAGE
     for name, default in re.findall(r"\$\{(STREAMMESH_\w+):-([^}]+)\}", source("compose.yaml")):

@@ -102,6 +102,9 @@ PubSubWorkerThread.stop = lambda self, timeout=None: self._running.clear()
 main()
 """
 
+#: The variables that a reader's terminal lacks.
+UNSET = "STREAMMESH_|REDIS|PYTEST|PYTHON|CI$"
+
 
 def environment(folder: Path, code: str = "") -> dict[str, str]:
     """PATH as after `. .venv/bin/activate`, in a terminal that nobody has set anything in."""
@@ -122,7 +125,7 @@ def environment(folder: Path, code: str = "") -> dict[str, str]:
     }.items():
         (bin / name).write_text(f"#!/bin/sh\n{text}\n")
         (bin / name).chmod(0o755)
-    bare = {name: text for name, text in os.environ.items() if not re.match("STREAMMESH_|REDIS|PYTEST|PYTHON", name)}
+    bare = {name: text for name, text in os.environ.items() if not re.match(UNSET, name)}
     return bare | {
         "PATH": f"{bin}{os.pathsep}{bare['PATH']}",
         "PYTHONPATH": str(ROOT),

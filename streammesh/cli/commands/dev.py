@@ -75,6 +75,8 @@ def dev(
 
     session.log("WARNING" if session.quiet else "INFO", LINE)
     folder = Path(tempfile.mkdtemp(prefix="streammesh-dev-")) if ephemeral else data
+    # An app may connect during its import, before the server is running.
+    os.environ["STREAMMESH_EMBEDDED"] = os.environ.get("STREAMMESH_EMBEDDED") or "1"
     for app in apps:
         load_agent(session, app, name=None, **options)
     session.url = f"embedded://{folder.absolute()}" + (f"?port={port}" if port else "")

@@ -27,7 +27,7 @@ def migrate(session: Session, dry_run: bool, yes: bool) -> None:
 
     from streammesh.migration.migration import AgentsAlive, connect
 
-    url, namespace = session.settings()
+    url, namespace = session.settings(accepts_work=False)
     session.log("ERROR")
     out = session.output
 
