@@ -10,21 +10,25 @@ import sqlite3
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import PayloadError, StoreUnavailable, TaskDead
+from streammesh.errors import PayloadError, ServerFull, StoreUnavailable, TaskDead
+from streammesh.tasks.queue import Tasks
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually, eventually_sync
-from tests.support.servers import free_port
+from tests.support.servers import Server, free_port
 from tests.support.serving import Serve
+from tests.support.topologies import ask
 
 pytestmark = pytest.mark.full
 APP = "tests.integrations.django_shop"
@@ -371,8 +375,9 @@ def backend_with(shop, **options):
     return shop.adapter.Backend("default", {"OPTIONS": options})
 
 
-def test_task_is_sent_exactly_if_all_blocks_around_it_have_committed(shop, atomic):
-    backend, chance, enqueued = backend_with(shop, ENQUEUE_ON_COMMIT=True), random.Random(1), []
+@pytest.mark.parametrize("options", [{}, {"ENQUEUE_ON_COMMIT": True}])
+def test_task_is_sent_exactly_if_all_blocks_around_it_have_committed(shop, atomic, options):
+    backend, chance, enqueued = backend_with(shop, **options), random.Random(1), []
 
     def block(depth):
         """Return the IDs of the tasks that no rollback has hit."""
@@ -400,10 +405,11 @@ def test_task_is_sent_exactly_if_all_blocks_around_it_have_committed(shop, atomi
             backend.get_result(id)
 
 
-def test_transaction_of_a_test_case_holds_no_task(shop, atomic):
+@pytest.mark.parametrize("options", [{}, {"ENQUEUE_ON_COMMIT": True}])
+def test_transaction_of_a_test_case_holds_no_task(shop, atomic, options):
     from django.test import TestCase
 
-    backend = backend_with(shop, ENQUEUE_ON_COMMIT=True)
+    backend = backend_with(shop, **options)
     case = type("Case", (TestCase,), {"databases": {"one"}})
     blocks = case._enter_atomics()
     try:
@@ -424,15 +430,91 @@ def test_invalid_argument_fails_before_the_commit_and_an_outage_after_it(shop, a
     assert shop.signals == []
 
 
-@pytest.mark.parametrize(("options", "warnings"), [({}, 2), ({"ENQUEUE_ON_COMMIT": False}, 0)])
-def test_by_default_a_task_is_sent_before_the_commit_with_one_warning(shop, atomic, caplog, options, warnings):
-    backend = backend_with(shop, **options)
-    shop.adapter._warn_about_transaction.cache_clear()
-    backend.enqueue(shop.tasks.describe, (), {})
+def sent(backend):
+    return {record.id for record in backend._mesh.tasks()}
+
+
+def test_option_false_sends_a_task_before_the_commit(shop, atomic):
+    backend = backend_with(shop, ENQUEUE_ON_COMMIT=False)
     with atomic("one"):
-        for task in (shop.tasks.add, shop.tasks.add, shop.tasks.add_async):
-            assert backend._mesh.task(backend.enqueue(task, (1, 2), {}).id).record().state == "queued"
-    assert caplog.text.count("was enqueued inside a transaction") == warnings
+        assert {backend.enqueue(shop.tasks.add, (1, 2), {}).id} == sent(backend)
+
+
+@pytest.mark.parametrize("error", [StoreUnavailable, ServerFull])
+def test_redis_that_takes_no_work_rolls_the_transaction_back(shop, atomic, tmp_path, request, error):
+    (server := Server("valkey", tmp_path)).start()
+    request.addfinalizer(server.kill)
+    backend, committed = backend_with(shop, PATIENCE=0, URL=server.url), []
+    request.addfinalizer(backend._mesh.open().close)
+    ask(server, "CONFIG", "SET", "maxmemory", 1) if error is ServerFull else server.kill()
+
+    @atomic("one")
+    def view():
+        shop.adapter.connections["one"].on_commit(lambda: committed.append(True))
+        backend.enqueue(shop.tasks.add, (1, 2), {})
+
+    with pytest.raises(error) as caught:
+        view()
+    assert (committed, getattr(caught.value, "__notes__", [])) == ([], [])
+
+
+def test_redis_is_checked_once_in_each_transaction(shop, atomic, monkeypatch):
+    backend, checks = backend_with(shop), AsyncMock()
+    monkeypatch.setattr(Tasks, "check_accepting", checks)
+    backend.enqueue(shop.tasks.add, (1, 2), {})
+    for _ in range(2):
+        with atomic("one"):
+            shop.adapter.connections["one"].on_commit(lambda: None)
+            for _ in range(3):
+                backend.enqueue(shop.tasks.add, (1, 2), {})
+    assert (checks.await_count, len(sent(backend))) == (2, 7)
+
+
+def test_commit_hook_that_raises_skips_no_task(shop, atomic):
+    backend, ids = backend_with(shop), []
+
+    @atomic("one")
+    def view():
+        for _ in range(3):
+            shop.adapter.connections["one"].on_commit(lambda: 1 / 0)
+            ids.append(backend.enqueue(shop.tasks.add, (1, 2), {}).id)
+
+    with pytest.raises(ZeroDivisionError):
+        view()
+    assert [id for _, id, _ in shop.signals] == ids
+    assert sent(backend) == {*ids}
+
+
+@pytest.mark.parametrize(
+    ("options", "read_at", "other_thread", "early"),
+    [
+        ({}, [1, 1.25, 1.5], False, True),
+        ({}, [1, 1.1, 1.2, 1.3], False, False),
+        ({}, [1, 60], False, False),
+        ({}, [1, 2, 3], True, False),
+        ({"ENQUEUE_ON_COMMIT": True}, [1, 2, 3], False, False),
+    ],
+)
+def test_task_is_sent_early_only_if_its_own_transaction_polls_it(
+    shop, atomic, monkeypatch, options, read_at, other_thread, early
+):
+    backend = backend_with(shop, **options)
+    with atomic("one"), ThreadPoolExecutor() as threads:
+        polled, other = (backend.enqueue(shop.tasks.add, (1, 2), {}).id for _ in range(2))
+        for now in read_at:
+            monkeypatch.setattr(shop.adapter.on_commit, "time", SimpleNamespace(monotonic=lambda now=now: now))
+            threads.submit(backend.get_result, polled).result() if other_thread else backend.get_result(polled)
+        assert sent(backend) == ({polled} if early else set())
+    assert [id for _, id, _ in shop.signals] == [polled, other]
+
+
+def test_task_is_sent_immediately_with_autocommit_off(shop, atomic):
+    backend, connection = backend_with(shop), shop.adapter.connections["one"]
+    connection.set_autocommit(False)
+    with atomic("one"):
+        id = backend.enqueue(shop.tasks.add, (1, 2), {}).id
+    connection.commit()
+    assert sent(backend) == {id}
 
 
 @pytest.mark.parametrize("option", ["ENQUEUE_ON_COMMIT", "PATIENCE"])

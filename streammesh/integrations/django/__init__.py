@@ -34,7 +34,13 @@ from django.utils.module_loading import autodiscover_modules
 
 from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
 from streammesh.errors import BoundaryError, ConfigError, InvalidName, MeshError, PayloadError, TaskNotFound
-from streammesh.integrations.django.on_commit import HeldTask, held_tasks, open_transactions
+from streammesh.integrations.django.on_commit import (
+    GuardedTask,
+    HeldTask,
+    held_tasks,
+    holds_guarded_task,
+    open_transactions,
+)
 from streammesh.sql import Database, PendingMessage
 from streammesh.sync import Mesh as SyncMesh
 
@@ -161,18 +167,21 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
 
         if self._database:
             return announce(self._database.outbox().enqueue(capability, payload, **options))
-        if self._on_commit and (transactions := open_transactions()):
+        guarded = self._on_commit is None
+        if (guarded or self._on_commit) and (transactions := open_transactions(manual=not guarded)):
+            if guarded and not any(map(holds_guarded_task, transactions)):
+                # If Redis is down or full, fail while the transaction can still roll back.
+                self._mesh.wait(lambda mesh: mesh.queue.check_accepting())
             # The commit may come after the caller has left `new_flow()` or a span.
             send = partial(copy_context().run, partial(self._mesh.enqueue, capability, payload, **options))
-            held = HeldTask(capability, payload, transactions, lambda id: announce(send(id=id).id))
+            hold = GuardedTask if guarded else HeldTask
+            held = hold(capability, payload, transactions, lambda id: announce(send(id=id).id))
             return _task_result(task, held.id, payload)
-        if self._on_commit is None and open_transactions():
-            _warn_about_transaction(self.alias, task.module_path)
         return announce(self._mesh.enqueue(capability, payload, **options).id)
 
     def get_result(self, result_id: str) -> Any:
         """Return the current ``TaskResult``. Raises ``TaskResultDoesNotExist``."""
-        if held := held_tasks.get(result_id):
+        if (held := held_tasks.get(result_id)) and held.stays_held():
             return _task_result(self._task_of(result_id, held.capability, held.payload), result_id, held.payload)
         try:
             # A task moves from the outbox to Redis, so a search in this order cannot miss it.
@@ -246,16 +255,6 @@ def create_agent(name: str = "django", *, queues: Collection[str] | None = None,
     for backend in _relaying_backends(backends, served):
         agent.lifespan(_relay_of(backend))
     return agent
-
-
-@cache
-def _warn_about_transaction(alias: str, path: str) -> None:
-    logging.getLogger("streammesh.mesh").warning(
-        "%s was enqueued inside a transaction, so it may run before the commit or after a rollback; set "
-        "ENQUEUE_ON_COMMIT or DATABASE in TASKS[%r]['OPTIONS']. ENQUEUE_ON_COMMIT=False turns this warning off",
-        path,
-        alias,
-    )
 
 
 def _warn_about_settings(mesh: Mesh, served: Sequence[Backend], slots: int) -> None:
