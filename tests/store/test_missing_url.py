@@ -74,7 +74,8 @@ def test_server_that_was_started_for_reading_is_joined_only_once_it_is_used_for_
 def test_server_of_a_crashed_process_is_not_joined(dev: Embedded) -> None:
     crash = "import os, streammesh.sync; mesh = streammesh.sync.Mesh.connect().open(); os._exit(0)"
     python(Path.cwd(), "-c", crash, STREAMMESH_EMBEDDED="1")
-    assert (pid := dev.pid())
+    pid = dev.pid()
+    assert pid
     try:
         with pytest.raises(ConfigError, match=BOTH_WAYS):
             enqueue()
