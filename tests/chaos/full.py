@@ -187,7 +187,7 @@ async def run(
     with _server(server, folder, limit) as small:
         async with (
             Redis.from_url(small.url, decode_responses=True) as redis,
-            Mesh.connect(small.url, shards=shards) as mesh,
+            Mesh.connect(f"{small.url}?durability=primary", shards=shards) as mesh,
         ):
             chaos = Chaos(mesh, redis, folder, limit, size, seed)
             try:
