@@ -16,7 +16,7 @@ from typing import Any
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
 from streammesh.runtime.protected_tasks import background_task, listed, unlist, unlisted
 from streammesh.store.connections import CALL_TIMEOUT
-from streammesh.store.server_errors import translate_error
+from streammesh.store.server_errors import forbidden, translate_error, unknown_command
 from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import SLOTS, slot_of
@@ -223,14 +223,15 @@ class Primaries:
                 self._query_timeout = min(CALL_TIMEOUT, max(MIN_QUERY_TIMEOUT_S, 3 * (time.monotonic() - started_at)))
             async with asyncio.timeout(self._query_timeout):
                 await connection.send_packed_command(connection.pack_commands(queries), check_health=False)
-                replies = [await connection.read_response() for _ in queries]
+                optional = self._url.kind == "sentinel"
+                replies = [await _reply(connection, optional and at > 0) for at in range(len(queries))]
         except BaseException as error:
             await self._disconnect(server)
             if isinstance(error, Exception):
                 raise self._translate(error) from error
             raise
         if self._url.kind == "sentinel":
-            return _sentinel_view(self._url, replies[0])
+            return _sentinel_view(self._url, *replies)
         return _cluster_view(self._url, server, *replies)
 
     def _translate(self, error: Exception) -> Exception:
@@ -266,14 +267,26 @@ class Primaries:
 
 
 _QUERIES: dict[str, Callable[[str], Sequence[Sequence[str]]]] = {
-    "sentinel": lambda service: [("SENTINEL", "MASTER", service)],
+    "sentinel": lambda service: [("SENTINEL", what, service) for what in ("MASTER", "GET-MASTER-ADDR-BY-NAME")],
     "cluster": lambda _: [("CLUSTER", "SLOTS"), ("CLUSTER", "INFO")],
 }
 
 
-def _sentinel_view(url: TopologyURL, flat: Sequence[Any] | dict[str, Any]) -> View:
+async def _reply(connection: Any, optional: bool) -> Any:
+    """Return the next reply, or None if the user may not run an ``optional`` command."""
+    try:
+        return await connection.read_response()
+    except Exception as error:
+        if optional and (forbidden(error) or unknown_command(error)):
+            return None
+        raise
+
+
+def _sentinel_view(url: TopologyURL, flat: Sequence[Any] | dict[str, Any], address: Sequence[Any] | None) -> View:
+    """The sentinel that leads a failover reports the old primary in ``flat`` until every replica has moved."""
     fields = flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
-    return View(int(fields["config-epoch"]), (SLOTS - 1,), (url.reached(str(fields["ip"]), int(fields["port"])),))
+    host, port = address or (fields["ip"], fields["port"])
+    return View(int(fields["config-epoch"]), (SLOTS - 1,), (url.reached(str(host), int(port)),))
 
 
 def _cluster_view(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
