@@ -336,6 +336,7 @@ class Auctions:
 
     async def tend(self, id: str, dead: Iterable[str] = ()) -> float | None:
         """Advance an auction if its next step is due. Return the seconds until the next check, or None if done."""
+        await self._store.notice_pause(self._prefix(id)[0])
         return _seconds(await self._store.run("auction_tend", self._prefix(id), [id, *dead]))
 
     async def tend_all(self, dead: Iterable[str]) -> float | None:

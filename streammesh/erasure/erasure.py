@@ -21,6 +21,7 @@ from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
 from streammesh.errors import ConfigError, MeshError
 from streammesh.store.lenient_replies import fields_of, number
+from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -58,6 +59,7 @@ class Erasure:
     def __init__(self, store: Store, keys: Keys, selection: Selection, *, expired_events: bool = False) -> None:
         self._store = store
         self._keys = keys
+        self._change = LongChange(store)
         self._shards = range(keys.shards)
         self._selection = selection
         self._expired_events = expired_events
@@ -85,7 +87,11 @@ class Erasure:
         return await self._search()
 
     async def carry_out(self, items: list[Item]) -> Erased:
-        """Delete ``items`` and whatever else is found to belong to the erasure."""
+        """Delete ``items`` and whatever else is found to belong to the erasure. Raises Unconfirmed at its end."""
+        with self._change:
+            return await self._carry_out(items)
+
+    async def _carry_out(self, items: list[Item]) -> Erased:
         if self._store.external is not None:
             await self._store.external.verify(owner=True)
         deleted: set[Item] = set()
@@ -202,7 +208,7 @@ class Erasure:
                 args = [self._selection.digest, len(header), *header, *header.values()]
                 for item in batch:
                     args += [item.kind, item.id, item.life, item.where, "?" if item.stamp is None else item.stamp]
-                stopped, changed, notes = await self._store.run("erase_records", [self._keys.prefix(shard)], args)
+                stopped, changed, notes = await self._change.run("erase_records", [self._keys.prefix(shard)], args)
                 self._stopped_work |= bool(stopped)
                 for name, lease in fields_of(notes).items():
                     self._take_note(shard, name, number(lease))
@@ -239,14 +245,17 @@ class Erasure:
             await self._archive.remove_remains()
         recent = event_texts = uploads = 0
         for shard in self._shards:
+            prefix = self._keys.prefix(shard)
             while True:
-                failed_at = self._store.failed_at
+                before = self._store.failed_at, self._store.servers.owner(prefix)
                 traces = TraceCleanup(self._store, self._keys, shard, self._erased, expired_events=self._expired_events)
                 await traces.delete()
-                if self._store.failed_at == failed_at:
+                kept = await delete_unheld_values(self._store, self._keys, shard, await_uploads=self._stopped_work)
+                # This call deletes nothing. It confirms the deletions above, if they went to the same server.
+                await self._change.run("erase_records", [prefix], [self._selection.digest, 0])
+                if before == (self._store.failed_at, self._store.servers.owner(prefix)):
                     break
-            recent, event_texts = recent + traces.recent, event_texts + traces.event_texts
-            uploads += await delete_unheld_values(self._store, self._keys, shard, await_uploads=self._stopped_work)
+            recent, event_texts, uploads = recent + traces.recent, event_texts + traces.event_texts, uploads + kept
         warnings = {
             "chunk streams, update answers or pushed results of expired records were kept, because a caller may still "
             f"read them; erase again in {GRACE_MS // 60_000} minutes": recent,

@@ -17,6 +17,7 @@ from streammesh.erasure.shard_reads import ShardReads
 from streammesh.errors import ConfigError, StorageUnavailable
 from streammesh.runs.archive.archiver import Archiver
 from streammesh.runs.run_store import Journal
+from streammesh.store.long_change import LongChange
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -84,6 +85,7 @@ class Pruning:
         self._keys = keys
         self._filter = filter
         self._dry_run = dry_run
+        self._change = LongChange(store, confirmed=not dry_run)
         storage = store.external
         self._archiver = storage and Archiver(store, keys, journal, storage, ARCHIVE_LEASE_S)
         self._pruned = Pruned()
@@ -93,6 +95,10 @@ class Pruning:
         self.on_progress: Callable[[str, int], object] = lambda phase, count: None
 
     async def run(self) -> Pruned:
+        with self._change:
+            return await self._run()
+
+    async def _run(self) -> Pruned:
         shards = [ShardReads(self._store, self._keys, shard) for shard in range(self._keys.shards)]
         for reads in shards if self._filter.covers("run") else ():
             await self._runs(reads)
@@ -170,7 +176,7 @@ class Pruning:
             args: list[object] = [kind, int(self._dry_run)]
             for match in batch:
                 args += [match.id, f"{match.state} {match.name} {match.finished_at}"]
-            replies, count = await self._store.run("prune_records", [reads.prefix], args), 0
+            replies, count = await self._change.run("prune_records", [reads.prefix], args), 0
             for match, (verdict, size, unarchived) in zip(batch, replies, strict=False):
                 reason, *owners = verdict.split()
                 if reason != "ok" and not self._would_be_gone(owners):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import fields_of
+from streammesh.wire.durability import PRIMARY
 
 if TYPE_CHECKING:
     from streammesh import Mesh
@@ -68,7 +69,9 @@ class Attachments:
         """Run one operation of `call_attach.lua`, and return its reply."""
         keys = self._mesh.keys
         args = ["run" if id.startswith("r-") else "task", id, operation, name, value, limit]
-        return str(await self._mesh.store.run("call_attach", [keys.prefix(keys.shard_of(id))], args))
+        # A missing replica must not fail a push, which would then be sent again.
+        level = PRIMARY if operation in ("lock", "unlock", "sent") else None
+        return str(await self._mesh.store.run("call_attach", [keys.prefix(keys.shard_of(id))], args, durability=level))
 
     async def add_turn(self, id: str, message_id: str, messages: list[dict[str, Any]]) -> None:
         turn = codec.encode({"messages": messages}, what="message")

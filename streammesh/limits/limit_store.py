@@ -15,8 +15,10 @@ from streammesh.errors import ConfigError
 from streammesh.limits.limit import Limit, check_rate, usual_burst
 from streammesh.limits.run_limits import RunLimits
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
+from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
 from streammesh.wire import option_checks
+from streammesh.wire.durability import PRIMARY, Durability
 from streammesh.wire.keys import LANES, Keys
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.names import check_name
@@ -74,15 +76,16 @@ class Limits:
         """Atomically store ``limits`` and each capability's `gates_word`. Operator overrides are kept."""
         flat = [arg for limit in limits for arg in limit.args()]
         capability_args = [arg for pair in capabilities.items() for arg in pair]
-        await self._reopen(await self._store.run("limit_put", self._shard, [len(flat) // 7, *flat, *capability_args]))
+        reply = await self._store.run("limit_put", self._shard, [len(flat) // 7, *flat, *capability_args])
+        await self._reopen(reply, LongChange(self._store, confirmed=False))
 
-    async def _reopen(self, reply: str) -> None:
+    async def _reopen(self, reply: str, change: LongChange) -> None:
         """Finish a change that affects more waiting keys than one script call visits.
 
         If this process exits first, the next agent that starts or the next change finishes it.
         """
         while reply == "more":
-            reply = await self._store.run("limit_act", self._shard, ["reopen"])
+            reply = await change.run("limit_act", self._shard, ["reopen"])
 
     async def all(self) -> list[LimitState]:
         """Return all limits, sorted by name."""
@@ -189,23 +192,23 @@ class Limits:
                 f"limit {name!r} keeps runs in strict order, so its concurrency must be 0 or 1, not {concurrency}; "
                 "remove strict=True from its declaration to allow more"
             )
-        await self._act(name, "set", check_name(name, "limit"), check_text(by, "by"), *pairs)
-        if workflows:
-            await self._runs.apply([name])
+        await self._act(name, "set", check_name(name, "limit"), check_text(by, "by"), *pairs, for_runs=bool(workflows))
 
     async def reset(self, name: str, *, by: str = "client") -> None:
         """Remove an override and restore the declared values. Raises ConfigError."""
-        await self._act(name, "reset", check_name(name, "limit"), check_text(by, "by"))
-        if name in await self._runs.users():
-            await self._runs.apply([name])
+        args = "reset", check_name(name, "limit"), check_text(by, "by")
+        await self._act(name, *args, for_runs=name in await self._runs.users())
 
     async def close(self, name: str, seconds: float, key: str = "") -> bool:
         """Block new starts for ``seconds``, only for ``key`` if the limit is per key.
 
         Returns False if the limit does not exist.
         """
-        reply = await self._store.run("limit_act", self._shard, ["close", name, key, int(seconds * 1000)])
-        return bool(reply == "ok")
+        return await self._close(name, seconds, key, None)
+
+    async def _close(self, name: str, seconds: float, key: str, level: Durability | None) -> bool:
+        args = ["close", name, key, int(seconds * 1000)]
+        return bool(await self._store.run("limit_act", self._shard, args, durability=level) == "ok")
 
     async def open(self, name: str, key: TaskKey | None = None, *, by: str = "client") -> bool:
         """Lift the throttle that `Throttled` or `close` has set. Returns False if there is none.
@@ -232,8 +235,9 @@ class Limits:
 
         Safe to repeat. Returns False if the limit does not exist.
         """
-        reply = await self._store.run("limit_act", self._shard, ["spend", name, task, attempt, f"{tokens:.12g}"])
-        return bool(reply == "ok")
+        # The attempt's outcome confirms this write, too.
+        args = ["spend", name, task, attempt, f"{tokens:.12g}"]
+        return bool(await self._store.run("limit_act", self._shard, args, durability=PRIMARY) == "ok")
 
     async def weigh(self, capability: str, key: TaskKey, weight: float) -> None:
         """Set the relative share of a key in a capability with ``fair=True``. The default is 1. Raises ConfigError."""
@@ -243,12 +247,17 @@ class Limits:
         if reply == "unfair":
             raise ConfigError(f"capability {name!r} does not use fair scheduling; declare it with fair=True")
 
-    async def _act(self, name: str, *args: Any) -> str:
-        reply: str = await self._store.run("limit_act", self._shard, list(args))
-        if reply == "missing":
-            known = ", ".join(sorted(list_of(await self._store.look("SMEMBERS", self._keys.limits)))) or "none"
-            raise ConfigError(f"there is no limit {name!r} (existing limits: {known}); declare it with agent.limit(…)")
-        await self._reopen(reply)
+    async def _act(self, name: str, *args: Any, for_runs: bool = False) -> str:
+        with LongChange(self._store) as change:
+            reply: str = await change.run("limit_act", self._shard, list(args))
+            if reply == "missing":
+                known = ", ".join(sorted(list_of(await self._store.look("SMEMBERS", self._keys.limits)))) or "none"
+                raise ConfigError(
+                    f"there is no limit {name!r} (existing limits: {known}); declare it with agent.limit(…)"
+                )
+            await self._reopen(reply, change)
+            if for_runs:
+                await self._runs.apply([name], change=change)
         return reply
 
 

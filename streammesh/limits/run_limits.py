@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 
 from streammesh.store.lenient_replies import fields_of, list_of, whole
+from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -23,13 +24,19 @@ class RunLimits:
         self._store = store
         self._keys = keys
 
-    async def apply(self, names: Sequence[str], workflows: Mapping[str, str] | None = None) -> None:
-        """Apply the stored limits ``names`` to the runs of all shards, and store each workflow's `run_gates`."""
+    async def apply(
+        self, names: Sequence[str], workflows: Mapping[str, str] | None = None, change: LongChange | None = None
+    ) -> None:
+        """Apply the stored limits ``names`` to the runs of all shards, and store each workflow's `run_gates`.
+
+        Only an operator's ``change`` is confirmed, because an agent must be able to start while a replica is down.
+        """
+        change = change or LongChange(self._store, confirmed=False)
         gates = [arg for pair in (workflows or {}).items() for arg in pair]
         applied = None
         # Repeat if a limit has changed meanwhile, because this call may have overwritten a newer copy.
         while (limits := await self._read(names)) != applied:
-            await asyncio.gather(*(self._put(shard, limits, gates) for shard in range(self._keys.shards)))
+            await asyncio.gather(*(self._put(shard, limits, gates, change) for shard in range(self._keys.shards)))
             applied = limits
 
     async def _read(self, names: Sequence[str]) -> list[str]:
@@ -37,9 +44,9 @@ class RunLimits:
         found = zip(names, map(list_of, replies), strict=True)
         return [arg for name, values in found if values and None not in values for arg in (name, *values)]
 
-    async def _put(self, shard: int, limits: Sequence[str], gates: Sequence[str]) -> None:
+    async def _put(self, shard: int, limits: Sequence[str], gates: Sequence[str], change: LongChange) -> None:
         args = ["copy" if shard else "", len(limits) // 3, *limits, *gates]
-        while await self._store.run("run_limit_put", [self._keys.prefix(shard)], args) == "more":
+        while await change.run("run_limit_put", [self._keys.prefix(shard)], args) == "more":
             args = ["", 0]
 
     async def gates(self, shard: int = 0) -> dict[str, str]:

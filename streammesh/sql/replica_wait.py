@@ -1,4 +1,4 @@
-"""With ``unconfirmed=wait``, keeps starts and signals in the outbox until the replicas have them, for a bounded time.
+"""If work waits for replicas, keeps starts and signals in the outbox until they are confirmed, for a bounded time.
 
 If Redis loses a row that was recorded as sent, its run's at-most-once steps are in doubt. No step starts before its row
 is confirmed, so a row that is still in the outbox can go to the next primary without any doubt.

@@ -13,17 +13,22 @@ from redis.exceptions import ResponseError
 from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.link import Link, Reply, ServerLinks
+from streammesh.store.replica_count import ReplicaCount
 from streammesh.store.scripts import load_script
 from streammesh.store.server_errors import forbidden, out_of_memory
 from streammesh.store.server_of_key import Servers
 from streammesh.store.shortages import Shortages
 from streammesh.text.printable import logger
-from streammesh.wire.durability import Durability
+from streammesh.wire.durability import AUTO, Durability
 
 CONFIRM_TIMEOUT_S = 1.0
 #: The timeout for one second after a failed confirmation, so that a missing replica does not stall every batch.
 DEGRADED_TIMEOUT_S = 0.02
+#: The timeout of the default level. After it, the replicas are counted again.
+RECOUNT_AFTER_S = 0.25
 WARNING_INTERVAL_S = 60.0
+#: Auctions tell from the remaining time of this key when writes last waited. See lua/lib/auctions.lua.
+WAITING_KEY, WAITING_TTL_MS = "by-producer:waiting", 60_000
 
 _log = logger("streammesh.store")
 
@@ -52,7 +57,9 @@ class Confirmations:
         waits: bool = False,
     ) -> None:
         self.waits = waits
-        self._ask_each = ask_each
+        self._ask_each, self._servers = ask_each, servers
+        self.replicas = ReplicaCount(servers)
+        self._has_logged_rejection = False
         self.default = Durability.named(default)
         self._settings = settings
         #: Level name -> the cheapest equivalent level on these servers.
@@ -66,7 +73,11 @@ class Confirmations:
     @property
     def writes_ahead(self) -> bool:
         """Whether work and results wait for replicas."""
-        return self.waits and self.default.replicas > 0
+        return self.default is AUTO or (self.waits and self.default.replicas > 0)
+
+    def waits_for(self, level: Durability) -> bool:
+        """Return whether a write that has missed ``level`` keeps waiting for it."""
+        return self.waits or level is AUTO
 
     def why_waiting(self, prefix: str) -> str:
         """Return why a shard's writes are not being confirmed, or ''."""
@@ -100,8 +111,12 @@ class Confirmations:
         self, prefix: str, link: Link, level: Durability, command: Sequence[Any] = ()
     ) -> tuple[Reply, bool]:
         """Send ``command`` and wait for the link's writes to reach ``level``. Return the reply and whether they did."""
-        level = await self.effective_level(level)
         waiting = bool(self._waiting) and link.confirming.locked()
+        if level is AUTO:
+            return await self._confirm_by_default(
+                prefix, link, command, DEGRADED_TIMEOUT_S if waiting else RECOUNT_AFTER_S
+            )
+        level = await self.effective_level(level)
         degraded = waiting or time.monotonic() < self._degraded_until.get(prefix, -math.inf)
         wait = self._wait(prefix, level, DEGRADED_TIMEOUT_S if degraded else CONFIRM_TIMEOUT_S)
         commands = [*([command] if command else []), *([_mark(prefix), wait] if wait else [])]
@@ -120,19 +135,58 @@ class Confirmations:
             self._note(prefix, "")
         return reply, reached
 
+    async def _confirm_by_default(
+        self, prefix: str, link: Link, command: Sequence[Any], seconds: float
+    ) -> tuple[Reply, bool]:
+        server, needed = self._servers.owner(prefix), await self.replicas.needed(prefix, link)
+        waits = [_mark(prefix), ("WAIT", needed, int(1000 * seconds))] if needed else []
+        reply, *counted = await link.pipeline([command, *waits], timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S)
+        reached = not needed or self._suffices(_count_in(*counted), needed)
+        if reached and self._waiting:
+            self._note(prefix, "")
+        # The number applies only to the server for which it was counted.
+        return reply, reached and server == self._servers.owner(prefix)
+
+    def _suffices(self, count: Reply, needed: int) -> bool:
+        """The default level does without WAIT if the server rejects it."""
+        if not isinstance(count, ResponseError):
+            return bool(count >= needed)
+        if out_of_memory(count):
+            return False
+        if not self._has_logged_rejection:
+            self._has_logged_rejection = True
+            _log.warning('writes cannot wait for replicas, so a failover may lose some; Redis says "%s"', count)
+        return True
+
     async def confirm_again(self, prefix: str, link: Link, level: Durability) -> bool:
         """Return whether the server's writes reach ``level`` within the full timeout. If not, log the reason."""
-        wait, reason = self._wait(prefix, level, CONFIRM_TIMEOUT_S), ""
+        reason = await (self._lacks_default(prefix, link) if level is AUTO else self._lacks(prefix, link, level))
+        if self.waits_for(level):
+            self._note(prefix, reason)
+            if reason:
+                # A user without this key still works, so its error reply is ignored.
+                await link.pipeline([("SET", prefix + WAITING_KEY, "", "PX", WAITING_TTL_MS)])
+        return not reason
+
+    async def _lacks_default(self, prefix: str, link: Link) -> str:
+        needed = await self.replicas.needed(prefix, link)
+        # Even if no replica is needed, the write shows that the server is still a primary.
+        count = await _mark_and_wait(prefix, link, ("WAIT", needed, int(1000 * RECOUNT_AFTER_S)))
+        if self._suffices(count, needed):
+            return ""
+        self.replicas.recount(prefix)
+        return f"{count} of {needed} replicas have the writes" if isinstance(count, int) else f'Redis says "{count}"'
+
+    async def _lacks(self, prefix: str, link: Link, level: Durability) -> str:
+        wait = self._wait(prefix, level, CONFIRM_TIMEOUT_S)
         assert wait is not None
         reply = await _mark_and_wait(prefix, link, wait)
         if isinstance(reply, ResponseError):
-            reason = f'the server refuses to confirm durability={level.name} with "{reply}"'
-        elif not (level.reached(reply) or await self._has_majority(prefix, link, level, reply, wait)):
-            count = level.count(reply)
-            reason = f"durability={level.name} is not reached: {count} of {level.replicas} replicas have the writes"
-        if self.waits:
-            self._note(prefix, reason)
-        return not reason
+            return f'the server refuses to confirm durability={level.name} with "{reply}"'
+        if level.reached(reply) or await self._has_majority(prefix, link, level, reply, wait):
+            return ""
+        count = level.count(reply)
+        return f"durability={level.name} is not reached: {count} of {level.replicas} replicas have the writes"
 
     async def count(self, prefix: str, link: Link, level: Durability) -> int:
         """Return how many replicas confirm a new write within the full timeout. Raises untranslated errors."""
@@ -163,7 +217,7 @@ class Confirmations:
         _, logged_at = self._waiting.get(prefix, ("", -math.inf))
         if time.monotonic() - logged_at > WARNING_INTERVAL_S:
             logged_at = time.monotonic()
-            message = "shard=%s work and results wait (unconfirmed=wait), because %s; run `streammesh doctor`"
+            message = "shard=%s work and results wait, because %s; run `streammesh doctor`"
             _log.warning(message, prefix.rstrip(":"), reason)
         self._waiting[prefix] = reason, logged_at
 
@@ -179,7 +233,11 @@ async def _mark_and_wait(prefix: str, link: Link, wait: Sequence[Any]) -> Reply:
     marked, reply = await send([mark, wait])
     if isinstance(marked, ResponseError) and out_of_memory(marked):
         marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
-    return marked if isinstance(marked, ResponseError) else reply
+    return _count_in(marked, reply)
+
+
+def _count_in(marked: Reply, waited: Reply) -> Reply:
+    return marked if isinstance(marked, ResponseError) else waited
 
 
 def _check_disk(where: str, config: Mapping[str, str], level: Durability) -> None:

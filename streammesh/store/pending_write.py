@@ -1,4 +1,4 @@
-"""With ``unconfirmed=wait`` or ``majority:N``, waits for a write that has missed its first confirmation.
+"""Waits for a write that has missed its first confirmation.
 
 Only the connection that carried a write can confirm it. Any other connection may lead to a new primary, whose replicas
 confirm a history without that write. The reply then counts as lost, which every script tolerates.

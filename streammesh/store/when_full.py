@@ -9,22 +9,14 @@ from weakref import WeakKeyDictionary
 
 from streammesh.store.batcher import sent_alone
 from streammesh.store.headroom import Headroom, Pressure
+from streammesh.store.script_rules import scripts_with
 from streammesh.wire.work_key import WorkAttempt, current_work, in_handler
 
 #: Write unless the headroom is exhausted, or write in any case.
 WhenFull = Literal["headroom", "write"]
 
-#: Scripts that serve accepted work, but that callers can repeat without limit.
-USES_HEADROOM = frozenset(("call_attach", "run_deliver", "schedule_fire"))
-#: Scripts that create work. They are refused, unless a handler or step calls them in order to finish.
-CREATES_WORK = frozenset(
-    (
-        *("task_enqueue", "task_enqueue_many", "task_deduplicate", "task_retry", "run_start", "run_fork", "run_retry"),
-        *("message_send", "vote_open", "auction_open", "schedule_put", "schedule_act", "value_put", "bulk_add"),
-    )
-)
-#: One call of these scripts may carry the items of several callers.
-_BATCHED = frozenset(("task_enqueue", "task_deduplicate", "run_start"))
+_USES_HEADROOM, _BATCHED = scripts_with("headroom"), scripts_with("new batch")
+_FOR_HANDLERS = scripts_with("headroom", "new work", "new batch")
 #: The approximate bytes that Redis needs to store an argument, apart from its content.
 _ARGUMENT_BYTES = 100
 RETRY_INTERVAL_S = 0.5
@@ -43,13 +35,13 @@ async def may_write(
     if when_full == "write":
         return True
     size = sum(len(arg) + _ARGUMENT_BYTES for arg in args if isinstance(arg, str | bytes))
-    if when_full == "headroom" or script in USES_HEADROOM:
+    if when_full == "headroom" or script in _USES_HEADROOM:
         usage = await headroom.measure()
         if usage.pressure < Pressure.EXHAUSTED:
             usage.add(size)
             return True
     shared = script in _BATCHED and not (alone or sent_alone.get())
-    if shared or not in_handler() or script not in CREATES_WORK | USES_HEADROOM:
+    if shared or not in_handler() or script not in _FOR_HANDLERS:
         return False
     if await _admit_handler(headroom, size):
         return True

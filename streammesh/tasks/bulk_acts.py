@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from streammesh.errors import TaskNotFound
 from streammesh.store.lenient_replies import fields_of, list_of, whole
+from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
 from streammesh.store.when_full import WhenFull
 from streammesh.tasks.dead_letters import DeadLetter
@@ -77,13 +78,14 @@ class BulkActs:
         by_shard: dict[int, list[str]] = {}
         for shard, item in items:
             by_shard.setdefault(shard, []).append(item)
-        for shard, shard_items in by_shard.items():
-            for start in range(0, len(shard_items), ADD_BATCH_SIZE):
-                args = [id, start, *shard_items[start : start + ADD_BATCH_SIZE]]
-                await self._store.run("bulk_add", [self._keys.prefix(shard)], args, when_full=when_full)
-        for shard in by_shard:
-            args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000), int(records)]
-            await self._store.run("bulk_begin", [self._keys.prefix(shard)], args)
+        with LongChange(self._store) as change:
+            for shard, shard_items in by_shard.items():
+                for start in range(0, len(shard_items), ADD_BATCH_SIZE):
+                    args = [id, start, *shard_items[start : start + ADD_BATCH_SIZE]]
+                    await change.run("bulk_add", [self._keys.prefix(shard)], args, when_full=when_full)
+            for shard in by_shard:
+                args = [id, shard, action, choice, by, int(TAKEOVER_AFTER_S * 1000), int(records)]
+                await change.run("bulk_begin", [self._keys.prefix(shard)], args)
         return id
 
     async def carry_out(self, id: str) -> AsyncIterator[tuple[str, str]]:
@@ -91,31 +93,33 @@ class BulkActs:
 
         Outcomes are those of `Tasks.cancel` or `DeadLetters.replay`. Items that an agent processed are not yielded.
         """
-        for shard in range(self._keys.shards):
-            state = "running"
-            while state == "running":
-                state, *replies = await self._step(id, shard, TAKEOVER_AFTER_S)
-                for item, outcome in zip(replies[::2], replies[1::2], strict=True):
-                    yield item.split(" ", 2)[-1], outcome
+        with LongChange(self._store) as change:
+            for shard in range(self._keys.shards):
+                state = "running"
+                while state == "running":
+                    state, *replies = await self._step(id, shard, TAKEOVER_AFTER_S, change)
+                    for item, outcome in zip(replies[::2], replies[1::2], strict=True):
+                        yield item.split(" ", 2)[-1], outcome
 
     async def go_on(self, name: str) -> bool:
         """Process the next batch of the operation '<id>/<shard>' for an agent. Returns False if nothing is left."""
         id, _, shard = name.rpartition("/")
-        state, *_ = await self._step(id, int(shard), 0)
+        state, *_ = await self._step(id, int(shard), 0, LongChange(self._store, confirmed=False))
         return state == "running"
 
-    async def _step(self, id: str, shard: int, takeover: float) -> list[str]:
+    async def _step(self, id: str, shard: int, takeover: float, change: LongChange) -> list[str]:
         args = [id, shard, STEP_SIZE, int(takeover * 1000)]
-        reply: list[str] = await self._store.run("bulk_step", [self._keys.prefix(shard)], args)
+        reply: list[str] = await change.run("bulk_step", [self._keys.prefix(shard)], args)
         return reply
 
     async def stop(self, id: str, *, by: str = "client") -> bool:
         """Stop the operation and skip its remaining items. Returns False if it had finished. Raises TaskNotFound."""
         await self.get(id)
-        replies = [
-            await self._store.run("bulk_stop", [self._keys.prefix(shard)], [id, check_text(by, "by")])
-            for shard in range(self._keys.shards)
-        ]
+        with LongChange(self._store) as change:
+            replies = [
+                await change.run("bulk_stop", [self._keys.prefix(shard)], [id, check_text(by, "by")])
+                for shard in range(self._keys.shards)
+            ]
         return "ok" in replies
 
     async def get(self, id: str) -> BulkAct:

@@ -90,7 +90,7 @@ class Results:
         return Batch(send, limit=1000)
 
     async def _confirmed_states(self, shard: int, ids: list[str]) -> list[str]:
-        """Call `task_wait`. With ``unconfirmed=wait``, only the caller's timeout limits the wait for an outcome."""
+        """Call `task_wait`. If work waits for replicas, only the caller's timeout limits the wait for an outcome."""
         while True:
             try:
                 return [*await self._store.run("task_wait", [self._keys.prefix(shard)], [self._replies.client, *ids])]
@@ -229,7 +229,7 @@ class Results:
 
     def _timeout_error(self, id: str, waited: float, explanation: str) -> ResultTimeout:
         if reason := self._store.confirmations.why_waiting(self._keys.prefix(self._keys.shard_of(id))):
-            explanation += f". With unconfirmed=wait, results wait while {reason}"
+            explanation += f". Results wait while {reason}"
         what = id if " " in id else f"task {id}"
         waited = round(waited, 1) if waited >= 1 else float(f"{waited:.2g}")
         return ResultTimeout(f"{what} did not finish within {waited:g} s{explanation}", id=id)

@@ -57,3 +57,5 @@ class Durability:
 
 #: For a call whose writes lead to no work and no result.
 PRIMARY = Durability("primary")
+#: The default if a replica can replace the primary. `ReplicaCount` decides how many replicas a write waits for.
+AUTO = Durability("auto")

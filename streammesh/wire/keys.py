@@ -25,6 +25,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
     {mesh}:confirmed               STRING  written before a client waits for replicas or disks; TTL a minute
     {mesh}:by-producer:shortage    HASH    how many replicas confirm writes while some are missing, and since when; TTL
+    {mesh}:by-producer:waiting     STRING  written while writes wait for a replica, to postpone auctions; TTL a minute
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
     {mesh}:mail:<agent>            STREAM  group `agents`: messages for one agent; read even if all its slots are busy

@@ -7,42 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from streammesh.errors import ServerFull
 from streammesh.store import scripts
+from streammesh.store.script_rules import scripts_with
 from streammesh.store.store import Store
-from streammesh.store.when_full import CREATES_WORK, USES_HEADROOM
 from tests.lua.shard import New, Shard, complete, dead, fail, release
 
-#: Scripts that an agent repeats with `allow-oom` if its throttles agree, and those whose data is dropped.
-THROTTLED, DROPPED = {"task_claim", "run_commit", "due_fire", "memory_note"}, {"task_emit", "run_emit"}
-#: Scripts that finish, repair or delete accepted work, or keep bounded records. No caller can fill Redis with them.
-ALWAYS = """
-agent_beat agent_evict agent_expire agent_join agent_leave agent_remove_disconnected archive_act archive_release
-archive_take auction_bid auction_cancel auction_confirm auction_score_bids auction_tend broadcast_trace bulk_begin
-bulk_step bulk_stop call_uncount capability_pause clock_move due_correct erase_records erase_traces
-failure_hook_put inbox_drain inbox_hand_on index_sweep letter_remove limit_act limit_put memory_turns mesh_open
-outbox_advance outbox_note_loss outbox_report outbox_request outbox_watermark role_follow
-prune_records replica_shortage run_act run_answer run_audit run_give_up run_limit_put run_note_blocking run_note_fork
-run_pack run_release run_retry_continue run_skip_step run_try_alone storage_note stream_open task_cancel
-task_progress task_renew task_settle task_try_alone task_wait topic_done topic_leave topic_open topic_take
-task_find_orphans task_note_proxy topic_trim value_forget
-value_release value_sweep vote_cast vote_close write_when_full
-"""
-#: An operator runs this one again after freeing memory.
-REFUSED = {"run_unpack"}
-READS = "agent_list erase_index_check look run_retry_check schedule_read"
-
-
-def test_every_script_is_classified_and_has_the_flag_of_its_class() -> None:
-    expected = dict.fromkeys(CREATES_WORK | USES_HEADROOM | THROTTLED | DROPPED | REFUSED, "#!lua")
-    expected |= dict.fromkeys(ALWAYS.split(), "#!lua flags=allow-oom")
-    expected |= dict.fromkeys(READS.split(), "#!lua flags=no-writes")
-    files = (Path(scripts.__file__).parents[1] / "lua").glob("*.lua")
-    assert {file.stem: file.read_text().partition("\n")[0] for file in files} == expected
+THROTTLED = scripts_with("throttled")
 
 
 @pytest.fixture(autouse=True)

@@ -73,7 +73,8 @@ class Bidder:
         self._wakeup.within(remaining_s)
         id = invitation["auction"]
         try:
-            async with asyncio.timeout(remaining_s + 1.0):
+            # A wait for replicas delays this call, and the close with it. The calls of 0.7 have no window.
+            async with asyncio.timeout(max(remaining_s, invitation.get("window", 0) / 1000) + 1.0):
                 answer = await self._answer(invitation)
         except TimeoutError:
             _log.warning("agent=%s auction=%s the bid function did not return before bidding closed", self._me, id)

@@ -96,7 +96,7 @@ class FeedReader:
     async def _without_unconfirmed(
         self, entries: list[tuple[str, str, list[str]]], tail: Tail
     ) -> list[tuple[str, str, list[str]]]:
-        """With ``unconfirmed=wait``, leave unconfirmed broadcasts to the next read. Operator commands never wait."""
+        """If work waits for replicas, leave unconfirmed broadcasts to the next read. Operator commands never wait."""
         store, keys = self._mesh.store, self._mesh.keys
         others = [entry for entry in entries if entry[0] != keys.broadcast]
         if len(others) == len(entries) or not store.confirmations.writes_ahead:

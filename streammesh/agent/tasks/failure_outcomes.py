@@ -33,6 +33,7 @@ from streammesh.runtime import task_control_exceptions as control
 from streammesh.runtime.guarded_call import single_error
 from streammesh.runtime.resource_use import NoTurn
 from streammesh.serialization.value_errors import caller_text
+from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.gateway_calls import CALL_HEADER, caller_line
 from streammesh.wire.retention import TASK_RETENTION
@@ -102,7 +103,9 @@ class FailureOutcomes:
                 moved = isinstance(inner, NoTurn) and await self.services.placement.to_replica(claim, str(inner))
                 return moved or RetryLater(reason_text(inner.args[0]), int(inner.after * 1000))
             case control.Throttled() if inner.after <= MAX_RETRY_DELAY_S:
-                if not await self.services.mesh.limits.close(inner.limit, inner.after, claim.fields.get("key", "")):
+                # A missing replica must not fail the task. Its outcome confirms this write, too.
+                key = claim.fields.get("key", "")
+                if not await self.services.mesh.limits._close(inner.limit, inner.after, key, PRIMARY):
                     _log.warning(
                         "task=%s raised Throttled for %r, but the mesh has no such limit", claim.id, inner.limit
                     )

@@ -91,7 +91,10 @@ async def examine_server(store: Store, keys: Keys | None = None, *, brief: bool 
         found += [*_memory(info, config), *_durability(info, config), *_clients(info, config)]
         found += await _replicas(store, None if unconfirmable else keys, server, info)
         found += [] if brief else await _default_user(store, server, info)
-    found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
+    if store.waits_by_default(servers.values()):
+        found += await _default_failover_risk(store, servers.values())
+    else:
+        found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
     return found if brief else [*found, *unconfirmable, *await _clock(store)]
 
 
@@ -270,6 +273,19 @@ async def _replicas(store: Store, keys: Keys | None, server: Address | None, inf
     where = f" at {store.server_name(server)}" if len(store.servers.all()) > 1 else ""
     text = f"{state}{where}, and durability={wanted.name} needs {wanted.replicas}: {effect}"
     return [Finding("replicas", "fault", text, cure)]
+
+
+async def _default_failover_risk(store: Store, servers: Iterable[dict[str, str]]) -> list[Finding]:
+    counts = [replicas_in_sync(info) for info in servers]
+    if None in counts:
+        return [Finding("failover", "note", "work does not wait for replicas, because the server does not report them")]
+    if not all(counts):
+        text = "a primary has no replica in sync, so its work continues without waiting for one"
+        return [Finding("failover", "note", text, "start or reconnect a replica")]
+    if any(isinstance(reply, Exception) for reply in (await store.ask_each("WAIT", 0, 1)).values()):
+        text = "the server rejects WAIT for this user, so a failover can lose its writes"
+        return [Finding("failover", "note", text, "allow WAIT, or check again with the URL of an agent")]
+    return [Finding("failover", "ok", "with this URL, work waits for the replicas that are up")]
 
 
 def _failover_risk(servers: Iterable[dict[str, str]], wanted: Durability, *, waits: bool) -> list[Finding]:

@@ -38,7 +38,8 @@ local function call_for_bids(id, auction, list, now)
   schedule_check(id, auction, closes)
   local payload = '{"auction":"' .. id .. '","round":' .. auction.round .. ',"capability":"' .. auction.capability ..
     '","payload":' .. auction.payload ..
-    ',"closes":' .. text(closes) .. ',"deadline":' .. (auction.deadline or 'null') .. '}'
+    ',"closes":' .. text(closes) .. ',"window":' .. auction.window ..
+    ',"deadline":' .. (auction.deadline or 'null') .. '}'
   for _, bidder in ipairs(list) do
     post_mail(bidder, 'auction.call', id .. ':call:' .. auction.round, payload, now, 'correlation', auction.correlation,
       'causation', id, 'traceparent', auction.traceparent or trace_of(auction.correlation))
@@ -239,6 +240,21 @@ local function open_auction(id, terms, list, now)
   return 'ok'
 end
 
+-- Returns when the current phase ends. While writes wait for a replica, no call for bids and no award is delivered, so
+-- the phase starts again after that wait. Ten postponements end it even if a replica is always slow.
+local function due_after_pause(id, auction, now)
+  local due = tonumber(auction.due)
+  if now < due or (tonumber(auction.postponed) or 0) >= 10 then return due end
+  -- store/confirmations.py sets this key for a minute after each missed confirmation. Its next try may take a second.
+  local left = redis.pcall('PTTL', TAG .. 'by-producer:waiting')
+  if type(left) ~= 'number' or left < 0 then return due end
+  local later = now - (60000 - left) + 1500 + tonumber(auction.state == 'open' and auction.window or auction.confirm)
+  if later <= now then return due end
+  redis.call('HINCRBY', TAG .. 'auction:' .. id, 'postponed', 1)
+  schedule_check(id, auction, later)
+  return later
+end
+
 -- Advances an auction if it is due, or if it waits for an agent in `dead`. Returns the ms until the next check, or ''
 -- if the work has started or the auction has ended.
 local function tend_auction(id, dead, now)
@@ -251,7 +267,7 @@ local function tend_auction(id, dead, now)
   end
   -- Fail before the first write if the bids key has the wrong type.
   redis.call('HLEN', TAG .. 'bids:' .. id)
-  local due = tonumber(auction.due)
+  local due = due_after_pause(id, auction, now)
   local late = tonumber(auction.deadline) and now >= tonumber(auction.deadline)
   for _, bidder in ipairs(split_words(auction.bidders)) do
     if dead[bidder] and not string.find(' ' .. (auction.out or '') .. ' ', ' ' .. bidder .. ' ', 1, true) then

@@ -9,14 +9,15 @@ from __future__ import annotations
 import asyncio
 import time
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from streammesh.errors import ConfigError, MeshError, StoreUnavailable
 from streammesh.runtime.protected_tasks import background_task, listed, unlist, unlisted
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.server_errors import forbidden, translate_error, unknown_command
+from streammesh.store.topology.standbys import DOUBT_S, SILENT_S, Standbys, seen_by_sentinel
 from streammesh.store.topology.topology_url import Address, TopologyURL
 from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import SLOTS, slot_of
@@ -44,6 +45,8 @@ class View:
     others: tuple[Address, ...] = ()
     #: Whether a primary has no owner entry because the cluster does not know its hostname.
     unnamed: bool = False
+    standbys: Mapping[Address, Standbys] = field(default_factory=dict)
+    seen_at: float = field(default_factory=time.monotonic)
 
 
 class Primaries:
@@ -69,6 +72,10 @@ class Primaries:
         self._agent_running = False
         #: Grows if connecting to these servers is slow.
         self._query_timeout = MIN_QUERY_TIMEOUT_S
+        #: Whether to ask the sentinels for the replicas, too.
+        self.with_standbys = False
+        #: The servers that did not answer when all were last queried, and the monotonic time of that.
+        self._silent: tuple[frozenset[Address], float] = frozenset(), 0.0
 
     # -- for calls
 
@@ -80,6 +87,18 @@ class Primaries:
         slot = slot_of(key)
         moved = self._moved.get(slot)
         return moved or view.owners[bisect_left(view.lasts, slot)]
+
+    def standbys(self, primary: Address | None) -> Standbys | None:
+        """Return the replicas that may replace ``primary``, or None if they are unknown."""
+        view, (silent, asked_at), now = self._view, self._silent, time.monotonic()
+        if view is None or primary is None or (found := view.standbys.get(primary)) is None:
+            return None
+        if found.addresses is None:
+            return replace(found, in_doubt=True) if now - view.seen_at > DOUBT_S else found
+        # Only a client that reaches most primaries of a cluster can tell a dead replica from a partition.
+        if silent and now - asked_at < SILENT_S and 2 * len(silent.intersection(view.standbys)) < len(view.standbys):
+            return replace(found, live=len(found.addresses - silent))
+        return found
 
     async def find(self, key: str) -> Address:
         """Return the server that holds ``key``, discovering the topology if needed.
@@ -176,6 +195,7 @@ class Primaries:
         candidates = dict.fromkeys((*self._url.hosts, *(self._view.others if self._view else ())))
         replies = await self._query_all(list(candidates))
         views = {server: reply for server, reply in replies.items() if isinstance(reply, View)}
+        self._silent = frozenset(replies.keys() - views.keys()), time.monotonic()
         best = max(views, key=lambda server: views[server].epoch, default=None)
         for server in list(self._open):
             if server != best:
@@ -214,6 +234,8 @@ class Primaries:
         connection = self._open.get(server) or self._connect(server)
         self._open[server] = connection
         queries = _QUERIES[self._url.kind](self._url.service)
+        if self.with_standbys and self._url.kind == "sentinel":
+            queries = [*queries, *(("SENTINEL", what, self._url.service) for what in ("REPLICAS", "SENTINELS"))]
         try:
             if not connection.is_connected:
                 started_at = time.monotonic()
@@ -282,11 +304,19 @@ async def _reply(connection: Any, optional: bool) -> Any:
         raise
 
 
-def _sentinel_view(url: TopologyURL, flat: Sequence[Any] | dict[str, Any], address: Sequence[Any] | None) -> View:
-    """The sentinel that leads a failover reports the old primary in ``flat`` until every replica has moved."""
-    fields = flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
+def _fields(flat: Any) -> dict[str, Any]:
+    return flat if isinstance(flat, dict) else dict(zip(flat[::2], flat[1::2], strict=True))
+
+
+def _sentinel_view(url: TopologyURL, flat: Any, address: Any, *lists: Any) -> View:
+    """The sentinel that leads a failover describes the old primary in ``flat`` until every replica has moved."""
+    fields = _fields(flat)
     host, port = address or (fields["ip"], fields["port"])
-    return View(int(fields["config-epoch"]), (SLOTS - 1,), (url.reached(str(host), int(port)),))
+    primary, standbys = url.reached(str(host), int(port)), {}
+    if lists and (host, port) == (fields["ip"], fields["port"]):
+        replicas, sentinels = (None if listed is None else [*map(_fields, listed)] for listed in lists)
+        standbys[primary] = seen_by_sentinel(fields, replicas, sentinels or [])
+    return View(int(fields["config-epoch"]), (SLOTS - 1,), (primary,), standbys=standbys)
 
 
 def _cluster_view(url: TopologyURL, asked: Address, ranges: Sequence[Any], info: str) -> View:
@@ -296,6 +326,7 @@ def _cluster_view(url: TopologyURL, asked: Address, ranges: Sequence[Any], info:
     lasts: list[int] = []
     owners: list[Address | None] = []
     others: dict[Address, None] = {}
+    standbys: dict[Address, Standbys] = {}
     end, unnamed = -1, False
     for first, last, *nodes in sorted(ranges, key=lambda slot_range: int(slot_range[0])):
         known = [url.reached(str(host or asked[0]), int(port)) for host, port, *_ in nodes]
@@ -306,8 +337,9 @@ def _cluster_view(url: TopologyURL, asked: Address, ranges: Sequence[Any], info:
         unnamed |= known[0][0] == "?"
         owners.append(None if known[0][0] == "?" else known[0])
         others.update(dict.fromkeys(server for server in known if server[0] != "?"))
+        standbys[known[0]] = Standbys(len(known) - 1, len(known) - 1, addresses=frozenset(known[1:]))
         end = last
     if end < SLOTS - 1:
         lasts.append(SLOTS - 1)
         owners.append(None)
-    return View(epoch, tuple(lasts), tuple(owners), tuple(others), unnamed)
+    return View(epoch, tuple(lasts), tuple(owners), tuple(others), unnamed, standbys)
