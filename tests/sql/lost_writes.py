@@ -1,6 +1,7 @@
 """Commits purchases while Redis loses acknowledged writes, and agents and relays are killed. Then checks the books.
 
     python -m tests.sql.lost_writes --seed 3 --purchases 2000 --faults 40 [--cluster]
+    python -m tests.sql.lost_writes --purchases 400 --faults 12 --durability auto [--cluster]
     python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replicas:2&unconfirmed=wait'
     python -m tests.sql.lost_writes --purchases 600 --faults 20 --durability 'replica&unconfirmed=wait' --cluster
     python -m tests.sql.lost_writes --faults 10 --durability 'majority:2&unconfirmed=wait' --dead primary
@@ -12,6 +13,8 @@ All agents are also down across a renewal, and a member who has cancelled in tim
 With --durability, every fault is a failover, by default on Sentinel. The work then includes races with a timeout and
 sagas, which must each end one way. A step without a key must never run again once the next step has started.
 With majority:2, there are also planned failovers, a frozen primary that wakes, and times with only two servers.
+The level auto stands for a plain URL. A client then also enqueues tasks directly, and each accepted one must run.
+The level primary gets the same faults, and should fail.
 """
 
 import argparse
@@ -21,18 +24,27 @@ import logging
 import random
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psycopg
 
+from streammesh.errors import StoreUnavailable
 from streammesh.sql import Database
 from streammesh.sync import Mesh
 from tests.sql.kill import Supervised
 from tests.support.postgres import Postgres
-from tests.support.write_losses import SYNCED, ElectingCluster, LossyCluster, LossySentinels, LossyServer
+from tests.support.write_losses import (
+    SYNCED,
+    ElectingCluster,
+    LossyCluster,
+    LossySentinels,
+    LossyServer,
+    PartitionedCluster,
+)
 
 TABLES = """
 CREATE TABLE purchases (purchase TEXT PRIMARY KEY);
@@ -56,6 +68,7 @@ CUSTOMERS = [f"customer{number}" for number in range(8)]
 RENEWAL = {"workflow": "renewal", "every": 2, "missed": "all", "overlap": "allow"}
 #: The application of each process, by role.
 ROLES = {"agent": "agent", "agent with relay": "agent", "relay": "relay"}
+WITH_DIRECT_CLIENT = ("auto", "primary")
 
 
 class Shop:
@@ -109,7 +122,37 @@ class Shop:
             self.send("signal", self._unconfirmed.pop(0), "confirmed")
 
 
+class DirectClient(threading.Thread):
+    """Enqueues tasks without the outbox, which would send them again if Redis lost them."""
+
+    def __init__(self, url):
+        super().__init__(daemon=True)
+        self._url, self._stopping, self.accepted = url, threading.Event(), []
+
+    def run(self):
+        with Mesh.connect(self._url) as mesh:
+            for subject in map("direct-{}".format, itertools.count()):
+                with suppress(StoreUnavailable):
+                    mesh.enqueue("decide", {"subject": subject, "outcome": "direct"})
+                    self.accepted.append(subject)
+                if self._stopping.wait(0.1):
+                    return
+
+    def stop(self):
+        self._stopping.set()
+        if self.is_alive():
+            self.join()
+
+    def lost(self, sql):
+        done = {subject for (subject,) in sql.execute("SELECT subject FROM outcomes")}
+        return [f"{subject} was accepted, but has not run" for subject in self.accepted if subject not in done]
+
+
 def _servers_and_faults(folder, cluster, durability):
+    if durability in WITH_DIRECT_CLIENT:
+        if cluster:
+            return PartitionedCluster(folder), ["partition", "planned", "crash", "freeze"]
+        return LossySentinels(folder), ["isolation", "planned", "crash", "freeze", "long_crash", "stale_replica"]
     if durability.startswith("majority"):
         if cluster:
             return ElectingCluster(folder), ["planned", "freeze", "crash"]
@@ -164,10 +207,12 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
         with Mesh.connect(redis.url) as mesh:
             mesh.schedule("renewal", **RENEWAL)
         processes, settings = {}, {"url": url, "folder": str(folder), "lease": 10 if durability else 2}
+        options = "" if durability in ("", "auto") else f"?durability={durability}"
+        direct = DirectClient(getattr(redis, "minority_url", redis.url) + options)
+        stack.callback(direct.stop)
         for role, app in ROLES.items():
             address = getattr(redis, "minority_url", redis.url) if role == "agent with relay" else redis.url
-            address += f"?durability={durability}" * bool(durability)
-            words = "-m", "streammesh", "-u", address, "agent", "--app", f"tests.sql.billing:{app}"
+            words = "-m", "streammesh", "-u", address + options, "agent", "--app", f"tests.sql.billing:{app}"
             processes[role] = Supervised(words, itertools.repeat(role), settings)
             stack.callback(processes[role].kill)
 
@@ -198,6 +243,8 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
         for customer in CUSTOMERS:
             shop.send("start", "subscription", id=customer)
         _downtime_across_a_renewal(sql, shop, redis.url, processes, wait_for)
+        if durability in WITH_DIRECT_CLIENT:
+            direct.start()
         for number, fault in enumerate(plan):
             first, middle, last = (purchases * (2 * number + half) // (2 * faults + 1) for half in (1, 1.5, 2))
             buy_until(first)
@@ -213,6 +260,7 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
             buy_until(purchases - purchases // (4 * faults + 2))
             redis.kill_for_good(dead, chance)
         buy_until(purchases)
+        direct.stop()
         shop.confirm()
         for customer in CUSTOMERS:
             shop.send("signal", customer, "buy", None)
@@ -237,9 +285,10 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
             "faults": Counter(plan),
             "charges requested again": count("charges WHERE requests > 1"),
             "outcomes": dict(sql.execute("SELECT outcome, count(*) FROM outcomes GROUP BY 1").fetchall()),
+            "direct calls": len(direct.accepted),
             "mails": count("mails"),
             "mails repeated": count("mails") - count("(SELECT DISTINCT subject, number FROM mails) AS once"),
-            "violations": [*_wrong_books(sql), *_wrong_outcomes(sql, shop.others), *violations],
+            "violations": [*_wrong_books(sql), *_wrong_outcomes(sql, shop.others), *direct.lost(sql), *violations],
         }
 
 

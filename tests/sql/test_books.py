@@ -23,14 +23,42 @@ def test_books_are_right_after_a_power_cut_a_failover_and_a_restore(tmp_path, se
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    ("level", "cluster", "purchases", "faults"),
+    ("cluster", "purchases", "faults"),
     [
-        pytest.param("replicas:2", False, 36, 2, id="small"),
-        pytest.param("replicas:2", False, 600, 20, id="sentinel", marks=pytest.mark.slow),
-        pytest.param("replica", True, 600, 20, id="cluster", marks=pytest.mark.slow),
+        pytest.param(False, 36, 3, id="small sentinel"),
+        pytest.param(True, 24, 2, id="small cluster"),
+        pytest.param(False, 400, 12, id="sentinel", marks=pytest.mark.slow),
+        pytest.param(True, 400, 12, id="cluster", marks=pytest.mark.slow),
     ],
 )
-def test_failovers_are_harmless_with_the_settings_for_money(tmp_path, seed, level, cluster, purchases, faults):
+def test_failovers_are_harmless_with_a_plain_url(tmp_path, seed, cluster, purchases, faults):
+    report = lost_writes.run(
+        tmp_path, seed=seed, purchases=purchases, faults=faults, cluster=cluster, durability="auto"
+    )
+    assert report["violations"] == []
+    assert report["mails"] >= purchases
+    assert report["direct calls"] > faults
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("cluster", [False, True], ids=["sentinel", "cluster"])
+def test_the_same_failovers_lose_work_if_nothing_waits_for_replicas(tmp_path, seed, cluster):
+    options = {"cluster": cluster, "durability": "primary", "patience": 15}
+    report = lost_writes.run(tmp_path, seed=seed, purchases=24, faults=1, **options)
+    assert any("was accepted" in violation for violation in report["violations"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("level", "cluster", "purchases", "faults"),
+    [
+        pytest.param("replicas:2", False, 600, 20, id="sentinel"),
+        pytest.param("replica", True, 600, 20, id="cluster"),
+    ],
+)
+def test_failovers_are_harmless_with_a_fixed_number_of_replicas(tmp_path, seed, level, cluster, purchases, faults):
     durability = f"{level}&unconfirmed=wait"
     report = lost_writes.run(
         tmp_path, seed=seed, purchases=purchases, faults=faults, cluster=cluster, durability=durability

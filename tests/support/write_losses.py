@@ -1,12 +1,15 @@
 """Servers that lose acknowledged writes. Each loss is a context manager, and what is written in its block is lost."""
 
+import asyncio
 import shutil
 import signal
+import threading
 import time
 from contextlib import contextmanager, suppress
 
 import redis
 
+from tests.chaos.proxy import Proxy
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Server
 from tests.support.topologies import Cluster, Sentinels, ask
@@ -137,7 +140,11 @@ class ElectingCluster(Cluster):
     def _group(self, chance):
         """Return a primary that holds shards, and its replicas."""
         primary = self.owner(chance.randrange(16384))
-        return primary, [node for node in self.nodes if ask(node, "ROLE", timeout=30)[2] == primary.port]
+        port = self._replication_port(primary)
+        return primary, [node for node in self.nodes if ask(node, "ROLE", timeout=30)[2] == port]
+
+    def _replication_port(self, node):
+        return node.port
 
     def _rejoined(self):
         def whole():
@@ -174,6 +181,50 @@ class ElectingCluster(Cluster):
     def kill_for_good(self, role, chance):
         primary, replicas = self._group(chance)
         (primary if role == "primary" else chance.choice(replicas)).kill()
+
+
+class PartitionedCluster(ElectingCluster):
+    """The replicas reach their primary through a proxy, and clients reach it directly."""
+
+    def start(self):
+        self._loop = asyncio.new_event_loop()
+        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+        self._proxies = {node: self._on_loop(Proxy(node.port).__aenter__()).result() for node in self.nodes}
+        for node, proxy in self._proxies.items():
+            node._options |= {"cluster-announce-port": str(proxy.port), "cluster-announce-client-port": str(node.port)}
+            # The default, with which a cut-off primary keeps the connections of its replicas.
+            node._options["repl-timeout"] = "60"
+        super().start()
+        ports = {proxy.port for proxy in self._proxies.values()}
+        eventually_sync(lambda: all(ask(node, "ROLE")[2] in ports for node in self.nodes[self.count :]), timeout=60)
+        self._rejoined()
+
+    def stop(self):
+        super().stop()
+        for proxy in self._proxies.values():
+            self._on_loop(proxy.__aexit__()).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+    def _on_loop(self, coroutine):
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def _replication_port(self, node):
+        return self._proxies[node].port
+
+    @contextmanager
+    def partition(self, chance):
+        """Cut a primary off from all other nodes. It does not notice, and accepts writes even after its replacement."""
+        old, replicas = self._group(chance)
+        silence = self._on_loop(self._proxies[old].swallow(600))
+        ask(old, "DEBUG", "PAUSE-CRON", 1, timeout=30)
+        ask(old, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2, timeout=30)
+        yield
+        _promoted(replicas)
+        time.sleep(chance.choice([0, 1, 3]))
+        ask(old, "DEBUG", "DROP-CLUSTER-PACKET-FILTER", -1, timeout=30)
+        ask(old, "DEBUG", "PAUSE-CRON", 0, timeout=30)
+        silence.cancel()
+        self._rejoined()
 
 
 class LossySentinels(Sentinels):
