@@ -20,7 +20,7 @@ fi
 grep -v -e '^user ' -e '^sentinel auth-' -e '^sentinel sentinel-' sentinel.conf >sentinel.new || true
 cat >>sentinel.new <<END
 user default off
-user streammesh on >$password resetchannels -@all +@connection +sentinel|master
+user streammesh on >$password resetchannels -@all +@connection +sentinel|master +sentinel|get-master-addr-by-name +sentinel|replicas +sentinel|sentinels
 user servers on >$servers allchannels +@all
 sentinel auth-user mesh servers
 sentinel auth-pass mesh $servers

@@ -13,7 +13,7 @@ from redis.exceptions import ResponseError
 from streammesh.errors import ConfigError, Forbidden
 from streammesh.store.connections import CALL_TIMEOUT
 from streammesh.store.link import Link, Reply, ServerLinks
-from streammesh.store.replica_count import ReplicaCount
+from streammesh.store.replica_count import LIST_REPLICAS, ReplicaCount
 from streammesh.store.scripts import load_script
 from streammesh.store.server_errors import forbidden, out_of_memory
 from streammesh.store.server_of_key import Servers
@@ -138,13 +138,13 @@ class Confirmations:
     async def _confirm_by_default(
         self, prefix: str, link: Link, command: Sequence[Any], seconds: float
     ) -> tuple[Reply, bool]:
-        server, needed = self._servers.owner(prefix), await self.replicas.needed(prefix, link)
-        waits = [_mark(prefix), ("WAIT", needed, int(1000 * seconds))] if needed else []
-        reply, *counted = await link.pipeline([command, *waits], timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S)
-        reached = not needed or self._suffices(_count_in(*counted), needed)
+        server, needed = self._servers.owner(prefix), await self.replicas.expected(prefix, link)
+        waits = [_mark(prefix), ("WAIT", needed, int(1000 * seconds)), LIST_REPLICAS] if needed else []
+        reply, *after = await link.pipeline([command, *waits], timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S)
+        reached = not needed or self._suffices(_count_in(*after[:2]), self.replicas.after_wait(link, after[2]))
         if reached and self._waiting:
             self._note(prefix, "")
-        # The number applies only to the server for which it was counted.
+        # A replaced primary may still have replicas.
         return reply, reached and server == self._servers.owner(prefix)
 
     def _suffices(self, count: Reply, needed: int) -> bool:
@@ -169,18 +169,20 @@ class Confirmations:
         return not reason
 
     async def _lacks_default(self, prefix: str, link: Link) -> str:
-        needed = await self.replicas.needed(prefix, link)
+        wait = "WAIT", await self.replicas.expected(prefix, link), int(1000 * RECOUNT_AFTER_S)
         # Even if no replica is needed, the write shows that the server is still a primary.
-        count = await _mark_and_wait(prefix, link, ("WAIT", needed, int(1000 * RECOUNT_AFTER_S)))
-        if self._suffices(count, needed):
+        count, info = await _mark_and_wait(prefix, link, wait, LIST_REPLICAS)
+        if self._suffices(count, needed := self.replicas.after_wait(link, info)):
             return ""
-        self.replicas.recount(prefix)
+        if self._servers.primaries is not None:
+            # Another sentinel or node may already know of a new primary.
+            self._servers.primaries.request_refresh()
         return f"{count} of {needed} replicas have the writes" if isinstance(count, int) else f'Redis says "{count}"'
 
     async def _lacks(self, prefix: str, link: Link, level: Durability) -> str:
         wait = self._wait(prefix, level, CONFIRM_TIMEOUT_S)
         assert wait is not None
-        reply = await _mark_and_wait(prefix, link, wait)
+        (reply,) = await _mark_and_wait(prefix, link, wait)
         if isinstance(reply, ResponseError):
             return f'the server refuses to confirm durability={level.name} with "{reply}"'
         if level.reached(reply) or await self._has_majority(prefix, link, level, reply, wait):
@@ -192,7 +194,8 @@ class Confirmations:
         """Return how many replicas confirm a new write within the full timeout. Raises untranslated errors."""
         wait = level.wait(int(1000 * CONFIRM_TIMEOUT_S))
         assert wait is not None
-        if isinstance(reply := await _mark_and_wait(prefix, link, wait), ResponseError):
+        (reply,) = await _mark_and_wait(prefix, link, wait)
+        if isinstance(reply, ResponseError):
             raise reply
         return level.count(reply)
 
@@ -227,13 +230,13 @@ def _mark(prefix: str) -> tuple[Any, ...]:
     return "SET", f"{prefix}confirmed", "", "PX", 60_000
 
 
-async def _mark_and_wait(prefix: str, link: Link, wait: Sequence[Any]) -> Reply:
-    """Return the reply to ``wait``, or the error with which the server refuses either command."""
+async def _mark_and_wait(prefix: str, link: Link, *commands: Sequence[Any]) -> list[Reply]:
+    """Return the replies to ``commands``. The first one waits, and gets the error if the server refuses the mark."""
     send, mark = partial(link.pipeline, timeout=CALL_TIMEOUT + CONFIRM_TIMEOUT_S), _mark(prefix)
-    marked, reply = await send([mark, wait])
+    marked, *replies = await send([mark, *commands])
     if isinstance(marked, ResponseError) and out_of_memory(marked):
-        marked, reply = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), wait])
-    return _count_in(marked, reply)
+        marked, *replies = await send([("EVAL", load_script("write_when_full").text, 1, mark[1], *mark), *commands])
+    return [_count_in(marked, replies[0]), *replies[1:]]
 
 
 def _count_in(marked: Reply, waited: Reply) -> Reply:

@@ -7,20 +7,24 @@ primary, a dead replica looks like its own partition or replacement, so the sent
 from __future__ import annotations
 
 import math
+import re
 import time
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from streammesh.store.link import Link, Reply
 from streammesh.store.server_of_key import Servers
 from streammesh.store.topology.standbys import SILENT_S, Standbys
 from streammesh.store.topology.topology_url import Address
 
-#: How long a primary's list of replicas is reused.
+#: How long a primary counts as having no replica before it is asked again.
 FRESH_S = 1.0
 #: A primary rounds each replica's lag up by as much as two seconds. At this lag, a sentinel has noticed a partition.
 SURELY_SILENT_S = 5.0
+LIST_REPLICAS = ("INFO", "replication")
+
+_REPLICA = re.compile(r"slave\d+:(.*?),state=(\w+),offset=(\d+),lag=(-?\d+)")
 
 
 def relies_on_replica(info: Mapping[str, str]) -> bool:
@@ -36,58 +40,54 @@ class PrimaryReport:
 
     attached: int = 0
     #: For each replica that has finished syncing, the seconds since its last acknowledgement.
-    lags: tuple[int, ...] = ()
+    lags: dict[str, int] = field(default_factory=dict)
+    #: The replication ID, which changes when the server becomes a primary again.
+    history: str = ""
     read_at: float = -math.inf
-    outdated: bool = True
-    #: How many were attached before one left, and since when it has been missing.
-    expected: int = 0
-    missing_since: float | None = None
+    #: When a working replica last disconnected, and since when the sentinels have seen more replicas than the primary.
+    left_at: float = -math.inf
+    gap_since: float | None = None
     #: The last count that the sentinels did not doubt.
     agreed: int = 0
 
     def update(self, info: Reply, now: float) -> None:
-        """Take the reply to INFO replication. A server that hides its replicas has none to wait for."""
-        lines = (line.partition(":") for line in (info.splitlines() if isinstance(info, str) else ()))
-        replicas = [
-            dict(pair.partition("=")[::2] for pair in text.split(","))
-            for name, _, text in lines
-            if name.removeprefix("slave").isdecimal()
-        ]
+        """Take the reply to `LIST_REPLICAS`. A server that hides its replicas has none to wait for."""
+        text = info if isinstance(info, str) else ""
+        replicas, history = _REPLICA.findall(text), text.partition("master_replid:")[2][:40]
         # The offset is 0 while a replica loads its snapshot.
-        synced = [one for one in replicas if one.get("state") == "online" and one.get("offset") != "0"]
+        lags = {name: int(lag) for name, state, offset, lag in replicas if state == "online" and offset != "0"}
+        # Numbers would not show that one replica has left as another has joined.
+        if history == self.history and any(lag < SILENT_S and name not in lags for name, lag in self.lags.items()):
+            self.left_at = now
         if now - self.read_at > SILENT_S:
-            # While this client was idle, the replica may have returned and left again.
-            self.missing_since = None
-        self.attached, self.lags = len(replicas), tuple(int(one.get("lag", 0)) for one in synced)
-        self.read_at, self.outdated = now, False
+            # While this client was idle, the gap may have closed and opened again.
+            self.gap_since = None
+        self.attached, self.lags, self.history, self.read_at = len(replicas), lags, history, now
 
     def heard(self, seconds: float) -> int:
-        return sum(lag < seconds for lag in self.lags)
+        return sum(lag < seconds for lag in self.lags.values())
 
     def needed(self, standbys: Standbys | None, now: float) -> int:
         """Return how many replicas must confirm a write."""
-        just_left = self._just_left(standbys and standbys.linked, now)
+        if self._may_be_replaced(standbys.linked if standbys else 0, now):
+            return len(self.lags) + 1
         if standbys is None:
-            return self.heard(SILENT_S) + just_left
+            return self.heard(SILENT_S)
+        # A cut-off primary also sees silent replicas, so they count for as long as they look alive from outside.
+        silent_too = len(self.lags) if standbys.addresses is not None else self.heard(SURELY_SILENT_S)
+        count = max(self.heard(SILENT_S) - standbys.never_promoted, min(silent_too, standbys.live))
         if standbys.in_doubt:
-            return max(standbys.live, self.agreed, min(1, standbys.known))
-        if standbys.addresses is not None:
-            # A cut-off primary also sees silent replicas, so they count for as long as they look alive from here.
-            return max(self.heard(SILENT_S), min(len(self.lags) + just_left, standbys.live))
-        self.agreed = min(self.heard(SURELY_SILENT_S) + just_left, standbys.live)
-        return self.agreed
+            return max(count, standbys.live, self.agreed, min(1, standbys.known))
+        self.agreed = count
+        return count
 
-    def _just_left(self, linked: int | None, now: float) -> int:
+    def _may_be_replaced(self, linked: int, now: float) -> bool:
         """A replica that has just left may have been promoted. Clients learn that within `SILENT_S`."""
-        missing = max(self.expected, linked or 0) - self.attached
-        if missing <= 0:
-            self.missing_since = None
-        elif self.missing_since is None:
-            self.missing_since = now
-        if self.missing_since is not None and now - self.missing_since < SILENT_S:
-            return missing
-        self.expected = self.attached
-        return 0
+        if linked <= self.attached:
+            self.gap_since = None
+        elif self.gap_since is None:
+            self.gap_since = now
+        return now - self.left_at < SILENT_S or (self.gap_since is not None and now - self.gap_since < SILENT_S)
 
 
 class ReplicaCount:
@@ -96,35 +96,37 @@ class ReplicaCount:
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
         self._reports: defaultdict[Address | None, PrimaryReport] = defaultdict(PrimaryReport)
+        self._counts: dict[Address | None, int] = {}
 
-    def known(self, prefix: str) -> int | None:
-        """Return how many replicas must confirm a write to the shard with ``prefix``, or None if that needs a call."""
+    def has_none(self, prefix: str) -> bool:
+        """Return whether the shard with ``prefix`` is known to have no replica to wait for."""
         report = self._reports[server := self._servers.owner(prefix)]
-        return None if report.outdated or time.monotonic() - report.read_at > FRESH_S else self._count(server)
+        return not self._counts.get(server) and time.monotonic() - report.read_at < FRESH_S and not self._count(server)
 
-    async def needed(self, prefix: str, link: Link) -> int:
-        """Like `known`, but ask the primary if needed. Raises untranslated errors."""
-        if (count := self.known(prefix)) is not None:
+    async def expected(self, prefix: str, link: Link) -> int:
+        """Return how many replicas to wait for. Only `after_wait` says if they suffice. Raises untranslated errors."""
+        if self.has_none(prefix):
+            return 0
+        if count := self._counts.get(self._servers.owner(prefix)):
             return count
         # The key leads the connection to the shard's current primary.
-        _, info = await link.pipeline([("EXISTS", prefix), ("INFO", "replication")])
-        report = self._reports[link.server]
-        report.update(info, time.monotonic())
-        primaries = self._servers.primaries
-        standbys = primaries and primaries.standbys(link.server)
-        if primaries and standbys and standbys.addresses and report.heard(SILENT_S) < len(report.lags):
-            # Keep knowing that the silent replica is down, until the cluster says so too.
-            primaries.request_refresh()
-        return self._count(link.server)
+        _, info = await link.pipeline([("EXISTS", prefix), LIST_REPLICAS])
+        return self.after_wait(link, info)
 
-    def recount(self, prefix: str) -> None:
-        """After a missed confirmation, ask again. Another sentinel or node may already know of a new primary."""
-        self._reports[self._servers.owner(prefix)].outdated = True
-        if self._servers.primaries is not None:
-            self._servers.primaries.request_refresh()
+    def after_wait(self, link: Link, info: Reply) -> int:
+        """Return how many replicas must have confirmed, given the reply to `LIST_REPLICAS` that followed the wait."""
+        report, primaries = self._reports[link.server], self._servers.primaries
+        report.update(info, time.monotonic())
+        if primaries and report.heard(SILENT_S) < len(report.lags):
+            standbys = primaries.standbys(link.server)
+            if standbys and standbys.addresses and len(standbys.addresses) > report.heard(SILENT_S):
+                # Keep knowing that the silent replica is down, until the cluster says so too.
+                primaries.request_refresh()
+        return self._count(link.server)
 
     def _count(self, server: Address | None) -> int:
         primaries = self._servers.primaries
-        count = self._reports[server].needed(primaries and primaries.standbys(server), time.monotonic())
+        count = self._reports[server].needed(primaries.standbys(server) if primaries else None, time.monotonic())
         # Nothing tells which replica a provider would promote. They choose the one with the most writes.
-        return count if primaries else min(1, count)
+        self._counts[server] = count if primaries else min(1, count)
+        return self._counts[server]

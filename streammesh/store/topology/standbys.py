@@ -18,13 +18,15 @@ DOUBT_S = 1.5
 class Standbys:
     """The ``known`` replicas that may replace a primary, of which ``live`` are up.
 
-    Only sentinels report ``linked``, the number of replicas that they last saw in sync. They are ``in_doubt`` if a
-    failover is in progress, or could be without their knowledge. Only a cluster reports the ``addresses``.
+    Only sentinels report ``linked``, the number of replicas that they last saw in sync, of which ``never_promoted``
+    have priority 0. They are ``in_doubt`` if a failover is in progress, or could be without their knowledge. Only a
+    cluster reports the ``addresses``.
     """
 
     known: int
     live: int
-    linked: int | None = None
+    linked: int = 0
+    never_promoted: int = 0
     in_doubt: bool = False
     addresses: frozenset[Address] | None = None
 
@@ -44,6 +46,6 @@ def seen_by_sentinel(
         count = int(primary.get("num-slaves", 0))
         return Standbys(count, count, in_doubt=in_doubt)
     known = [replica for replica in replicas if replica.get("slave-priority") != "0"]
-    linked = [replica for replica in replicas if replica.get("master-link-status") == "ok"]
-    live, live_and_linked = (sum(not silent(replica, SILENT_S) for replica in some) for some in (known, linked))
-    return Standbys(len(known), live, live_and_linked, in_doubt)
+    linked = [one for one in replicas if one.get("master-link-status") == "ok" and not silent(one, SILENT_S)]
+    live = sum(not silent(replica, SILENT_S) for replica in known)
+    return Standbys(len(known), live, len(linked), sum(one not in known for one in linked), in_doubt)
