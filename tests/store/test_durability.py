@@ -113,7 +113,7 @@ async def test_waiting_for_a_task_lost_in_a_failover_raises_task_not_found(
     # The failover must trigger the check, not the periodic poll.
     monkeypatch.setattr("streammesh.store.reply_listener.FIRST_POLL_DELAY_S", 600)
     first, *replicas = sentinels.nodes
-    async with Mesh.connect(sentinels.url, namespace=namespace, patience=30) as mesh:
+    async with Mesh.connect(sentinels.url, namespace=namespace, patience=30, durability="primary") as mesh:
         await mesh.enqueue("later", id="before", durability="replicas:2")
         for replica in replicas:
             os.kill(replica.pid, signal.SIGSTOP)

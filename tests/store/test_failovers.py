@@ -296,7 +296,6 @@ def sentinels(tmp_path: Path) -> Iterator[Sentinels]:
 async def test_work_continues_after_a_sentinel_failover(
     sentinels: Sentinels, namespace: str, fault: Callable[[Server], Callable[[], None]]
 ) -> None:
-    # With the default durability, a failover may lose the tasks that no replica has received.
     async with working(sentinels.url, namespace, "replica") as work:
         await work.go_on(0.5)
         old = sentinels.primary()

@@ -200,7 +200,7 @@ async def test_doctor_tries_no_write_as_an_observer(trio):
 
 
 async def test_doctor_recommends_a_majority_and_the_metrics_count_a_missing_replica(trio):
-    async with Mesh.connect(trio.primary.url) as mesh:
+    async with Mesh.connect(trio.primary.url, durability="primary") as mesh:
         assert any("majority:2&unconfirmed=wait" in found.cure for found in await examine_server(mesh.store, mesh.keys))
         assert not ask(trio.primary, "EXISTS", "{mesh}:confirmed")
         trio.replicas[0].kill()

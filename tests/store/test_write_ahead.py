@@ -77,7 +77,7 @@ async def mesh(chain):
 @pytest.fixture
 async def plain(chain):
     """A client that does not wait."""
-    async with Mesh.connect(chain.url.partition("?")[0], patience=60) as mesh:
+    async with Mesh.connect(chain.url.partition("?")[0], patience=60, durability="primary") as mesh:
         yield mesh
 
 
@@ -269,7 +269,7 @@ async def test_a_stored_result_waits_even_on_a_full_server(chain, mesh, plain):
     ask(chain.primary, "CONFIG", "SET", "maxmemory", "1")
     result = asyncio.create_task(mesh.task("task").result(60))
     await keeps_waiting(chain, mesh)
-    with pytest.raises(ResultTimeout, match="results wait while durability=replica is not reached"):
+    with pytest.raises(ResultTimeout, match="Results wait while durability=replica is not reached"):
         await mesh.task("task").result(0)
     assert not result.done()
     chain.heal()

@@ -17,7 +17,6 @@ from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
 from streammesh.store.topology.topology_url import Address
-from streammesh.wire.durability import Durability
 from streammesh.wire.keys import Keys
 
 Verdict = Literal["ok", "note", "fault"]
@@ -92,9 +91,9 @@ async def examine_server(store: Store, keys: Keys | None = None, *, brief: bool 
         found += await _replicas(store, None if unconfirmable else keys, server, info)
         found += [] if brief else await _default_user(store, server, info)
     if store.waits_by_default(servers.values()):
-        found += await _default_failover_risk(store, servers.values())
+        found += await _default_failover_risk(store, servers.values(), brief)
     else:
-        found += _failover_risk(servers.values(), store.confirmations.default, waits=store.confirmations.waits)
+        found += _failover_risk(store, servers.values())
     return found if brief else [*found, *unconfirmable, *await _clock(store)]
 
 
@@ -275,26 +274,28 @@ async def _replicas(store: Store, keys: Keys | None, server: Address | None, inf
     return [Finding("replicas", "fault", text, cure)]
 
 
-async def _default_failover_risk(store: Store, servers: Iterable[dict[str, str]]) -> list[Finding]:
+async def _default_failover_risk(store: Store, servers: Iterable[dict[str, str]], brief: bool) -> list[Finding]:
     counts = [replicas_in_sync(info) for info in servers]
     if None in counts:
         return [Finding("failover", "note", "work does not wait for replicas, because the server does not report them")]
     if not all(counts):
         text = "a primary has no replica in sync, so its work continues without waiting for one"
         return [Finding("failover", "note", text, "start or reconnect a replica")]
-    if any(isinstance(reply, Exception) for reply in (await store.ask_each("WAIT", 0, 1)).values()):
+    if not brief and any(isinstance(reply, Exception) for reply in (await store.ask_each("WAIT", 0, 1)).values()):
         text = "the server rejects WAIT for this user, so a failover can lose its writes"
         return [Finding("failover", "note", text, "allow WAIT, or check again with the URL of an agent")]
     return [Finding("failover", "ok", "with this URL, work waits for the replicas that are up")]
 
 
-def _failover_risk(servers: Iterable[dict[str, str]], wanted: Durability, *, waits: bool) -> list[Finding]:
+def _failover_risk(store: Store, servers: Iterable[dict[str, str]]) -> list[Finding]:
     """If there are replicas, say what a failover can do to agents that have this URL."""
+    wanted, waits = store.confirmations.default, store.confirmations.waits
     count = max([wanted.replicas, *(int(info.get("connected_slaves", 0)) for info in servers)])
     if not count:
         return []
     level = "majority" if count > 1 else "replicas"
     cure = f"if that must not happen, put durability={level}:{count}&unconfirmed=wait in every URL"
+    cure += ", or remove the level" * (store.servers.primaries is not None)
     if not (waits and wanted.replicas):
         text = "with this URL, agents act on writes that no replica has, so a failover can repeat finished work"
     elif wanted.replicas < count:
