@@ -336,8 +336,7 @@ async def main(
         expand=True,
         console=console,
     ) as progress:
-        # Accepted work survives the primary only if a replica has confirmed it.
-        url = f"{servers.url}?durability=replica" if servers else f"embedded://{data}"
+        url = servers.url if servers else f"embedded://{data}"
         async with Mesh.connect(url, namespace="demo", patience=30) as mesh:
             demo = Demo(mesh, folder, data, progress, servers, ask)
             try:
