@@ -32,7 +32,8 @@ class Task(Generic[R]):
 
     - ``id``: The task ID. Save it to get a new handle later, in any process.
     - ``created``: True if the call that returned this handle created the task. False if the task already existed.
-    - ``confirmed``: The durability level at which the enqueue was confirmed. Empty for a handle from `Mesh.task`.
+    - ``confirmed``: The durability level at which the enqueue was confirmed. It is ``auto`` if the call waited
+      for the replicas that are up, and empty for a handle from `Mesh.task`.
     """
 
     __slots__ = ("_built", "_pushed", "_tasks", "confirmed", "created", "id")
