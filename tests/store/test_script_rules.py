@@ -61,7 +61,6 @@ async def test_every_repair_is_written_and_raises_unconfirmed(meshes):
         "replay": lambda: strict.dead.replay(a),
         "remove": lambda: strict.dead.remove(b),
         "retry": lambda: strict.queue.retry(["d"]),
-        "fork": lambda: strict.run("order").fork("pay.0", id="fork"),
         "retry a run": lambda: strict.run("order").retry(),
         "pause": lambda: strict.pause("pay"),
         "set": lambda: strict.limits.set("orders", concurrency=1),
@@ -71,6 +70,9 @@ async def test_every_repair_is_written_and_raises_unconfirmed(meshes):
         "weigh": lambda: strict.limits.weigh("pay", "ada", 2),
         "stop": lambda: strict.bulk.stop(bulk),
     }
+    with pytest.raises(Unconfirmed) as unsure:
+        await strict.run("order").fork("pay.0")
+    assert (await unsure.value.task.head()).state == "queued"
     silent = []
     for name, repair in repairs.items():
         try:
