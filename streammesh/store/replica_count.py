@@ -44,10 +44,11 @@ class PrimaryReport:
     #: The replication ID, which changes when the server becomes a primary again.
     history: str = ""
     read_at: float = -math.inf
-    #: When a working replica last disconnected, and since when the sentinels have seen more replicas than the primary.
+    #: When an awaited replica last disconnected, and since when the sentinels have seen more replicas than the primary.
     left_at: float = -math.inf
     gap_since: float | None = None
-    #: The last count that the sentinels did not doubt.
+    #: The last result of `needed`, and the last one that the sentinels did not doubt.
+    count: int = 0
     agreed: int = 0
 
     def update(self, info: Reply, now: float) -> None:
@@ -57,7 +58,9 @@ class PrimaryReport:
         # The offset is 0 while a replica loads its snapshot.
         lags = {name: int(lag) for name, state, offset, lag in replicas if state == "online" and offset != "0"}
         # Numbers would not show that one replica has left as another has joined.
-        if history == self.history and any(lag < SILENT_S and name not in lags for name, lag in self.lags.items()):
+        left = [lag for name, lag in self.lags.items() if name not in lags]
+        # A replica that was already left out causes no second pause.
+        if left and history == self.history and (min(left) < SILENT_S or self.count > self.heard(SILENT_S)):
             self.left_at = now
         if now - self.read_at > SILENT_S:
             # While this client was idle, the gap may have closed and opened again.
@@ -69,6 +72,10 @@ class PrimaryReport:
 
     def needed(self, standbys: Standbys | None, now: float) -> int:
         """Return how many replicas must confirm a write."""
+        self.count = self._needed(standbys, now)
+        return self.count
+
+    def _needed(self, standbys: Standbys | None, now: float) -> int:
         if self._may_be_replaced(standbys.linked if standbys else 0, now):
             return len(self.lags) + 1
         if standbys is None:
@@ -96,19 +103,18 @@ class ReplicaCount:
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
         self._reports: defaultdict[Address | None, PrimaryReport] = defaultdict(PrimaryReport)
-        self._counts: dict[Address | None, int] = {}
 
     def has_none(self, prefix: str) -> bool:
         """Return whether the shard with ``prefix`` is known to have no replica to wait for."""
         report = self._reports[server := self._servers.owner(prefix)]
-        return not self._counts.get(server) and time.monotonic() - report.read_at < FRESH_S and not self._count(server)
+        return not report.count and time.monotonic() - report.read_at < FRESH_S and not self._count(server)
 
     async def expected(self, prefix: str, link: Link) -> int:
         """Return how many replicas to wait for. Only `after_wait` says if they suffice. Raises untranslated errors."""
         if self.has_none(prefix):
             return 0
-        if count := self._counts.get(self._servers.owner(prefix)):
-            return count
+        if count := self._reports[self._servers.owner(prefix)].count:
+            return self._capped(count)
         # The key leads the connection to the shard's current primary.
         _, info = await link.pipeline([("EXISTS", prefix), LIST_REPLICAS])
         return self.after_wait(link, info)
@@ -126,7 +132,9 @@ class ReplicaCount:
 
     def _count(self, server: Address | None) -> int:
         primaries = self._servers.primaries
-        count = self._reports[server].needed(primaries.standbys(server) if primaries else None, time.monotonic())
-        # Nothing tells which replica a provider would promote. They choose the one with the most writes.
-        self._counts[server] = count if primaries else min(1, count)
-        return self._counts[server]
+        standbys = primaries.standbys(server) if primaries else None
+        return self._capped(self._reports[server].needed(standbys, time.monotonic()))
+
+    def _capped(self, count: int) -> int:
+        """Nothing tells which replica a provider would promote. They choose the one with the most writes."""
+        return count if self._servers.primaries else min(1, count)

@@ -57,6 +57,13 @@ def test_a_replica_that_has_just_joined_cannot_confirm_in_place_of_a_promoted_on
     assert needed(report, 0.1, Standbys(2, 2, 1), None, UP) == 2
 
 
+@pytest.mark.parametrize(("live", "count"), [(2, 1), (0, 0)], ids=["partition heals", "already left out"])
+def test_a_silent_replica_that_disconnects_causes_a_pause_only_if_it_was_awaited(live, count):
+    report = PrimaryReport()
+    assert needed(report, 0, in_cluster(live), GONE, GONE) == live
+    assert needed(report, 1, in_cluster(live)) == count
+
+
 def test_a_server_that_is_promoted_again_does_not_wait_for_its_former_replicas():
     report = PrimaryReport()
     assert needed(report, 0, None, UP, UP) == 2
