@@ -13,7 +13,7 @@ All agents are also down across a renewal, and a member who has cancelled in tim
 With --durability, every fault is a failover, by default on Sentinel. The work then includes races with a timeout and
 sagas, which must each end one way. A step without a key must never run again once the next step has started.
 With majority:2, there are also planned failovers, a frozen primary that wakes, and times with only two servers.
-The level auto stands for a plain URL. A client then also enqueues tasks directly, and each accepted one must run.
+The level auto stands for a plain URL. A client then also enqueues tasks directly, and each accepted one must last.
 The level primary gets the same faults, and should fail.
 """
 
@@ -32,7 +32,7 @@ from pathlib import Path
 
 import psycopg
 
-from streammesh.errors import StoreUnavailable
+from streammesh.errors import StoreUnavailable, TaskNotFound
 from streammesh.sql import Database
 from streammesh.sync import Mesh
 from tests.sql.kill import Supervised
@@ -133,7 +133,7 @@ class DirectClient(threading.Thread):
         with Mesh.connect(self._url) as mesh:
             for subject in map("direct-{}".format, itertools.count()):
                 with suppress(StoreUnavailable):
-                    mesh.enqueue("decide", {"subject": subject, "outcome": "direct"})
+                    mesh.enqueue("decide", {"subject": subject, "outcome": "direct"}, id=subject)
                     self.accepted.append(subject)
                 if self._stopping.wait(0.1):
                     return
@@ -143,9 +143,13 @@ class DirectClient(threading.Thread):
         if self.is_alive():
             self.join()
 
-    def lost(self, sql):
-        done = {subject for (subject,) in sql.execute("SELECT subject FROM outcomes")}
-        return [f"{subject} was accepted, but has not run" for subject in self.accepted if subject not in done]
+    def lost(self, mesh):
+        """A cut-off primary's agents may have run a lost task, so only its record tells."""
+        for id in self.accepted:
+            try:
+                mesh.task(id).record()
+            except TaskNotFound:
+                yield f"{id} was accepted, but is lost"
 
 
 def _servers_and_faults(folder, cluster, durability):
@@ -278,6 +282,7 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
             left = [*mesh.runs(["open", "failed", "cancelled"]), *mesh.tasks(["open", "failed", "dead"])]
             left = [work for work in left if (work.fields["capability"], work.state) != ("payout", "dead")]
             violations = [f"{work.id} is {work.state}: {work.fields.get('error', '')}" for work in left]
+            violations += direct.lost(mesh)
         violations += [f"an outbox row waits: {row}" for row in sql.execute(f"SELECT * FROM {UNSENT}")]
         return {
             "purchases": count("purchases"),
@@ -288,7 +293,7 @@ def run(folder, *, seed, purchases, faults, cluster=False, durability="", dead="
             "direct calls": len(direct.accepted),
             "mails": count("mails"),
             "mails repeated": count("mails") - count("(SELECT DISTINCT subject, number FROM mails) AS once"),
-            "violations": [*_wrong_books(sql), *_wrong_outcomes(sql, shop.others), *direct.lost(sql), *violations],
+            "violations": [*_wrong_books(sql), *_wrong_outcomes(sql, shop.others), *violations],
         }
 
 

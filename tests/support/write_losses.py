@@ -188,7 +188,8 @@ class PartitionedCluster(ElectingCluster):
 
     def start(self):
         self._loop = asyncio.new_event_loop()
-        threading.Thread(target=self._loop.run_forever, daemon=True).start()
+        self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
+        self._thread.start()
         self._proxies = {node: self._on_loop(Proxy(node.port).__aenter__()).result() for node in self.nodes}
         for node, proxy in self._proxies.items():
             node._options |= {"cluster-announce-port": str(proxy.port), "cluster-announce-client-port": str(node.port)}
@@ -204,6 +205,8 @@ class PartitionedCluster(ElectingCluster):
         for proxy in self._proxies.values():
             self._on_loop(proxy.__aexit__()).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
 
     def _on_loop(self, coroutine):
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
