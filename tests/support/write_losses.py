@@ -135,7 +135,9 @@ class ElectingCluster(Cluster):
     """Three primaries with two replicas each, which sync every write and elect a new primary by themselves."""
 
     def __init__(self, folder):
-        super().__init__("valkey", folder / "nodes", replicas=2, timeout=3000, options=SYNCED)
+        # A new primary briefly has no replica, and would get one from another shard for good.
+        options = SYNCED | {"cluster-migration-barrier": "9"}
+        super().__init__("valkey", folder / "nodes", replicas=2, timeout=3000, options=options)
 
     def _group(self, chance):
         """Return a primary that holds shards, and its replicas."""
