@@ -43,6 +43,8 @@ class PrimaryReport:
     lags: dict[str, int] = field(default_factory=dict)
     #: The replication ID, which changes when the server becomes a primary again.
     history: str = ""
+    #: Whether it has become a replica. A cluster node then still answers a WAIT that it had begun.
+    demoted: bool = False
     read_at: float = -math.inf
     #: When an awaited replica last disconnected, and since when the sentinels have seen more replicas than the primary.
     left_at: float = -math.inf
@@ -65,6 +67,7 @@ class PrimaryReport:
         if now - self.read_at > SILENT_S:
             # While this client was idle, the gap may have closed and opened again.
             self.gap_since = None
+        self.demoted = "role:slave" in text
         self.attached, self.lags, self.history, self.read_at = len(replicas), lags, history, now
 
     def heard(self, seconds: float) -> int:
@@ -76,7 +79,7 @@ class PrimaryReport:
         return self.count
 
     def _needed(self, standbys: Standbys | None, now: float) -> int:
-        if self._may_be_replaced(standbys.linked if standbys else 0, now):
+        if self.demoted or self._may_be_replaced(standbys.linked if standbys else 0, now):
             return len(self.lags) + 1
         if standbys is None:
             return self.heard(SILENT_S)

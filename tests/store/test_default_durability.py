@@ -23,6 +23,8 @@ def acknowledged(primary, count):
             return client.pipeline(transaction=False).set("probe", 1).wait(count, 200).execute()[1] == count
 
     eventually_sync(confirmed)
+    # The first write may have come with the snapshot, after which the replica has reported no offset yet.
+    eventually_sync(confirmed)
 
 
 def waits(server):

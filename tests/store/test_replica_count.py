@@ -70,6 +70,13 @@ def test_a_server_that_is_promoted_again_does_not_wait_for_its_former_replicas()
     assert needed(report, 60, None, UP, history="second") == 1
 
 
+def test_a_primary_that_was_demoted_during_the_wait_confirms_nothing():
+    report = PrimaryReport()
+    assert needed(report, 0, in_cluster(2), UP, UP) == 2
+    report.update("role:slave\r\nconnected_slaves:0\r\nmaster_replid:second", 1)
+    assert report.needed(in_cluster(2), 1) == 1
+
+
 def test_an_idle_client_does_not_take_a_new_absence_for_the_old_one():
     report = PrimaryReport()
     assert [needed(report, now, Standbys(2, 2, 2), UP) for now in (0, 2, 4, 60)] == [2, 2, 1, 2]
