@@ -165,8 +165,9 @@ async def test_auctions_stay_open_while_their_calls_for_bids_wait(pair):
 async def test_a_client_leaves_the_old_primary_while_a_replica_still_follows_it(tmp_path):
     group = Sentinels("valkey", tmp_path)
     group.settings = ["sentinel down-after-milliseconds mesh 60000", "sentinel failover-timeout mesh 60000"]
+    old, new, slow = group.nodes
+    slow._options["replica-priority"] = "0"
     with group:
-        old, new, slow = group.nodes
 
         def knows_the_replicas():
             with redis.Redis(port=group.ports[0], protocol=2, decode_responses=True) as sentinel:
@@ -178,7 +179,6 @@ async def test_a_client_leaves_the_old_primary_while_a_replica_still_follows_it(
             await mesh.enqueue("charge")
             ask(slow, "CONFIG", "SET", "masterauth", "wrong")
             ask(slow, "CLIENT", "KILL", "TYPE", "master")
-            await mesh.enqueue("charge")
             group.failover()
             await eventually(lambda: mesh.store.servers.all() != [("127.0.0.1", old.port)], timeout=30)
             assert ask(new, "ROLE")[0] == "master"
