@@ -184,8 +184,8 @@ class Services:
           ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is ``$STREAMMESH_STORAGE_URL``,
           except for a ``memory://`` mesh.
 
-        ``durability`` sets where a write must be stored before the call returns. You can also set it in the URL, with
-        ``?durability=…``.
+        By default, calls, steps and results wait for the replicas that are up. ``durability`` replaces that with a
+        fixed level. You can also set it in the URL, with ``?durability=…``.
 
         - ``"primary"``: On the primary, subject to its persistence settings.
         - ``"replica"``: On one replica.
@@ -194,7 +194,7 @@ class Services:
         - ``"disk"``: On the primary's disk.
         - ``"disk:1"``: On the disks of the primary and one replica.
 
-        If a write is not confirmed within one second, the call raises `Unconfirmed`. The write is not rolled back.
+        If a write misses a level for one second, the call raises `Unconfirmed`. The write is not rolled back.
         With ``unconfirmed=wait`` in the URL, the call waits for ``patience`` seconds more. Handlers, steps and results
         then also wait until the writes that led to them are confirmed.
         """
