@@ -9,7 +9,7 @@ import pytest
 
 from streammesh.limits.limit import Limit
 from tests.lua.limit_helpers import declare, flaws, members, move_clock
-from tests.lua.shard import New, Shard, complete
+from tests.lua.shard import New, Outcome, Shard, complete
 
 LANES = ["tasks:x:high", "tasks:x", "tasks:x:low"]
 BOTH = ["tasks:cheap", "tasks:costly"]
@@ -196,3 +196,25 @@ def test_strict_order_holds_while_another_agent_has_prefetched_an_earlier_task(s
     assert [one.id for one in shard.claim(given=given)] == ["t0"]
     assert shard.claim("slow.2", given=[("tasks:x", first)]) == []
     assert flaws(shard) == []
+
+
+@EACH
+@pytest.mark.parametrize(("detail", "starts"), [("unstarted", 3), ("", 0)])
+def test_only_a_task_that_never_started_gets_its_tokens_back(shard, each, detail, starts):
+    declare(shard, Limit.make("quota", rate=(3, 3600), burst=3, each=each))
+    shard.enqueue(*(New(id) for id in "abcd"))
+    claimed = shard.claim()
+    move_clock(shard, 700)
+    shard.settle("ann.1", *(Outcome(one, "release", c=detail) for one in claimed))
+    move_clock(shard, 60_000)
+    assert (len(claimed), len(shard.claim()), flaws(shard)) == (3, starts, [])
+
+
+def test_a_token_that_has_been_refilled_is_not_refunded(shard):
+    declare(shard, Limit.make("quota", rate=(1, 3600), burst=1))
+    shard.enqueue(New("a"), New("b"))
+    [late] = shard.claim()
+    move_clock(shard, 3_700_000)
+    assert run(shard) == ["b"]
+    shard.settle("ann.1", Outcome(late, "release", c="unstarted"))
+    assert run(shard) == []

@@ -141,6 +141,27 @@ async def test_a_limited_task_whose_claim_waited_meets_its_limit_again(pair, mon
         await task.result(30)
 
 
+async def test_a_claim_that_waited_uses_up_no_quota(pair):
+    agent = Agent("caller", gossip=False)
+    agent.limit("quota", rate=(1, 86_400), burst=1)
+    agent.capability("fetch", limits=["quota"])(lambda: "fetched")
+    async with (
+        Mesh.connect(pair.url, durability="primary") as plain,
+        Mesh.connect(f"{pair.url}?durability=replica&unconfirmed=wait") as mesh,
+        at_work(mesh, agent),
+    ):
+
+        async def is_claimed():
+            return (await task.record()).attempt
+
+        pair.replica.freeze()
+        task = await plain.enqueue("fetch")
+        await eventually(is_claimed)
+        await eventually(lambda: mesh.store.confirmations.why_waiting(mesh.keys.prefix()))
+        pair.replica.thaw()
+        assert await task.result(30) == "fetched"
+
+
 @pytest.mark.full
 async def test_auctions_stay_open_while_their_calls_for_bids_wait(pair):
     agent = Agent("cheap", gossip=False)

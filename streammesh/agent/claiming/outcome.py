@@ -96,8 +96,11 @@ class Expire(NamedTuple):
 class Release(NamedTuple):
     """The entry is handed back for any agent to claim, without counting a failure."""
 
+    #: Whether no handler has started, so that the task's rate limits get their tokens back.
+    unstarted: bool = False
+
     def args(self) -> Args:
-        return "release", "", "", ""
+        return "release", "", "", "unstarted" if self.unstarted else ""
 
 
 class Delegate(NamedTuple):

@@ -96,6 +96,18 @@ local function has_slot(bucket, id) return redis.call('SISMEMBER', TAG .. 'slots
 
 local function cost_of(task) return math.max(0, finite(task.cost) or 1) end
 
+-- Refunds the tokens that a task took `age` ms ago. Those that have been refilled since may be in use again.
+local function refund_tokens(task, age, now)
+  for bucket in string.gmatch(task.slots, '%S+') do
+    local limit = limit_of(string.match(bucket, '^[^:]+'))
+    local count = limit.gap > 0 and cost_of(task) - math.max(0, age) / limit.gap or 0
+    if count > 0 then
+      take_tokens(limit, bucket, -count, now)
+      open_bucket(bucket, now)
+    end
+  end
+end
+
 -- When `bucket` has room for the task `id`: 0 for now, `inf` if time alone does not make room. `slots` and `tokens`
 -- are reserved for other tasks.
 local function room_at(limit, bucket, id, cost, now, slots, tokens)
