@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib.util
 import os
 import random
@@ -22,7 +23,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streammesh import Mesh
-from streammesh.errors import PayloadError, ServerFull, StoreUnavailable, TaskDead
+from streammesh.errors import PayloadError, ServerFull, StoreUnavailable, TaskDead, Unconfirmed
 from streammesh.tasks.queue import Tasks
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually, eventually_sync
@@ -468,6 +469,34 @@ def test_redis_is_checked_once_in_each_transaction(shop, atomic, monkeypatch):
             for _ in range(3):
                 backend.enqueue(shop.tasks.add, (1, 2), {})
     assert (checks.await_count, len(sent(backend))) == (2, 7)
+
+
+def test_missing_replica_rolls_the_transaction_back_or_skips_no_task(shop, atomic, tmp_path, request, monkeypatch):
+    (server := Server("valkey", tmp_path)).start()
+    request.addfinalizer(server.kill)
+    backend = backend_with(shop, URL=f"{server.url}?durability=replica")
+    request.addfinalizer(backend._mesh.open().close)
+    with atomic("one"), pytest.raises(Unconfirmed):
+        backend.enqueue(shop.tasks.add, (1, 2), {})
+    assert sent(backend) == set()
+
+    # The replica goes missing between the check and the commit.
+    monkeypatch.setattr(Tasks, "check_accepting", lambda self: asyncio.sleep(0))
+    with atomic("one"):
+        ids = {backend.enqueue(shop.tasks.add, (1, 2), {}).id for _ in range(2)}
+    assert sent(backend) == ids
+
+
+def test_receiver_that_raises_skips_no_task(shop, atomic, request):
+    def receiver(**_):
+        raise LookupError
+
+    shop.adapter.signals.task_enqueued.connect(receiver)
+    request.addfinalizer(lambda: shop.adapter.signals.task_enqueued.disconnect(receiver))
+    backend = backend_with(shop)
+    with atomic("one"):
+        ids = {backend.enqueue(shop.tasks.add, (1, 2), {}).id for _ in range(2)}
+    assert sent(backend) == ids
 
 
 def test_commit_hook_that_raises_skips_no_task(shop, atomic):

@@ -33,7 +33,15 @@ from django.utils import timezone
 from django.utils.module_loading import autodiscover_modules
 
 from streammesh import Agent, Defer, Mesh, Refuse, Reject, Retry, TaskContext, TaskRecord, TaskState, Throttled, Work
-from streammesh.errors import BoundaryError, ConfigError, InvalidName, MeshError, PayloadError, TaskNotFound
+from streammesh.errors import (
+    BoundaryError,
+    ConfigError,
+    InvalidName,
+    MeshError,
+    PayloadError,
+    TaskNotFound,
+    Unconfirmed,
+)
 from streammesh.integrations.django.on_commit import (
     GuardedTask,
     HeldTask,
@@ -160,9 +168,9 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
             "priority": "high" if task.priority > 0 else "low" if task.priority < 0 else "normal",
         }
 
-        def announce(id: str) -> Any:
+        def announce(id: str, send: Callable[..., object] = signals.task_enqueued.send) -> Any:
             result = _task_result(task, id, payload)
-            signals.task_enqueued.send(type(self), task_result=result)
+            send(type(self), task_result=result)
             return result
 
         if self._database:
@@ -170,12 +178,24 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         guarded = self._on_commit is None
         if (guarded or self._on_commit) and (transactions := open_transactions(manual=not guarded)):
             if guarded and not any(map(holds_guarded_task, transactions)):
-                # If Redis is down or full, fail while the transaction can still roll back.
+                # If Redis is down, full or without its replicas, fail while the transaction can still roll back.
                 self._mesh.wait(lambda mesh: mesh.queue.check_accepting())
             # The commit may come after the caller has left `new_flow()` or a span.
             send = partial(copy_context().run, partial(self._mesh.enqueue, capability, payload, **options))
-            hold = GuardedTask if guarded else HeldTask
-            held = hold(capability, payload, transactions, lambda id: announce(send(id=id).id))
+
+            def send_guarded(id: str) -> None:
+                # After an error, Django would skip the other tasks of the committed transaction.
+                try:
+                    send(id=id)
+                except Unconfirmed as error:
+                    _log.error("task=%s (%s) is enqueued, but %s", id, task.module_path, error)
+                announce(id, signals.task_enqueued.send_robust)
+
+            held = (
+                GuardedTask(capability, payload, transactions, send_guarded)
+                if guarded
+                else HeldTask(capability, payload, transactions, lambda id: announce(send(id=id).id))
+            )
             return _task_result(task, held.id, payload)
         return announce(self._mesh.enqueue(capability, payload, **options).id)
 
