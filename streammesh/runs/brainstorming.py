@@ -25,7 +25,7 @@ from streammesh.errors import VoteError
 from streammesh.runs.run import Run
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, VoteOptions
-from streammesh.voting.scatter_gather import Collected
+from streammesh.voting.scatter_gather import Collected, as_cause
 
 
 async def solve(
@@ -138,7 +138,7 @@ async def _vote_phase(
         # Open runs may have passed this text to a step, so do not reword it.
         error = VoteError(f"solving {run.id}: the vote {decision.id} came to {decision.outcome} ({decision.reason})")
         run.blame(error, run.last_path)
-        raise error
+        raise error from as_cause(decision.invalid)
     return next(idea for idea in ideas if idea["id"] == decision.winner)
 
 

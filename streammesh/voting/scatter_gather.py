@@ -11,6 +11,7 @@ from typing import Any, TypedDict
 from streammesh.errors import InvalidVote, TooFewAnswers
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, _seconds, roll
+from streammesh.wire.error_text import AgentErrors
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import known_only, whole
 from streammesh.wire.text_checks import truncated
@@ -118,7 +119,7 @@ class Collected:
         )
 
 
-def collected(result: Mapping[str, Any], at_least: int, *, by_roles: bool = False) -> Collected:
+def collected(result: Mapping[str, Any], at_least: int, *, lists_errors: bool = True) -> Collected:
     """Return the answers in a stored result, or raise `TooFewAnswers`."""
     outcome, answers = Collected.of(result)
     if outcome == "decided":
@@ -133,13 +134,17 @@ def collected(result: Mapping[str, Any], at_least: int, *, by_roles: bool = Fals
         if outcome == "cancelled"
         else f"{len(answers.responses)} of at least {at_least} answers came"
     )
-    # Open runs may have passed this text to a step, so do not reword it. It has the errors only of roles.
+    # Open runs may have passed this text to a step, so do not reword it. Runs got the errors only of roles.
     raise TooFewAnswers(
-        f"collection {answers.id}: {reason} ({missing}{errors_of(answers.refused) if by_roles else ''})",
+        f"collection {answers.id}: {reason} ({missing}{errors_of(answers.refused) if lists_errors else ''})",
         silent=answers.silent,
         refused=dict(answers.refused),
         dead=answers.dead,
-    )
+    ) from (None if lists_errors else as_cause(answers.refused))
+
+
+def as_cause(refused: Mapping[str, str]) -> AgentErrors | None:
+    return AgentErrors(errors_of(refused).removeprefix("; ")) if refused else None
 
 
 def errors_of(refused: Mapping[str, str]) -> str:

@@ -19,7 +19,6 @@ from streammesh.errors import (
     InvalidVote,
     NoVoters,
     StoreUnavailable,
-    TooFewAnswers,
     VoteConflict,
     VoteError,
     VoteNotFound,
@@ -35,7 +34,7 @@ from streammesh.voting.decision import Decision
 from streammesh.voting.motion import DEFAULT_DEADLINE, Motion, VoteOptions, Voters, weighed
 from streammesh.voting.record import Recount, VoteRecord, recount_from_audit
 from streammesh.voting.roles import Roles, role_fields
-from streammesh.voting.scatter_gather import Collected, Collection, collected, errors_of
+from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
 from streammesh.wire.lineage import lineage
@@ -339,13 +338,7 @@ class Votes:
             fields = role_fields(collection, id, roles, to=to)
         else:
             fields = collection.fields(await self.electorate(to, type=collection.type))
-        try:
-            return collected(await self._result(id, fields), collection.at_least, by_roles=roles is not None)
-        except TooFewAnswers as error:
-            # A run must not get this note, which would change the digest of a step that takes the error.
-            if roles is None and error.refused:
-                error.add_note(errors_of(error.refused).removeprefix("; "))
-            raise
+        return collected(await self._result(id, fields), collection.at_least)
 
 
 def _missing(id: str) -> VoteNotFound:

@@ -49,6 +49,20 @@ def error_text(error: BaseException) -> str:
         return f"{type(error).__name__}: {_UNPRINTABLE}"
 
 
+class AgentErrors(Exception):
+    """The cause of a failed collection or vote. A message or a note would change the arguments that open runs pass."""
+
+
+def failure_text(error: BaseException) -> str:
+    """Return `error_text` for the end of a run, followed by any `AgentErrors`. Never raises."""
+    try:
+        leaves = leaves_of(error) if isinstance(error, BaseExceptionGroup) else [error]
+        cause = next((f"; {leaf.__cause__}" for leaf in leaves if type(leaf.__cause__) is AgentErrors), "")
+    except BaseException:
+        cause = ""
+    return truncated(error_text(error) + cause)
+
+
 def _describe(error: BaseException) -> str:
     text = message_of(error)
     attempt = vars(error).get("last_attempt")

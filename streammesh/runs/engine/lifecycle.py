@@ -18,7 +18,7 @@ from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.saga_blocks import Block
 from streammesh.runtime.guarded_call import Raised
-from streammesh.wire.error_text import error_text, leaves_of
+from streammesh.wire.error_text import failure_text, leaves_of
 from streammesh.wire.text_checks import truncated
 
 _CAUGHT_CONTINUE_AS_NEW = (
@@ -216,6 +216,6 @@ class Lifecycle:
         except BaseException as error:
             self.failure = error
         if (again := asked_again(self.failure)) is None:
-            return "failed", error_text(self.failure)
+            return "failed", failure_text(self.failure)
         self.target = again.target
         return "again", again.fields
