@@ -11,7 +11,7 @@ import gc
 import sys
 import time
 from collections.abc import Callable, Collection, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures.thread import _threads_queues
 from contextlib import closing
 from functools import cache, partial
@@ -19,6 +19,7 @@ from typing import Any, cast
 from weakref import WeakSet
 
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
+from streammesh.wire.work_key import in_this_attempt
 
 #: Async generators that have already survived a task.
 _kept: WeakSet[Any] = WeakSet()
@@ -41,6 +42,11 @@ def _close(loop: Any) -> None:
             )
 
 
+class _AttemptThreads(ThreadPoolExecutor):
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return super().submit(in_this_attempt(partial(function, *args, **kwargs)))
+
+
 class _InUse:
     """Makes the loop current and gives it a thread pool, which is shut down on exit.
 
@@ -50,7 +56,7 @@ class _InUse:
 
     def __init__(self, loop: Any) -> None:
         self._loop = loop
-        self._threads = ThreadPoolExecutor(thread_name_prefix="asyncio")
+        self._threads = _AttemptThreads(thread_name_prefix="asyncio")
 
     def __enter__(self) -> None:
         # The module may have left a loop running, as Playwright's sync client does.

@@ -33,7 +33,7 @@ from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.work_key import WorkAttempt, current_work
+from streammesh.wire.work_key import WorkAttempt, current_work, in_this_attempt
 
 #: How long cancelled asyncio tasks, and threads at exit, get to finish.
 EXIT_WAIT_S = 1.0
@@ -265,7 +265,7 @@ def keep_threads(loop: asyncio.AbstractEventLoop) -> None:
             submit = partial(submit_counted, use.threads, use.thread_ended, submit)
         if isinstance(attempt, WorkAttempt):
             submit = partial(submit_counted, attempt.threads, attempt.threads.discard, submit)
-        return submit(partial(function, *args))
+        return submit(in_this_attempt(partial(function, *args)))
 
     def run_in_executor(executor: Executor | None, function: Any, *args: Any) -> Any:
         try:

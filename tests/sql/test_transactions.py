@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -19,6 +20,7 @@ from streammesh import Agent, Retry, Run, TaskContext, injected, step_name
 from streammesh.errors import ConfigError, InvalidPayload, RunFailed, StepFailed, TaskError
 from streammesh.sql import Database, transactions
 from streammesh.testing import run_until_idle
+from streammesh.wire.work_key import current_work
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, Library, resolved
 from tests.support.cutting_proxy import Line
 from tests.support.eventually import eventually
@@ -466,13 +468,29 @@ async def test_retrying_a_run_never_repeats_the_commit_of_a_failed_step(sql, mes
 
 
 async def test_a_call_from_a_thread_without_the_task_context_logs_a_warning(sql, mesh, caplog):
-    in_executor = sql.db.transaction(name="in-executor")(lambda session: None)
+    in_pool = sql.db.transaction(name="in-pool")(lambda session: None)
 
-    async def handler() -> None:
-        await asyncio.get_running_loop().run_in_executor(None, in_executor)
+    def handler() -> None:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(in_pool).result()
 
     await in_a_task(sql, mesh, handler)
     assert "use asyncio.to_thread" in caplog.text
+
+
+@pytest.mark.parametrize("own_pool", [False, True])
+async def test_a_call_through_run_in_executor_commits_once(sql, mesh, own_pool):
+    credit, calls = credit_on(sql), []
+
+    async def handler() -> None:
+        calls.append(await asyncio.get_running_loop().run_in_executor(pool if own_pool else None, credit, 7))
+        if len(calls) == 1:
+            raise Retry(after=0)
+
+    with ThreadPoolExecutor(1) as pool:
+        await in_a_task(sql, mesh, handler)
+        assert pool.submit(current_work.get).result() is None
+    assert (len(calls), sql.ledger()) == (2, [("credit", 7)])
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg-async"])

@@ -39,6 +39,10 @@ async def note_async(path):
     assert current_attempt().transactions == {"credit"}
 
 
+async def note_in_executor(path):
+    await asyncio.get_running_loop().run_in_executor(None, note, path)
+
+
 def note_on_loop(ctx: TaskContext, path):
     ctx.run(note_async(path))
 
@@ -55,11 +59,11 @@ async def note_in_async_generator(path):
 
 async def test_every_kind_of_handler_and_step_keeps_its_key_in_the_next_attempt(mesh, serve, tmp_path):
     agent = Agent("bank")
-    handlers = note, note_async, note_on_loop, note_in_generator, note_in_async_generator
+    handlers = note, note_async, note_in_executor, note_on_loop, note_in_generator, note_in_async_generator
     names = [handler.__name__ for handler in handlers]
     for handler in handlers:
         agent.capability(handler.__name__, retries=1)(handler)
-    for handler in (note, note_async, note_in_generator):
+    for handler in (note, note_async, note_in_executor, note_in_generator):
         names.append(f"isolated_{handler.__name__}")
         agent.capability(names[-1], retries=1, isolation="process")(handler)
 
