@@ -1,4 +1,4 @@
-"""Warns if a transaction function writes on another connection than its marker's. The drivers report what they see."""
+"""Watches for a transaction function's writes outside its marker's connection. The drivers report what they see."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ class WriteWatch:
 
     connection: object
     warn: Callable[[], None]
-    #: The ORM sessions that the function has used.
+    #: Called if the function ends with changes that another session has not committed.
+    report_unsaved: Callable[[], None]
+    #: The ORM sessions that the function has used, and those that have flushed or dropped changes without a commit.
     sessions: set[Any] = field(default_factory=set)
+    unsaved: set[Any] = field(default_factory=set)
     #: An asyncio task that the function starts keeps its context after the call.
     ended: bool = False
 

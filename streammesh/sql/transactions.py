@@ -153,7 +153,7 @@ def _check_function(function: Any, driver: Driver) -> None:
 def _warn_without_marker(name: str) -> None:
     _log.warning(
         "transaction %s runs in a thread that belongs to no task or step, so every call commits. If a handler started "
-        "the thread, a retry repeats the write; use asyncio.to_thread instead of run_in_executor or a thread pool",
+        "the thread, a retry repeats the write; use asyncio.to_thread or contextvars.copy_context().run",
         name,
     )
 
@@ -313,7 +313,17 @@ class _TransactionCall:
             raise asyncio.CancelledError(message)
 
     def _watching(self, connection: Any) -> AbstractContextManager[None]:
-        return watching(WriteWatch(connection, self._declared.warn_of_outside_write))
+        return watching(WriteWatch(connection, self._declared.warn_of_outside_write, self._report_unsaved))
+
+    def _report_unsaved(self) -> None:
+        # Outside a task or step, a view may commit its own session afterwards.
+        if self._marker is None:
+            self._declared.warn_of_outside_write()
+            return
+        raise ConfigError(
+            f"transaction {self._name} was rolled back, because it left changes in another session, which would lose "
+            f"them; {self._driver.outside_write_fix}"
+        )
 
     def _arguments(self, session: Any) -> tuple[Any, ...]:
         return (session, *self._args) if self._driver.passes_connection else self._args

@@ -1,7 +1,7 @@
 """A transaction function's writes share the marker's connection, or the agent warns."""
 
 import itertools
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import psycopg
 import pytest
@@ -12,6 +12,7 @@ from sqlalchemy import create_engine, select
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 
+from streammesh.errors import TaskError
 from streammesh.sql import Database
 from streammesh.sql.outside_writes import is_write
 from tests.sql.libraries import Library, resolved
@@ -183,6 +184,28 @@ async def test_a_change_that_is_left_in_the_flask_session_warns(sql, action, inn
         Database(engine := orm.engine).transaction(work_in_context if inner_context else work)()
     engine.dispose()
     assert ("not Model.query" in caplog.text) == (action != "read")
+
+
+@pytest.mark.parametrize("closes", [False, True])
+@pytest.mark.parametrize("ending", ["add", "flush", "commit", "rollback"])
+async def test_a_task_fails_whole_instead_of_losing_the_changes_of_another_session(sql, mesh, ending, closes):
+    with Session(sql.source) as other:
+
+        @sql.db.transaction
+        def place(session) -> None:
+            session.add(Order(id=1))
+            other.add(Order(id=2))
+            if ending != "add":
+                other.flush()
+                getattr(other, ending)()
+            if closes:
+                other.close()
+
+        is_lost = ending in ("add", "flush")
+        with pytest.raises(TaskError, match="left changes in another session") if is_lost else nullcontext():
+            await in_a_task(sql, mesh, place)
+    expected = {"commit": [(1,), (2,)], "rollback": [(1,)]}.get(ending, [])
+    assert sql.query("SELECT id FROM orders ORDER BY id") == expected
 
 
 def test_writes_are_told_from_reads():

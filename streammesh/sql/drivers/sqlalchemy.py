@@ -167,7 +167,7 @@ def _ensure_transaction(connection: Connection) -> None:
 
 @contextmanager
 def _pinned(session: Any, connection: Connection) -> Iterator[None]:
-    """Replace the routes to the connection's own pool, and warn of changes that are left in other sessions."""
+    """Replace the routes to the connection's own pool, and report changes that are left in other sessions."""
     route, schemas = session.get_bind, connection.get_execution_options().get("schema_translate_map")
 
     def get_bind(*args: Any, **arguments: Any) -> Any:
@@ -187,8 +187,8 @@ def _pinned(session: Any, connection: Connection) -> Iterator[None]:
         yield
     finally:
         del session.get_bind
-    if (watch := current_watch()) and any(map(_has_changes, watch.sessions - {session})):
-        watch.warn()
+    if (watch := current_watch()) and (watch.unsaved or any(map(_has_changes, watch.sessions - {session}))):
+        watch.report_unsaved()
 
 
 def _has_changes(session: Session) -> bool:
@@ -210,12 +210,20 @@ def _note_session(session: Session, *_: Any) -> None:
 
 # Flask closes its session at the end of an application context, which may be inside the function.
 @event.listens_for(Session, "pending_to_transient")
-def _note_dropped(session: Session, _instance: object) -> None:
+@event.listens_for(Session, "after_flush")
+def _note_unsaved(session: Session, _: object) -> None:
     if (watch := current_watch()) and session.bind is not watch.connection:
-        watch.warn()
+        watch.unsaved.add(session)
+
+
+@event.listens_for(Session, "after_commit")
+@event.listens_for(Session, "after_soft_rollback")
+def _note_decided(session: Session, *_: Any) -> None:
+    if watch := current_watch():
+        watch.unsaved.discard(session)
 
 
 @event.listens_for(Session, "persistent_to_detached")
 def _note_detached(session: Session, instance: object) -> None:
     if current_watch() and instance is not None and session.is_modified(instance):
-        _note_dropped(session, instance)
+        _note_unsaved(session, instance)
