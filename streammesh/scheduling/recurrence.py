@@ -12,14 +12,12 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache
 from itertools import takewhile
 from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
 from streammesh.errors import InvalidSchedule
-from streammesh.text.printable import logger
 
 _ALIASES = {
     "@hourly": "0 * * * *",
@@ -31,8 +29,6 @@ _ALIASES = {
 _SAMPLE_DATE = datetime(2026, 1, 1)  # noqa: DTZ001 (any date works for validating an expression)
 #: The fields of an expression from right to left, with their numbers of values.
 _FIELDS = (("weekday", 7), ("month", 12), ("day", 31), ("hour", 24), ("minute", 60), ("second", 60))
-
-_log = logger("streammesh.agent")
 
 
 def zone_of(name: str) -> ZoneInfo:
@@ -79,7 +75,7 @@ class Recurrence:
                     f"cron={self.cron!r} matches no date in the next 50 years, so the schedule would never fire; check "
                     "the day, month and weekday fields"
                 )
-            _warn_of_long_steps(self._expression)
+            _check_steps(self._expression)
         elif self.every < 1000 or self.every % 1000:
             raise InvalidSchedule(
                 f"every={self.every / 1000:g} is invalid: expected a whole number of seconds, at least 1"
@@ -135,15 +131,12 @@ class Recurrence:
                 yield at
 
 
-@lru_cache(maxsize=1000)
-def _warn_of_long_steps(expression: str) -> None:
-    """Warn once per expression, because an agent checks its schedules whenever it writes them."""
+def _check_steps(expression: str) -> None:
     for field, (name, size) in zip(reversed(expression.split()), _FIELDS, strict=False):
         if any(int(step) > size for step in re.findall(r"/(\d+)", field)):
-            _log.warning(
-                "cron=%r has a step in %r that exceeds the %d values of the %s field, so it matches only the first "
-                "value of its range; for a longer interval, use every= or @agent.every",
-                *(expression, field, size, name),
+            raise InvalidSchedule(
+                f"cron={expression!r} has a step in {field!r} that exceeds the {size} values of the {name} field, so "
+                "it would match only the first value of its range; for a longer interval, use every= or @agent.every"
             )
 
 

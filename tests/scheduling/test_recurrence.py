@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
@@ -11,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from streammesh.errors import InvalidSchedule
-from streammesh.scheduling.recurrence import Recurrence, _warn_of_long_steps
+from streammesh.scheduling.recurrence import Recurrence
 
 BERLIN, NEW_YORK = "Europe/Berlin", "America/New_York"
 
@@ -198,8 +199,6 @@ def test_syntax_of_other_dialects_raises_invalid_schedule(cron: str) -> None:
     ("cron", "field"),
     [("*/61 * * * *", "minute"), ("0 1,*/36 * * *", "hour"), ("*/75 * * * * *", "second"), ("*/60 */24 * * *", "")],
 )
-def test_step_that_exceeds_its_field_logs_one_warning(caplog: pytest.LogCaptureFixture, cron: str, field: str) -> None:
-    _warn_of_long_steps.cache_clear()
-    for _ in range(2):
+def test_step_that_exceeds_its_field_raises_invalid_schedule(cron: str, field: str) -> None:
+    with pytest.raises(InvalidSchedule, match=f"the {field} field") if field else nullcontext():
         Recurrence(cron).check()
-    assert [f"the {field} field" in message for message in caplog.messages] == ([True] if field else [])
