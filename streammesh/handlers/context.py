@@ -183,8 +183,8 @@ class TaskContext:
         """Stream a chunk of output to readers of ``task.stream()``. Safe to call from any thread.
 
         Chunks are written in order, in batches every 20 ms, and before the task's outcome. In a thread, this method
-        blocks while more than 1 MiB is buffered. An ``async def`` handler that emits that much must call ``await
-        ctx.drain()`` between chunks. Otherwise, the remaining chunks are dropped and readers get `StreamGap`.
+        blocks while more than 1 MiB is buffered. An ``async def`` handler waits with ``await ctx.drain()``. If an
+        agent's buffers exceed 64 MiB instead, further chunks are dropped and readers get `StreamGap`.
 
         Raises `InvalidPayload` if the chunk is not JSON-serializable, and `PayloadTooLarge` if it exceeds 64 KiB.
         """

@@ -124,11 +124,14 @@ async def test_agent_that_lost_the_task_cannot_emit_chunks(mesh: Mesh, serve: Se
 
 
 async def test_chunks_over_the_buffer_limit_are_dropped_and_the_reader_gets_a_stream_gap_error(
-    mesh: Mesh, serve: Serve, go_on: asyncio.Event
+    mesh: Mesh, serve: Serve, go_on: asyncio.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await serve(writer(go_on))
-    task = await mesh.enqueue("much", drained=True)
+    task = await mesh.enqueue("much", drained=False)
     go_on.set()
+    assert len(await values(task.stream())) == 41
+    monkeypatch.setattr("streammesh.agent.tasks.chunk_writer.MAX_OVERFLOW_BYTES", 0)
+    task = await mesh.enqueue("much", drained=True)
     assert len(await values(task.stream())) == 41
     task, found = await mesh.enqueue("much", drained=False), list[object]()
 

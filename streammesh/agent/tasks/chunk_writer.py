@@ -20,6 +20,8 @@ WRITE_INTERVAL_S = 0.02
 MAX_ENTRY_CHUNKS, MAX_ENTRY_BYTES = 500, 64 * 1024
 #: The buffer size per task.
 MAX_BUFFERED_BYTES = 1024 * 1024
+#: Code on the event loop cannot wait for room, so it may exceed its buffer until all buffers hold this much.
+MAX_OVERFLOW_BYTES = 64 * 1024 * 1024
 #: A thread checks for backpressure after emitting this much.
 BACKPRESSURE_BYTES = 256 * 1024
 
@@ -73,14 +75,14 @@ class ChunkWriter:
     def give(self, context: Emitter, chunk: bytes) -> None:
         """Buffer a chunk. Safe to call from any thread.
 
-        If the buffer is full, a thread blocks. The event loop cannot block, so it drops the chunk, and readers notice
-        the missing sequence number.
+        If the buffer is full, a thread blocks. The event loop cannot block, so beyond `MAX_OVERFLOW_BYTES` it drops
+        the chunk, and readers notice the missing sequence number.
         """
         if running_loop() is self._loop:
-            if self._is_full(context):
+            if self._is_full(context) and sum(unsent.size for unsent in self._unsent.values()) > MAX_OVERFLOW_BYTES:
                 context.emitted += 1
                 wait = "asyncio.sleep(0.01)" if isinstance(context, StepEmitter) else "ctx.drain()"
-                self._mark_lost(context, f"more than 1 MiB is buffered; await {wait} between chunks")
+                self._mark_lost(context, f"more than 64 MiB is buffered; await {wait} between chunks")
             else:
                 self._add(context, chunk)
             return
