@@ -17,6 +17,7 @@ from streammesh.erasure.outbox_rows import OutboxRows
 from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.shard_reads import batches
+from streammesh.erasure.topic_messages import TopicMessages
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
 from streammesh.errors import ConfigError, MeshError
@@ -40,6 +41,7 @@ class Erased:
     - ``runs``, ``tasks``: The records in Redis, including child runs and the tasks of runs.
     - ``archived``: The objects in the archive. Each generation counts, and a run can also count in ``runs``.
     - ``dead_letters``: The dead letters.
+    - ``messages``: The messages in topics, read or unread.
     - ``warnings``: One message for each kind of data that remains because its owner is unknown, or for each SQL outbox
       whose rows may remain.
     - ``outbox_rows``: The waiting and the sent rows of SQL outboxes. A dry run does not count them.
@@ -51,6 +53,7 @@ class Erased:
     dead_letters: int
     warnings: tuple[str, ...]
     outbox_rows: int = 0
+    messages: int = 0
 
 
 class Erasure:
@@ -66,6 +69,7 @@ class Erasure:
         self._erased = ErasedWork(selection, keys)
         self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
         self._outboxes = OutboxRows(store, keys, selection)
+        self._messages = TopicMessages(store, keys, selection, self._change)
         #: Shard -> the fields of its notes that this erasure has taken into account.
         self._notes: dict[int, set[str]] = {shard: set() for shard in self._shards}
         #: Shard -> the ms until which an archiver may write an erased run.
@@ -79,6 +83,7 @@ class Erasure:
         """Return what the erasure would delete now. This only reads."""
         await self._check_storage()
         await self._outboxes.find(int(await self._now_ms(0)))
+        await self._messages.find()
         for shard in self._shards:
             notes = await self._store.command("HGETALL", self._keys.erasure(self._selection.digest, shard))
             for name, lease in fields_of(notes).items():
@@ -99,6 +104,7 @@ class Erasure:
             deleted.update(await self._delete(items))
             # Before the next search, which finds what a relay has sent in the meantime.
             await self._outboxes.delete(self._erased.run_ids())
+            await self._messages.delete()
             await self._outwait_archivers()
             # An entry of a damaged index can outlast its deletion. It has only a digest and an ID.
             if not (items := [item for item in await self._search() if item.stamp is not None or item not in deleted]):
@@ -130,7 +136,15 @@ class Erasure:
         # The generations that wait for the archive are part of their run.
         runs = len({(item.id, item.life) for item in records if item.kind in ("run", "replaced")})
         tasks = counts["task"] + counts["entry"]
-        return Erased(runs, tasks, counts["archived"], counts["letter"], tuple(found), self._outboxes.deleted)
+        return Erased(
+            runs,
+            tasks,
+            counts["archived"],
+            counts["letter"],
+            tuple(found),
+            self._outboxes.deleted,
+            self._messages.count,
+        )
 
     def _damage(self) -> str:
         if not (self._archive and self._store.external and (damaged := self._archive.unidentified())):

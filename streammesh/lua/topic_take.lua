@@ -60,7 +60,9 @@ if left > 0 then
     local number = tonumber(fields(e[2]).number)
     if number then
       local last = tonumber(redis.call('HGET', counts, position_field) or number - 1)
-      if number > last + 1 then missed = missed + number - last - 1 end
+      if number > last + 1 then
+        missed = missed + number - last - 1 - redis.call('ZCOUNT', stream .. ':erased', last + 1, number - 1)
+      end
       redis.call('HSET', counts, position_field, text(number))
     end
     items[#items + 1] = {e[1], 1, e[2]}

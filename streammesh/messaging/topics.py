@@ -339,13 +339,19 @@ class Subscription:
             fields = dict(zip(flat[::2], flat[1::2], strict=True))
             number = int(fields.get("number") or -1)
             if number > self._number + 1 and self._number >= 0:
-                self._ready.append(self._gap(number - self._number - 1, entry))
+                await self._note_missing(self._number + 1, number - 1, entry)
             self._number = number if number >= 0 else self._number
             self._read_cursor = entry
             try:
                 self._ready.append(self._message(entry, flat))
             except InvalidPayload as error:
                 _log.error("subscriber=%s cannot read %s of %s: %s", self.who, entry, self.topic, error)
+
+    async def _note_missing(self, first: int, last: int, entry: str) -> None:
+        """Report the numbers before ``entry`` as a gap, except those of erased messages."""
+        erased = await self._store.command("ZCOUNT", self._topics.keys.topic(f"{self.topic}:erased"), first, last)
+        if lost := last - first + 1 - erased:
+            self._ready.append(self._gap(lost, entry))
 
     async def _wait(self, after: str, seconds: float) -> list[tuple[str, str, list[str]]]:
         """Wait up to ``seconds`` for entries newer than ``after``. Return early if the subscription is stopped."""

@@ -117,6 +117,7 @@ RULES: dict[str, tuple[Confirmation, OnFullServer]] = {
     "task_try_alone": ("none", "runs"),
     "task_wait": ("ahead", "runs"),
     "topic_done": ("none", "runs"),
+    "topic_erase": ("raise", "runs"),
     "topic_leave": ("none", "runs"),
     "topic_open": ("none", "runs"),
     "topic_take": ("ahead", "runs"),

@@ -135,6 +135,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
     {mesh}:topic:<topic>           STREAM  a topic's messages, kept for at most a week; one group per subscriber group
+    {mesh}:topic:<topic>:erased    ZSET    the numbers of erased messages, which are no gap to subscribers; TTL a week
     {mesh}:topic:<topic>:readers   ZSET    subscriber without a group -> ms until which it counts as present; TTL
     {mesh}:topic:~declared         HASH    topic -> the groups of @agent.topic, whose unread messages are kept
     {mesh}:topics                  HASH    topic -> messages published (*: broadcasts); with a group: its position

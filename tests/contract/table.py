@@ -75,11 +75,6 @@ GAPS: dict[tuple[str, str], Gap] = {
         "takes no option deadline=",
     ),
     ("trace", "schedule"): not_applicable("An occurrence has no caller, so it starts a new trace."),
-    ("erase", "topic"): broken(
-        "`erase` deletes the task, but the topic keeps its message "
-        "[until it expires](../operations/erasing-data.md#what-remains).",
-        r"still in \['topic:jobs'\]",
-    ),
     ("deadline", "failure"): not_applicable("A failure task has no deadline, because it must also report an expiry."),
     ("limit per key", "routed"): refused(
         "A task cannot be routed if its capability has limits. Give each group of agents a separate capability.",

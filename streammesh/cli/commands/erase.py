@@ -71,7 +71,8 @@ async def erase_command(
     else:
         if not yes:
             out.note(f"found {_counts(erasure.summary(items))}")
-        confirmed("erase", sum(item.stamp is not None for item in items), "records", yes)
+        records = sum(item.stamp is not None for item in items) + erasure.summary(items).messages
+        confirmed("erase", records, "records", yes)
         with progress_bar(out, len(items), uncounted="searching") as erasure.on_progress:
             erased = await erasure.carry_out(items)
         if out.json:
@@ -87,4 +88,6 @@ def _counts(erased: Erased) -> str:
     counts["dead letter"] = erased.dead_letters
     if erased.outbox_rows:
         counts["outbox row"] = erased.outbox_rows
+    if erased.messages:
+        counts["topic message"] = erased.messages
     return ", ".join(f"{count} {noun}{'' if count == 1 else 's'}" for noun, count in counts.items())

@@ -114,6 +114,7 @@ READ_COMMANDS_BY_SUFFIX = {
     "~limit:usage:<limit>": ["ZRANGE {key} 0 9 WITHSCORES"],
     "~limit:backlog": ["HGETALL {key}"],
     "~limit:state": ["HGETALL {key}"],
+    "<topic>:erased": ["ZRANGE {key} 0 -1"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
 

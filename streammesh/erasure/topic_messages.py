@@ -1,0 +1,45 @@
+"""Finds and deletes the topic messages that an erasure's headers select. An unread one would start new work."""
+
+from __future__ import annotations
+
+from streammesh.erasure.selection import Selection
+from streammesh.erasure.shard_reads import PAGE, ShardReads, batches
+from streammesh.store.long_change import LongChange
+from streammesh.store.store import Store
+from streammesh.wire.keys import Keys
+from streammesh.wire.reserved_entry_fields import header_field
+
+
+class TopicMessages:
+    """The selected messages of all topics. ``count`` is how many were found so far, deleted or not."""
+
+    def __init__(self, store: Store, keys: Keys, selection: Selection, change: LongChange) -> None:
+        self._keys, self._change = keys, change
+        self._reads = ShardReads(store, keys, 0)
+        self._wanted = {header_field(name.removeprefix("header.")): value for name, value in selection.header.items()}
+        self._found: set[tuple[str, str]] = set()
+
+    @property
+    def count(self) -> int:
+        return len(self._found)
+
+    async def find(self) -> dict[str, list[str]]:
+        """Return the entry IDs by topic."""
+        if not self._wanted:
+            return {}
+        # A topic that only gets a plain XADD is listed if a subscription declares it.
+        listed = await self._reads.replies([("HKEYS", self._keys.topics), ("HKEYS", self._keys.declared_topics)])
+        entries: dict[str, list[str]] = {}
+        for topic in {name for names in listed for name in names or () if name != "*" and " " not in name}:
+            async for page in self._reads.entries(f"topic:{topic}"):
+                entries.setdefault(topic, []).extend(
+                    entry for entry, fields in page if self._wanted.items() <= fields.items()
+                )
+        self._found.update((topic, entry) for topic, some in entries.items() for entry in some)
+        return entries
+
+    async def delete(self) -> None:
+        """Delete the messages that match now. Subscribers do not report them as a gap."""
+        for topic, entries in (await self.find()).items():
+            for batch in batches(entries, PAGE):
+                await self._change.run("topic_erase", [self._reads.prefix], [topic, *batch])
