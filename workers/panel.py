@@ -102,11 +102,9 @@ def create_agent(model: Model) -> Agent:
     @agent.workflow("panel", version=2)
     async def panel(run: Run, question: str, wait: float = 86_400) -> dict[str, Any]:
         """Return {answers, votes, winner, decided_by}. `winner` is None if a tie is still open after `wait` seconds."""
-        answers = dict((await run.collect("question", question, roles=roles, at_least=len(roles))).responses)
+        answers = dict((await run.collect("question", question, roles=roles)).responses)
         payload = Answers(question=question, by_panelist=answers)
-        decision = await run.vote(
-            BEST, roles, topic="best-answer", roles=roles, payload=payload, missing="block", hear_all=True
-        )
+        decision = await run.vote(BEST, roles, topic="best-answer", roles=roles, payload=payload, hear_all=True)
         result = {"answers": answers, "votes": dict(decision.replies)}
         if decision.decided or decision.invalid:  # A failure is not a tie. `run retry` asks the failed role again.
             return result | {"winner": decision.require(), "decided_by": "vote"}

@@ -17,6 +17,7 @@ replay, so their texts must not change.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from hashlib import sha256
 from typing import Any
@@ -51,7 +52,8 @@ async def solve(
     - ``roles``: the agent names that take part in every phase. Authors and the owner are then roles, and there is no
       ``timeout`` unless you pass one. Without ``roles``, each live process takes part.
     - ``brainstorm``, ``critique``: the message types of those phases. ``critique=None`` skips the critique.
-    - ``topic``: the topic of the vote. ``method``, ``tie`` and ``quorum`` are as in `Run.vote`.
+    - ``topic``: the topic of the vote. ``method``, ``tie`` and ``quorum`` are as in `Run.vote`. Like the other phases,
+      the vote continues without missing roles, unless it needs unanimity. By default, more than half must vote.
     - ``implement``: the capability that implements the winning idea. With None, the idea is the result.
     - ``at_least``, ``critiques``: the minimum numbers of ideas and critiques.
     - ``timeout``, ``stall``: a phase ends when every agent has answered or died, or after ``timeout`` seconds. Once
@@ -77,6 +79,9 @@ async def solve(
         responses = await collect("critique", critique, {"problem": problem, "ideas": ideas}, critiques)
     remarks = [{"author": author, "said": text} for author, text in responses]
     material = {"problem": problem, "ideas": ideas, "critiques": remarks}
+    if quorum is None and roles and method != "unanimity" and not isinstance(roles, Mapping):
+        # The earlier phases have continued without the missing roles, whose ideas could also have won.
+        quorum = len(roles) // 2 + 1
     rules = VoteOptions(topic=topic, method=method, tie=tie, quorum=quorum, deadline=timeout)
     chosen = await _vote_phase(run, phases, material, rules, roles, own=own)
     owner, result = await _implement_phase(run, phases, material, chosen, implement, by_roles=roles is not None)

@@ -8,7 +8,7 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, TypedDict
 
-from streammesh.errors import InvalidVote, TooFewAnswers
+from streammesh.errors import InvalidVote, TooFewAnswers, note_error_text
 from streammesh.serialization import codec
 from streammesh.voting.motion import DEFAULT_DEADLINE, _seconds, roll
 from streammesh.wire.error_text import AgentErrors
@@ -21,7 +21,7 @@ class CollectOptions(TypedDict, total=False):
     """The options of `Mesh.collect` and `Run.collect` that decide when collection ends."""
 
     expected: int | None
-    at_least: int
+    at_least: int | None
     timeout: float
     stall: float | None
 
@@ -38,6 +38,8 @@ class Collection:
     stall: float | None
     #: Whether the caller has set the timeout.
     has_deadline: bool = True
+    #: Whether the caller has set ``at_least``.
+    has_minimum: bool = True
 
     @staticmethod
     def make(
@@ -45,7 +47,7 @@ class Collection:
         payload: Any = None,
         *,
         expected: int | None = None,
-        at_least: int = 1,
+        at_least: int | None = None,
         timeout: float = DEFAULT_DEADLINE,
         stall: float | None = None,
         **unknown: object,
@@ -56,16 +58,22 @@ class Collection:
         )
         has_deadline, timeout = timeout is not DEFAULT_DEADLINE, _seconds("timeout", timeout)
         stall = None if stall is None else _seconds("stall", stall)
-        at_least = whole(at_least, "at_least", error=InvalidVote)
+        has_minimum = at_least is not None
+        at_least = whole(at_least, "at_least", error=InvalidVote) if has_minimum else 1
         expected = None if expected is None else whole(expected, "expected", error=InvalidVote)
         if at_least < 0 or (expected is not None and expected < max(1, at_least)):
             raise InvalidVote(
                 f"cannot collect answers with at_least={at_least} and expected={expected}; expected= must be 1 or "
                 "more, and at_least= must be from 0 to that number"
             )
-        return Collection(
-            check_id(type, "message type"), payload, expected, at_least, float(timeout), stall, has_deadline
-        )
+        type = check_id(type, "message type")
+        return Collection(type, payload, expected, at_least, float(timeout), stall, has_deadline, has_minimum)
+
+    def needed_of(self, roles: int) -> int:
+        """Return how many of the roles must answer: all, unless the caller has said that fewer are enough."""
+        if self.has_minimum or self.stall is not None:
+            return self.at_least
+        return min(roles, self.expected or roles)
 
     def fields(self, asked: Mapping[str, int]) -> dict[str, str | bytes | int]:
         """Return the hash fields for `vote_open`. Raises `InvalidVote` if ``at_least`` exceeds the agents asked."""
@@ -124,6 +132,11 @@ def collected(result: Mapping[str, Any], at_least: int, *, lists_errors: bool = 
     outcome, answers = Collected.of(result)
     if outcome == "decided":
         return answers
+    # The result has the number that was in effect, unless release 0.7 has closed the collection.
+    needed = result.get("needed", max(at_least, len(answers.responses) + 1))
+    if outcome != "cancelled" and needed != at_least:
+        # An agent of 0.7 shows the workflow ``at_least`` instead.
+        note_error_text()
     missing = "; ".join(
         f"{name}: {', '.join(agents)}"
         for name, agents in (("silent", answers.silent), ("refused", answers.refused), ("dead", answers.dead))
@@ -132,7 +145,7 @@ def collected(result: Mapping[str, Any], at_least: int, *, lists_errors: bool = 
     reason = (
         f"it was {answers.reason}"
         if outcome == "cancelled"
-        else f"{len(answers.responses)} of at least {at_least} answers came"
+        else f"{len(answers.responses)} of at least {needed} answers came"
     )
     # Open runs may have passed this text to a step, so do not reword it. Runs got the errors only of roles.
     raise TooFewAnswers(

@@ -324,7 +324,7 @@ class Votes:
         to: Voters = None,
         id: str | None = None,
         expected: int | None = None,
-        at_least: int = 1,
+        at_least: int | None = None,
         timeout: float = DEFAULT_DEADLINE,
         stall: float | None = None,
         **unknown: object,

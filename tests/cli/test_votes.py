@@ -130,3 +130,20 @@ def test_roles_are_asked_as_tasks_without_a_deadline(shop: Cli) -> None:
     assert ["deadline", "none"] in lines
     assert ["guest", "1", task, "-"] in lines
     shop.ok("vote", "cancel", "roles")
+
+
+def test_a_named_veto_is_opened_shown_and_cast(cli: Cli) -> None:
+    vote = ("vote", "open", "Pay?", "pay", "deny", "--role", "a", "--role", "b", "--role", "rules", "--no-wait")
+    for words, error in (
+        (["--veto-by", "rules"], "as in legal=reject"),
+        (["--veto-by", "rules=deny", "--veto-by", "rules=pay"], "give each role once"),
+        (["--veto-by", "rules=deny", "--veto"], "cannot be combined"),
+        (["--veto-by", "legal=deny"], "names 'legal'"),
+    ):
+        refused = cli(*vote, *words)
+        assert (refused.code, error in refused.err) == (2, True)
+    cli.ok(*vote, "--veto-by", "rules=deny", "--id", "claim")
+    shown = cli.ok("vote", "show", "claim", "--json").json
+    assert (shown["quorum"], shown["veto"]) == (2, {"rules": "deny"})
+    assert "rules can force deny" in cli.ok("vote", "show", "claim").out
+    assert cli.ok("vote", "cast", "claim", "deny", "--as", "rules").out == "decided\n"

@@ -1,65 +1,39 @@
 """A failed or silent role does not consent: a winner must hold whatever that role would have chosen."""
 
-import itertools
-import json
 import random
 from collections import Counter
-from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-import streammesh
-from streammesh import Agent, Ballot, Run
-from streammesh.errors import InvalidVote, NoWinner, RunFailed, VoteConflict
+from streammesh import Agent, Ballot, Message, Run, solve
+from streammesh.errors import InvalidVote, NoWinner, RunFailed, TooFewAnswers, VoteConflict
 from streammesh.testing import run_until_idle, working
-from streammesh.voting import tally
 from streammesh.voting.motion import METHODS, Motion
-from streammesh.voting.roles import role_fields
 from tests.support.eventually import eventually
 from tests.support.seeds import seeds
+from tests.voting.generated_votes import check_winner, draw, open_case, play
 
-JUDGE = (Path(streammesh.__file__).parent / "lua/lib/tally.lua").read_text() + (
-    "local vote, ballots = cjson.decode(ARGV[1]), cjson.decode(ARGV[2]) local counts = count_ballots(vote, ballots) "
-    "local outcome, winner = judge_vote(vote, counts, add_up(vote, counts), ballots, ARGV[3] == '1') "
-    "return {outcome or 'open', winner or 0}"
-)
+on_shards = pytest.mark.parametrize("mesh", [1, 4], indirect=True)
 
 
-def valid_ballots(method, options, veto):
-    numbers = [str(number) for number in range(1, options + 1)]
-    longest = options if method in ("ranked", "approval") else 1
-    lists = [" ".join(chosen) for size in range(1, longest + 1) for chosen in itertools.permutations(numbers, size)]
-    return [*lists, "abstain", *(f"veto {number}" for number in numbers if veto)]
+@on_shards
+@pytest.mark.everywhere
+@pytest.mark.parametrize("seed", seeds(1, with_slow=10))
+async def test_a_winner_holds_for_every_ballot_that_is_missing(mesh, seed):
+    chance, seen, methods = random.Random(f"{seed} {mesh.keys.shards}"), Counter(), set()
+    for number in range(400):
+        case = draw(chance, f"v{number}")
+        await open_case(mesh, case)
+        await play(mesh, case.id, case.rounds)
+        seen[kind := await check_winner(mesh, case)] += 1
+        if kind in ("safe", "veto"):
+            methods.add(case.rules["method"])
+        assert (await mesh.votes.recount(case.id)).agrees, case
+    assert min(seen["safe"], seen["blocked"], seen["veto"]) > 15
+    assert methods == {*METHODS}
 
 
-@pytest.mark.parametrize("seed", seeds(2, with_slow=20))
-async def test_a_winner_holds_for_every_ballot_that_is_missing(redis, seed):
-    chance, seen = random.Random(seed), Counter()
-    for _ in range(400):
-        method, options, veto = chance.choice([*METHODS]), chance.randint(2, 3), chance.random() < 0.2
-        weights = {f"r{n}": chance.choice([0, 1, 1, 1, 3]) for n in range(chance.randint(1, 5))} | {"chair": 1}
-        rules = {"tie": chance.choice(["no_decision", "priority", "chair:chair"]), "missing": "block"}
-        rules["basis"] = chance.choice(["cast", "electorate"])
-        motion = Motion.make("?", [*"abc"[:options]], method=method, veto=veto, **rules)
-        fields = {name: str(value) for name, value in role_fields(motion, "v", weights).items()} | {"round": "1"}
-        possible = valid_ballots(method, options, veto)
-        missing = chance.sample([*weights], chance.randint(1, 2))
-        ballots = {role: chance.choice(["1", chance.choice(possible)]) for role in weights if role not in missing}
-        ballots |= {role: "invalid HTTP 429" for role in missing if chance.random() < 0.5}
-        plain, voters, is_late = tally.Rules.of_fields(fields), [*weights.items()], chance.random() < 0.5
-
-        verdict = tally.judge(replace(plain, missing_is_unknown=True), voters, ballots, final=is_late)
-        outcome = [verdict.outcome, verdict.winner] if verdict else ["open", 0]
-        assert await redis.eval(JUDGE, 0, json.dumps(fields), json.dumps(ballots), int(is_late)) == outcome
-        fillings = (dict(zip(missing, late, strict=True)) for late in itertools.product(possible, repeat=len(missing)))
-        winners = {tally.judge(plain, voters, ballots | filling).winner for filling in fillings}
-        assert not outcome[1] or winners == {outcome[1]}, (fields, ballots)
-        seen["winner" if outcome[1] else "in doubt" if len(winners) > 1 else "other"] += 1
-    assert min(seen["winner"], seen["in doubt"]) > 20
-
-
-def panel(down=("safety",), **choices):
+def panel(down=("safety",), topic="default", **choices):
     asked, host = Counter(), Agent("desk")
     for role in ("sales", "finance", "safety"):
 
@@ -69,7 +43,13 @@ def panel(down=("safety",), **choices):
                 raise ConnectionError("HTTP 429")
             return choices.get(ballot.voter, "yes")
 
-        (agent := Agent(role)).votes()(decide)
+        async def assess(message: Message, role=role):
+            if role in down:
+                raise ConnectionError("HTTP 429")
+            return role
+
+        (agent := Agent(role)).votes(topic)(decide)
+        agent.on("assess")(assess)
         host.include(agent)
     return host, asked
 
@@ -101,8 +81,8 @@ async def test_a_failed_role_blocks_if_it_could_have_decided(mesh, rules, winner
     assert (await mesh.votes.recount(decision.id)).agrees
 
 
-@pytest.mark.parametrize(("missing", "winner"), [(None, "yes"), ("block", None)])
-async def test_a_silent_role_blocks_only_on_request(mesh, mesh_clock, missing, winner):
+@pytest.mark.parametrize(("missing", "winner"), [(None, None), ("ignore", "yes")])
+async def test_a_silent_role_blocks_at_the_deadline(mesh, mesh_clock, missing, winner):
     motion = Motion.make("Ship?", ["yes", "no"], veto=True, deadline=3600, missing=missing)
     async with working(mesh, panel(down=())[0]):
         id = await mesh.votes.open_for_roles(motion, [*ROLES, "absent"])
@@ -151,3 +131,39 @@ async def test_a_client_gets_no_winner_as_an_error(mesh):
             await mesh.vote("Ship?", ["yes", "no"], missing="block")
         with pytest.raises(InvalidVote, match="block, ignore"):
             await mesh.vote("Ship?", ["yes", "no"], roles=ROLES, missing="")
+
+
+@on_shards
+@pytest.mark.parametrize(
+    ("options", "needed"),
+    [({}, 3), ({"timeout": 600}, 3), ({"expected": 2}, 2), ({"at_least": 1}, 0), ({"stall": 600}, 0)],
+    ids=str,
+)
+async def test_a_collection_needs_every_role_unless_the_caller_accepts_fewer(mesh, options, needed):
+    agent, _ = panel(down=("finance", "safety"))
+
+    @agent.workflow("survey")
+    async def survey(run: Run) -> int:
+        return len((await run.collect("assess", roles=ROLES, **options)).responses)
+
+    async with working(mesh, agent):
+        run = await mesh.start("survey")
+        if needed:
+            text = f"of at least {needed} answers came.*HTTP 429"
+            with pytest.raises(TooFewAnswers, match=text):
+                await mesh.collect("assess", roles=ROLES, **options)
+            with pytest.raises(RunFailed, match=text):
+                await run.result(30)
+        else:
+            assert (await mesh.collect("assess", roles=ROLES, **options)).responses == (("sales", "sales"),)
+            assert await run.result(30) == 1
+
+
+@pytest.mark.parametrize(("options", "state"), [({}, "succeeded"), ({"method": "unanimity"}, "failed")], ids=str)
+async def test_solve_continues_without_a_failed_role_unless_it_needs_unanimity(mesh, options, state):
+    # In a plurality, one ballot and an abstention would not hold against the failed role.
+    agent, _ = panel(sales="idea-2", finance=None, topic="solve")
+    agent.workflow("solve")(solve)
+    run = await mesh.start("solve", problem="?", roles=ROLES, brainstorm="assess", critique=None, **options)
+    await run_until_idle(mesh, agent)
+    assert (await run.head()).state == state

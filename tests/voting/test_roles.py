@@ -126,7 +126,8 @@ async def test_a_run_waits_without_a_deadline_and_explain_names_the_missing_role
 @pytest.mark.parametrize("ending", ["early", "expected", "timeout", "stall", "cancel", "terminate"])
 async def test_closing_cancels_the_unneeded_tasks(mesh, ending):
     panel, clock = Panel(), await MeshClock.take(mesh)
-    options = {"expected": {"expected": 2}, "timeout": {"timeout": 600}, "stall": {"stall": 600}}.get(ending, {})
+    limits = {"expected": {"expected": 2}, "timeout": {"timeout": 600, "at_least": 1}, "stall": {"stall": 600}}
+    options = limits.get(ending, {})
     async with working(mesh, flows(), panel.expert("legal"), panel.expert("sales")):
         run = await mesh.start("vote" if ending == "early" else "collect", options=options)
         if ending not in ("early", "expected"):
@@ -377,7 +378,7 @@ async def test_a_ballot_that_breaks_the_rules_is_not_counted(mesh, choice, why):
 async def test_a_run_does_not_wait_for_a_task_that_is_gone(mesh, how):
     panel = Panel()
     async with working(mesh, flows(), panel.expert("legal"), panel.expert("sales")):
-        run = await mesh.start("collect", options={})
+        run = await mesh.start("collect", options={"at_least": 2})
         task = role_tasks((await open_vote(mesh, 2)).fields)["risk"]
         await (mesh.task(task).cancel() if how == "cancelled" else mesh.store.command("DEL", mesh.keys.task(task)))
 
@@ -404,7 +405,7 @@ async def test_erasing_a_run_removes_its_questions_and_answers(mesh):
     panel, secret = Panel(), f"secret-of-{mesh.namespace}"
     panel.down.add("sales")
     async with working(mesh, flows(), panel.expert("legal", secret), panel.expert("sales")):
-        await mesh.start("collect", {"options": {}, "payload": secret}, headers={"customer": "ada"})
+        await mesh.start("collect", {"options": {"at_least": 1}, "payload": secret}, headers={"customer": "ada"})
         await open_vote(mesh, 2)
     assert await places_with(secret, mesh)
     await mesh.erase(header={"customer": "ada"})

@@ -372,6 +372,9 @@ async def test_votes_and_auctions_are_shown_and_an_open_vote_can_be_cancelled(
     await mesh.votes.open_for_roles(Motion.make("Sign?", ["yes"]), ["legal"], id="v-3")
     assert "Deadline none Options yes Ballots Role Weight Response legal 1" in (await browser.get("/votes/v-3")).words
     await mesh.votes.cancel("v-3")
+    await mesh.votes.open_for_roles(Motion.make("Sign?", ["yes", "<no>"], veto={"legal": "<no>"}), ["legal"], id="v-4")
+    assert "Quorum 1 of 1 Veto legal can force <no>" in (await browser.get("/votes/v-4")).words
+    await mesh.votes.cancel("v-4")
     assert (await browser.get("/votes/none")).status == 404
     over.set()
 

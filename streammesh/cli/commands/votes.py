@@ -74,6 +74,9 @@ def vote_command() -> None:
 )
 @click.option("--veto", is_flag=True, help="Allow voters to veto an option.")
 @click.option(
+    "--veto-by", multiple=True, metavar="ROLE=OPTION", help="This option wins if this role chooses it. Repeatable."
+)
+@click.option(
     "--change",
     type=click.Choice(["first", "last"]),
     default="first",
@@ -82,7 +85,8 @@ def vote_command() -> None:
 @click.option(
     "--missing",
     type=click.Choice(["block", "ignore"]),
-    help="With --role: whether a failed or silent role blocks a winner that it could have changed.",
+    help="With --role: whether a failed or silent role blocks a winner that it could have changed (default: block, "
+    "unless --quorum is set).",
 )
 @click.option("--hear-all", is_flag=True, help="Wait for every voter, even if the outcome is certain.")
 @click.option("-p", "--payload", metavar="JSON|@FILE|-", help="JSON data for the voters to evaluate.")
@@ -97,6 +101,7 @@ async def open_(
     roles: tuple[str, ...],
     voters: tuple[str, ...],
     capability: str | None,
+    veto_by: tuple[str, ...],
     payload: str | None,
     id: str | None,
     no_wait: bool,
@@ -110,6 +115,10 @@ async def open_(
         raise click.UsageError("--voter cannot be combined with --capability")
     if roles and (voters or capability):
         raise click.UsageError("--role cannot be combined with --voter or --capability, which ask single processes")
+    if veto_by:
+        if rules["veto"]:
+            raise click.UsageError("--veto-by cannot be combined with --veto, which gives every voter a veto")
+        rules["veto"] = _vetoes(veto_by)
     if rules["deadline"] is None:
         del rules["deadline"]
     value = json_of(payload, "payload") if payload is not None else None
@@ -144,6 +153,17 @@ def _weights(voters: Sequence[str], option: str) -> list[str] | dict[str, int] |
             raise click.UsageError(f"{option} {name!r} is given twice; list each voter once")
         weights[name] = int(weight or 1)
     return weights
+
+
+def _vetoes(arguments: Sequence[str]) -> dict[str, str]:
+    """Parse ROLE=OPTION arguments."""
+    vetoes: dict[str, str] = {}
+    for argument in arguments:
+        role, _, option = argument.partition("=")
+        if not option or role in vetoes:
+            raise click.UsageError(f"invalid --veto-by {argument!r}: give each role once, as in legal=reject")
+        vetoes[role] = option
+    return vetoes
 
 
 def _report_decision(out: Output, decision: Decision) -> int:
@@ -233,7 +253,8 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
                 "question": record.fields["question"],
                 "method": record.method,
                 "options": record.options,
-                "quorum": int(record.fields["quorum"]),
+                "quorum": record.quorum,
+                "veto": record.veto,
                 "electorate": dict(record.electorate),
                 "ballots": dict(record.ballots),
                 "tasks": tasks,
@@ -250,7 +271,8 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
             ("options", ", ".join(record.options)),
             ("state", record.state),
             ("method", record.method),
-            ("quorum", f"{fields['quorum']} of {len(record.electorate)} voters"),
+            ("quorum", f"{record.quorum} of {len(record.electorate)} voters"),
+            ("veto", "\n".join(f"{role} can force {option}" for role, option in record.veto.items())),
             ("opened", out.moment(fields["opened_at"], now)),
             ("deadline", out.moment(fields["deadline"], now) if deadline_of(fields) else "none"),
             ("refused", fields.get("refused", "")),
