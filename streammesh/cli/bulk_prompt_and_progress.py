@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 import click
@@ -40,7 +41,8 @@ async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIter
 
 
 def shows_progress(out: Output) -> bool:
-    return not out.quiet and sys.stderr.isatty()
+    """Return whether to draw progress on stderr, which needs a terminal and the optional package rich."""
+    return not out.quiet and sys.stderr.isatty() and find_spec("rich") is not None
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import difflib
-import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from streammesh.cli.bulk_prompt_and_progress import shows_progress
 from streammesh.cli.exit_codes import Ended, WrongState
 from streammesh.cli.input_files import read_json_records
 from streammesh.cli.output import Output
@@ -220,14 +220,12 @@ def _payloads(
 
 def _progress(out: Output) -> Any:
     """Return a context manager that shows progress on stderr, if stderr is a terminal."""
-    if out.quiet or not sys.stderr.isatty():
-        return nullcontext(lambda count: None)
-    try:
-        from rich.console import Console
-        from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-    except ImportError:
+    if not shows_progress(out):
         return nullcontext(lambda count: None)
     from contextlib import contextmanager
+
+    from rich.console import Console
+    from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
     @contextmanager
     def bar() -> Iterator[Callable[[int], None]]:
