@@ -105,3 +105,12 @@ def test_early_signal_is_unread_until_the_workflow_receives_it(desk: Cli) -> Non
     shown = desk.ok("run", "show", "early", "--json").json["steps"]
     assert [step["state"] for step in shown] == ["received", "unread", "unread", "received"], "the oldest is taken"
     desk.ok("run", "terminate", "early")
+
+
+def test_json_has_no_fields_of_the_engine(desk: Cli) -> None:
+    parked(desk, "plain", "--header", "customer=ada", "--key", "acme")
+    desk.ok("run", "signal", "plain", "unread")
+    shown = desk.ok("run", "show", "plain", "--json").json
+    (item,) = [item for item in desk.ok("run", "ls", "--json").objects if item["id"] == "plain"]
+    assert (shown["headers"], shown["key"], item["key"]) == ({"customer": "ada"}, "acme", "acme")
+    assert not {"arrival", "cached", "signals_bytes", "header.customer"} & {*shown, *item}
