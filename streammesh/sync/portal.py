@@ -21,7 +21,7 @@ from operator import length_hint
 from typing import Any, TypeVar
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import ConfigError, MeshError
+from streammesh.errors import ConfigError, MeshError, Unconfirmed
 from streammesh.posix_features import register_at_fork
 from streammesh.runtime.callers_thread import wait_here
 from streammesh.runtime.protected_tasks import agent_loop, in_workflow, running_loop
@@ -199,10 +199,14 @@ weakref.finalize(_end, int).detach()
 
 
 class Portal:
-    """Runs calls on the async client ``mesh`` and waits for them. Connects on first use. Thread-safe."""
+    """Runs calls on the async client ``mesh`` and waits for them. Connects on first use. Thread-safe.
 
-    def __init__(self, mesh: Mesh) -> None:
+    ``on_unconfirmed`` may change each such error before it is raised.
+    """
+
+    def __init__(self, mesh: Mesh, on_unconfirmed: Callable[[Portal, Unconfirmed], object]) -> None:
         self._mesh = mesh
+        self._on_unconfirmed = on_unconfirmed
         self._loop: _Loop | None = None
         self._finalizer: weakref.finalize[..., Portal] | None = None
         self._closed = False
@@ -377,7 +381,9 @@ class Portal:
         """
         try:
             return self._wait(function, *args)
-        except Exception:
+        except Exception as error:
+            if isinstance(error, Unconfirmed):
+                self._on_unconfirmed(self, error)
             loop = self._current_loop()
             if loop is not None and loop.finalized and threading.current_thread().daemon:
                 # The exiting interpreter aborts if it stops a daemon thread that is printing a traceback.
