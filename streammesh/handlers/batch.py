@@ -14,7 +14,7 @@ import logging
 import re
 import typing
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context, copy_context
 from datetime import timedelta
@@ -28,13 +28,15 @@ from streammesh.declarations.signature import annotation_of, injected
 from streammesh.errors import ConfigError, MeshError
 from streammesh.handlers.around import Work
 from streammesh.handlers.context import TaskContext
+from streammesh.handlers.header_reads import HeaderReads, WatchedHeaders
+from streammesh.handlers.middleware_pass import MiddlewarePass, rolled_back
 from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.runtime.call_timeout import CallTimeout
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S, Raised, call_function
 from streammesh.runtime.handler_threads import thread_pool
 from streammesh.runtime.protected_tasks import cancel_once_started, listed, unlisted
-from streammesh.runtime.task_control_exceptions import Refuse, Reject
+from streammesh.runtime.task_control_exceptions import Refuse, Reject, Retry
 from streammesh.serialization.annotations import hints_of, is_typed_dict, members, name_of
 from streammesh.serialization.numpy_values import is_array
 from streammesh.serialization.pydantic_models import describe_mismatch, fields_of
@@ -122,14 +124,19 @@ class BatchSite:
     on_start: Callable[[str], None] = lambda id: None
     #: The ``attempt_timeout`` of the task that is being added.
     timeout: float | None = None
+    #: The same task's pass through the user's middleware.
+    middleware: MiddlewarePass | None = None
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class _Item(BatchTask):
     result: asyncio.Future[bytes]
     timeout: float | None
+    middleware: MiddlewarePass | None
     #: The context variables inside this task's middleware.
     variables: Context = dataclasses.field(default_factory=copy_context)
+    #: Set when the task is moved out of the group that it joined.
+    moved_to: _Group | None = None
 
 
 _Task = TypeVar("_Task", bound=BatchTask)
@@ -139,12 +146,14 @@ _Task = TypeVar("_Task", bound=BatchTask)
 class _Group:
     """The tasks for one call."""
 
-    key: str
+    key: Hashable
     site: BatchSite
     items: list[_Item] = dataclasses.field(default_factory=list)
     timer: asyncio.TimerHandle | None = None
     work: asyncio.Task[None] | None = None
     call: _Call[_Item] | None = None
+    #: Until the call ends, the task whose middleware has set context variables for it.
+    host: _Item | None = None
     #: One for each distinct timeout of the items.
     timeouts: list[CallTimeout] = dataclasses.field(default_factory=list)
 
@@ -162,7 +171,7 @@ class BatchHandler:
     """Calls ``function`` with up to ``size`` tasks, with at most ``at_once`` concurrent calls.
 
     A call starts when the batch is full, or ``wait`` seconds after its first task arrived. With ``by="key"``, all tasks
-    in a call have the same key.
+    in a call have the same key. Otherwise, they agree on the headers that hooks read.
     """
 
     def __init__(
@@ -186,6 +195,7 @@ class BatchHandler:
         self.at_once = option_checks.whole(at_once, f"{where}: at_once", least=1, most=1000)
         self._declared_at_once = self.at_once
         self.by_key = by == "key"
+        self.reads = HeaderReads(capability)
         self.timeout = None if timeout is None else option_checks.seconds(timeout, f"{where}: timeout", least=0.001)
         self.payloads, self.contexts = _parameters(where, function)
         self.fields, self.build = _fields(where, _payload_type(function, self.payloads))
@@ -208,7 +218,13 @@ class BatchHandler:
     def call(self, tasks: list[BatchTask], resources: Mapping[str, Any], wait: Callable[[Any], Any]) -> Results:
         """Call the function in this thread. ``wait`` runs an awaitable. Raises Unfit or the function's error."""
         call = _Call(self, tasks, resources)
-        results = call.in_thread()
+        try:
+            results = call.in_thread()
+        except BaseException:
+            if not call.conflict:
+                raise
+            # Unlike an error, a result takes the names of the headers back to the agent.
+            return [Retry(reason=call.conflict)] * len(tasks)
         written = call.written(wait(results) if inspect.isawaitable(results) else results)
         outcomes = dict([*zip(call.items, written, strict=True), *call.unfit])
         return [outcomes[task] for task in tasks]
@@ -227,7 +243,7 @@ class BatchHandler:
         if self._gatherer is None or self._gatherer.loop is not loop:
             self._gatherer = _Gatherer(self, loop)
         return await self._gatherer.add(
-            _Item(fields, context, write, loop.create_future(), site.timeout or self.timeout), site
+            _Item(fields, context, write, loop.create_future(), site.timeout or self.timeout, site.middleware), site
         )
 
 
@@ -237,7 +253,7 @@ class _Gatherer:
     def __init__(self, batch: BatchHandler, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._batch = batch
-        self._gathering: dict[str, _Group] = {}
+        self._gathering: dict[Hashable, _Group] = {}
         self._due: deque[_Group] = deque()
         self._running = self._waiting_tasks = 0
         #: The number of tasks in `_gathering`.
@@ -270,10 +286,16 @@ class _Gatherer:
                 # The next suspect may crash this process before this task is settled.
                 await _record_solo_attempt(context, "later")
 
+    @property
+    def _splits(self) -> bool:
+        return self._batch.by_key or bool(self._batch.reads.names)
+
     def _join(self, item: _Item, site: BatchSite) -> _Group:
-        """Add a task to the open group for its key."""
+        """Add a task to the open group for its key, or for the headers that hooks read."""
         batch = self._batch
-        key = item.context.key if batch.by_key else ""
+        key: Hashable = item.context.key if batch.by_key else ""
+        if batch.reads.names:
+            key = batch.reads.values(item.context.headers) or ""
         group = self._gathering.get(key)
         if group is None:
             group = self._gathering[key] = _Group(key, site)
@@ -283,7 +305,7 @@ class _Gatherer:
         extra = self._make_room()
         if len(group.items) >= batch.size:
             self._schedule(group)
-        elif self._waiting_tasks + 1 >= batch.slots + extra and not (batch.by_key and self._running):
+        elif self._waiting_tasks + 1 >= batch.slots + extra and not (self._splits and self._running):
             # No more tasks can be claimed, so waiting is pointless. Per-key batches wait for a running call first.
             for pending in list(self._gathering.values()):
                 self._schedule(pending)
@@ -296,7 +318,7 @@ class _Gatherer:
         that one agent does not take the backlog of a single key from the others.
         """
         batch, keys = self._batch, len(self._gathering)
-        if not batch.by_key:
+        if not self._splits:
             return 0
         extra = min(2 * self._gathered, keys * batch.size, MAX_BATCH_SIZE) if 1 < keys <= MAX_FILLING_KEYS else 0
         batch.resize(batch.slots + extra)
@@ -313,9 +335,21 @@ class _Gatherer:
             raise
         finally:
             self._waiting_tasks -= 1
+            group = item.moved_to or group
+            item.moved_to = None
+            if group.host is item:
+                self._lose_host(group, item)
             if group.work is not None and not group.open:
                 # All of its tasks were stopped.
                 self._give_up(group, group.work)
+
+    def _lose_host(self, group: _Group, host: _Item) -> None:
+        """Stop a call whose context variables are being closed, and retry its other tasks."""
+        for item in group.open:
+            item.context.cancel_requested = True
+        # A thread cannot be stopped, so its tasks wait for it instead of overlapping their retries.
+        if group.call is None or is_async(self._batch.function):
+            _retry_others(group.open, host)
 
     def _schedule(self, group: _Group) -> None:
         """Queue the group for a call. Tasks may still join until it is full or the call starts."""
@@ -338,9 +372,28 @@ class _Gatherer:
             group = self._due.popleft()
             self._close(group)
             if items := group.open:
+                self._set_up_hooks(group, items)
                 self._running += 1
                 # The caller may be another batch, whose middleware has ended.
                 group.work = items[0].variables.run(unlisted, self._work(group))
+
+    def _set_up_hooks(self, group: _Group, items: list[_Item]) -> None:
+        """Keep the tasks that may run inside the first task's hooks, and leave the others for the next call."""
+        batch, first = self._batch, items[0]
+        # Context variables do not reach a worker process.
+        if first.middleware is not None and first.middleware.has_state and group.site.in_worker is None:
+            group.host = first
+        cautious = group.host is not None or (_has_user_hooks(first.context) and not is_async(batch.function))
+        if batch.by_key or not (batch.reads.names or (cautious and not batch.reads.known)):
+            return
+        # Hooks may have read more headers since these tasks joined.
+        wanted, rest = batch.reads.values(first.context.headers, cautious=cautious), _Group(group.key, group.site)
+        group.items = []
+        for item in items:
+            item.moved_to = group if batch.reads.values(item.context.headers, cautious=cautious) == wanted else rest
+            item.moved_to.items.append(item)
+        if rest.items:
+            self._due.appendleft(rest)
 
     async def _work(self, group: _Group) -> None:
         # A batch serves many traces, so work that it enqueues starts a new trace.
@@ -354,6 +407,7 @@ class _Gatherer:
                     await self._call_here(group)
                 elif items := group.open:
                     _set_results(items, await group.site.in_worker(items, partial(self._start_timeout, group)))
+                    self._batch.reads.known = True
         except BaseException as error:
             _fail(group.items, error if isinstance(error, Raised) else Raised(error))
         finally:
@@ -366,13 +420,36 @@ class _Gatherer:
         call = group.call = _Call(self._batch, group.open, group.site.resources)
         # Deserializing payloads can run user code, so it happens in the handler's thread.
         work: Callable[[], Any] = call.on_loop if is_async(self._batch.function) else call.in_thread
+        host = group.host
+        if middleware := host and host.middleware:
+            middleware.headers.peers = [item.context.headers for item in call.items]
+            call.watched.append(middleware.headers)
         try:
             left = partial(self._on_abandoned, call)
             results = await call_function(work, threads=self._threads, left=left, finish=call.written)
         finally:
+            group.host = None
+            if host and host.result.done():
+                _retry_others(group.open, host)
+            elif call.conflict:
+                _fail(group.open, Raised(Retry(reason=call.conflict)))
             _fail_each(call.unfit)
             self._held -= call.held
-        _set_results(call.items, results)
+        if host and middleware and group.open and any(isinstance(result, bytes) for result in results):
+            # The call's writes may not be committed until the host has left its middleware.
+            middleware.on_exit = partial(self._on_host_exit, host, call.items, results)
+            if call.items[0] is host:
+                _set_results([host], results[:1])
+        else:
+            self._batch.reads.known |= host is None
+            _set_results(call.items, results)
+
+    def _on_host_exit(self, host: _Item, items: list[_Item], results: Results, error: BaseException | None) -> None:
+        if error is None:
+            self._batch.reads.known = True
+            _set_results(items, results)
+        else:
+            _retry_others(items, host, error)
 
     def _start_timeout(self, group: _Group, extra_s: float = 0.0) -> None:
         group.cancel_timeouts()
@@ -446,6 +523,13 @@ class _Call(typing.Generic[_Task]):
         #: The list passed to the function, and a copy in task order to detect reordering.
         self._payloads: list[Any] = []
         self._in_order: list[Any] = []
+        #: The ``Work.headers`` of the hooks that the call runs in.
+        self.watched: list[WatchedHeaders] = []
+
+    @property
+    def conflict(self) -> str:
+        """Why the tasks should not have shared this call, or ''."""
+        return next((headers.conflict for headers in self.watched if headers.conflict), "")
 
     def _arguments(self) -> dict[str, Any]:
         batch, payloads, fit = self._batch, self._payloads, []
@@ -464,13 +548,23 @@ class _Call(typing.Generic[_Task]):
 
     def in_thread(self) -> Any:
         try:
-            if not self.items:
-                return []
-            first = self.items[0].context
-            work = Work("task", first.capability, first.id, first.attempt, headers=dict(first.headers))
-            return call_with_hooks(first.thread_hooks, work, self._call_function)
+            if self.items and self.items[0].context.thread_hooks:
+                return self._call_in_hooks(self.items[0].context)
+            return self._call_function()
         finally:
             self.over = True
+
+    def _call_in_hooks(self, first: TaskContext) -> Any:
+        headers = WatchedHeaders(first.headers, None if self._batch.by_key else self._batch.reads)
+        headers.peers = [item.context.headers for item in self.items]
+        self.watched.append(headers)
+        work = Work("task", first.capability, first.id, first.attempt, headers=headers)
+        try:
+            return headers.checked(
+                call_with_hooks, first.thread_hooks, work, partial(headers.checked, self._call_function)
+            )
+        finally:
+            headers.reads = None
 
     def _call_function(self) -> Any:
         arguments = self._arguments()
@@ -533,6 +627,16 @@ def _set_results(items: Sequence[_Item], results: list[bytes | BaseException]) -
             item.result.set_exception(Raised(result))
         else:
             item.result.set_result(result)
+
+
+def _has_user_hooks(context: TaskContext) -> bool:
+    """Return whether there are thread hooks other than the built-in ones, which read no headers."""
+    return any(not getattr(hook, "__module__", "").startswith("streammesh.") for hook in context.thread_hooks)
+
+
+def _retry_others(items: Iterable[_Item], host: _Item, error: BaseException | None = None) -> None:
+    for item in items:
+        _fail([item], rolled_back(item.context, host.context, error))
 
 
 def _fail_each(unfit: list[tuple[_Item, BaseException]]) -> None:

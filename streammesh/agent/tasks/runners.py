@@ -23,6 +23,7 @@ from streammesh.handlers.batch import SITE, BatchSite, BatchTask, Results
 from streammesh.handlers.context import TaskContext
 from streammesh.handlers.handler import Handler
 from streammesh.handlers.lifespan import Resources
+from streammesh.handlers.middleware_pass import MiddlewarePass
 from streammesh.handlers.results import Unfit, written_result
 from streammesh.handlers.thread_hooks import call_with_hooks
 from streammesh.handlers.yielded_parts import generate, generate_async
@@ -54,6 +55,7 @@ class HandlerCall:
         "claim",
         "context",
         "handler",
+        "middleware",
         "provided",
         "started",
         "timeout",
@@ -71,6 +73,8 @@ class HandlerCall:
         #: Arguments that do not come from the payload: the context and injected resources.
         self.provided: dict[str, Any] = {}
         self.context: TaskContext | None = None
+        #: Set only for a batch, if the user has middleware.
+        self.middleware: MiddlewarePass | None = None
         #: The end of the handler's thread, if middleware stopped waiting for it.
         self.abandoned: asyncio.Future[None] | None = None
         self._slots = slots
@@ -174,7 +178,9 @@ class BatchRunner(InlineRunner):
 
     async def run(self, call: HandlerCall) -> bytes:
         site, own_timeout = self._site(call.handler), call.claim.attempt_timeout
-        call.provided[SITE] = replace(site, timeout=own_timeout) if own_timeout else site
+        if own_timeout or call.middleware:
+            site = replace(site, timeout=own_timeout, middleware=call.middleware)
+        call.provided[SITE] = site
         # Middleware gets the full timeout before the batch, and again after it.
         in_middleware = call.stop_timeout()
         try:
@@ -270,7 +276,10 @@ class ProcessRunner(_SubprocessRunner):
             results = await workers.run(handler, contexts[0].id, body, 0, 0.0, begun, batch=contexts)
         finally:
             workers.restore_log()
-        return [*map(_result_or_error, json.loads(results))]
+        outcomes, header_names = json.loads(results)
+        assert handler.batch is not None
+        handler.batch.reads.names.update(header_names)
+        return [*map(_result_or_error, outcomes)]
 
     async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
         claim, payload = call.claim, call.claim.fetched or call.claim.fields.get("payload", "")
