@@ -11,7 +11,7 @@
 local now = clock()
 local id, path, answer, by = ARGV[1], ARGV[2], ARGV[3], ARGV[4]
 local key = TAG .. 'run:' .. id
-local run = redis.call('HMGET', key, 'state', 'open ' .. path, 'answered')
+local run = redis.call('HMGET', key, 'state', 'open ' .. path, 'answered', 'withheld ' .. path)
 local state = run[1]
 if not state then return 'missing' end
 -- The run's most recent answer: path, call token, author.
@@ -19,7 +19,7 @@ local last_path, last_token, last_by = string.match(run[3] or '', '^(%S+) (%S+) 
 if last_path == path then return last_token == ARGV[7] and 'ok' or 'answered ' .. last_by end
 if state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed ' .. state end
 local due, body = string.match(run[2] or '', '^ask (%d+) %d+ (.*)$')
-if not due then return 'not_open' end
+if not due or run[4] and not soft('ZSCORE', TAG .. 'asks', id .. ' ' .. path) then return 'not_open' end
 -- due_fire notifies the run of the expiry.
 if due ~= '0' and tonumber(due) <= now then return 'expired' end
 local type_error = check_types('journal:' .. id, 'list')

@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, journal, tasks, deduplication, runs, run_limits
+-- Uses streams, tasks, deduplication, runs, run_limits, withheld_questions
 
 -- Returns whether the schedule's task or run `id` is unfinished.
 local function occurrence_is_open(schedule, id)
@@ -81,8 +81,7 @@ local function cancel_occurrence(schedule, old, id, retention_ms, now)
   if schedule.workflow and is_before_its_turn(old) then
     cancel_run(old, id .. ', which takes its place', now)
   elseif schedule.workflow then
-    tell_run(old, '',
-      '{"what":"cancel","by":"' .. id .. ', which takes its place","at":"' .. iso(now) .. '"}', now)
+    tell_cancel(old, id .. ', which takes its place', now)
   else
     cancel_task(old, id .. ', which takes its place', retention_ms, now)
   end
