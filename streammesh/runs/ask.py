@@ -27,6 +27,8 @@ from streammesh.wire.text_checks import check_text, truncated
 
 #: Includes the options or schema. An open question is stored in the run's record.
 MAX_QUESTION_BYTES = 16 * 1024
+#: The data has a separate limit, so that its size never decides whether a question can be asked again.
+MAX_DATA_BYTES = 16 * 1024
 #: The question's first line names its journal record.
 MAX_NAME_CHARS = 200
 
@@ -50,6 +52,7 @@ async def ask(
     to: str,
     timeout: float | timedelta | None,
     label: str = "",
+    data: Any = None,
 ) -> AnswerDetails:
     """Ask a question, wait for the answer, and deserialize it. See `Run.ask`, whose ``name`` is ``label``."""
     body, shape = _checked(question, options, schema, to)
@@ -69,6 +72,9 @@ async def ask(
         elif label:
             commands.asked += (label,)
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
+        # A replay neither compares nor checks the data, so a deployment can add or change it.
+        if data is not None and commands.may_send(path):
+            text = _with_data(text, data)
         reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))
         commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
@@ -86,6 +92,12 @@ async def ask(
             body["problem"] = truncated(_problem(commands, error, to), MAX_NAME_CHARS)
             path = commands.path(path_name)
             commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
+
+
+def _with_data(question: bytes, data: Any) -> bytes:
+    """Add the data to a question's JSON object. Raises InvalidPayload or PayloadTooLarge."""
+    body = codec.encode(data, limit=MAX_DATA_BYTES, depth=codec.MAX_DEPTH - 1, what="data of the question")
+    return b'%b,"data":%b}' % (question[:-1], body)
 
 
 def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -19,15 +19,18 @@ from streammesh.errors import (
 )
 from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.engine.journal_records import Record, read_record
+from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
+from streammesh.runs.run_tree import heads_of, roots_of, with_descendants
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.store.lenient_replies import legible, list_of
 from streammesh.store.store import Store
+from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id, new_id
-from streammesh.wire.option_checks import whole
+from streammesh.wire.option_checks import header_fields, whole
 from streammesh.wire.text_checks import check_text
 
 #: The number of questions that one round trip reads.
@@ -46,6 +49,9 @@ class Question:
     - ``problem``: why the workflow rejected the previous answer, or ''.
     - ``since``, ``deadline``: when the question was asked, and when it times out (None for never).
     - ``name``: the name given to `Run.ask`, or ''.
+    - ``data``: the data given to `Run.ask`, as JSON, or None.
+    - ``headers``: the run's headers.
+    - ``root``: the ID of the top-level run. It differs from ``run`` if a child run or a role asks.
     """
 
     run: str
@@ -58,6 +64,9 @@ class Question:
     since: datetime
     deadline: datetime | None
     name: str = ""
+    data: Any = field(default=None, hash=False)
+    headers: Mapping[str, str] = field(default_factory=dict, hash=False)
+    root: str = ""
 
     @property
     def id(self) -> str:
@@ -110,43 +119,83 @@ class Inbox:
         self._keys = keys
         self._journal = journal
 
-    async def count(self) -> int:
-        """Return the number of open questions."""
-        sizes = await self._store.commands([("ZCARD", self._keys.asks(shard)) for shard in range(self._keys.shards)])
+    async def count(self, to: str | None = None, *, header: Mapping[str, str] | None = None) -> int:
+        """Return the number of open questions. The filters are those of `questions`."""
+        to, wanted, shards = _label(to), header_fields(header), range(self._keys.shards)
+        if to is not None or wanted:
+            return sum([len(page) for shard in shards async for page in self._pages(shard, to, wanted)])
+        sizes = await self._store.commands([("ZCARD", self._keys.asks(shard)) for shard in shards])
         return sum(size for size in sizes if isinstance(size, int))
 
-    async def questions(self, to: str | None = None, limit: int = 100) -> list[Question]:
-        """Return up to ``limit`` open questions, oldest first. ``to`` selects the questions with that label."""
+    async def questions(
+        self, to: str | None = None, limit: int = 100, *, header: Mapping[str, str] | None = None
+    ) -> list[Question]:
+        """Return up to ``limit`` open questions, oldest first.
+
+        ``to`` selects the questions with that label, and ``header`` those whose run has all of these headers.
+        """
         whole(limit, "limit", least=1)
+        to, wanted = _label(to), header_fields(header)
         found: list[Question] = []
         for shard in range(self._keys.shards):
-            found += await self._questions_in_shard(shard, to if to is None else check_text(to, "to"), limit)
+            found += await self._questions_in_shard(shard, to, wanted, limit)
         return sorted(found, key=lambda question: question.since)[:limit]
 
-    async def _questions_in_shard(self, shard: int, to: str | None, limit: int) -> list[Question]:
+    async def _questions_in_shard(
+        self, shard: int, to: str | None, wanted: Mapping[str, str], limit: int
+    ) -> list[Question]:
         found: list[Question] = []
-        at = 0
-        while len(found) < limit:
-            index = ("ZRANGE", self._keys.asks(shard), at, at + PAGE_QUESTIONS - 1, "WITHSCORES")
-            flat, texts = await self._store.each(index, ("HGET", f"{self._keys.prefix(shard)}run:*1", "open *2"))
-            places = [str(member).rpartition(" ")[::2] for member in flat[::2]]
-            for (run, path), since, (text,) in zip(places, flat[1::2], texts, strict=True):
-                # The question may have been answered between the two reads.
-                if not isinstance(text, str) or not text.startswith("ask "):
+        async with aclosing(self._pages(shard, to, wanted)) as pages:
+            async for page in pages:
+                while page and (room := limit - len(found)):
+                    found += await self._with_cases(page[:room], wanted)
+                    del page[:room]
+                if len(found) == limit:
+                    break
+        return found
+
+    async def _pages(self, shard: int, to: str | None, wanted: Mapping[str, str]) -> AsyncGenerator[list[Question]]:
+        """Yield the matching questions of a shard, oldest first, without their headers and roots."""
+        read = ("HMGET", f"{self._keys.prefix(shard)}run:*1", "open *2", *wanted)
+        start, skipped, seen = "-inf", 0, set[str]()
+        while True:
+            index = ("ZRANGE", self._keys.asks(shard), start, "+inf", "BYSCORE", "LIMIT", skipped, PAGE_QUESTIONS)
+            flat, replies = await self._store.each((*index, "WITHSCORES"), read)
+            page = []
+            for member, since, (reply,) in zip(map(str, flat[::2]), flat[1::2], replies, strict=True):
+                text, *values = list_of(reply) or [None]
+                if member in seen or not (text or "").startswith("ask ") or values != [*wanted.values()]:
                     continue
+                seen.add(member)
+                run, _, path = member.rpartition(" ")
                 # A corrupt question must not hide the others. `question` reports its error.
                 with suppress(MeshError):
-                    question = parse_question(run, path, text, since)
-                    found += [question] if to in (None, question.to) else []
-            at += PAGE_QUESTIONS
-            if len(places) < PAGE_QUESTIONS:
-                break
-        return found[:limit]
+                    page.append(parse_question(run, path, text, since))
+            yield [question for question in page if to in (None, question.to)]
+            if len(replies) < PAGE_QUESTIONS:
+                return
+            # Continue by time, because each answer to an earlier question shifts the ranks.
+            skipped = skipped + PAGE_QUESTIONS if flat[-1] == start else 0
+            start = flat[-1]
+
+    async def _with_cases(self, questions: Sequence[Question], wanted: Mapping[str, str]) -> list[Question]:
+        """Add the headers and roots from the runs' records. Omit runs that were deleted or replaced meanwhile."""
+        heads = await heads_of(self._store, self._keys, (question.run for question in questions))
+        matching = [head for head in heads.values() if head.fields and wanted.items() <= head.fields.items()]
+        roots = await roots_of(self._store, self._keys, matching)
+        headers = {head.id: _headers(head) for head in matching}
+        return [
+            replace(question, headers={**headers[question.run]}, root=roots[question.run])
+            for question in questions
+            if question.run in roots
+        ]
 
     async def question(self, id: str) -> Question:
-        """Return an open question. If a run has only one open question, you can pass the run's ID.
+        """Return an open question.
 
-        Raises QuestionNotFound, or QuestionClosed if the question was answered, timed out or was withdrawn.
+        You can pass a run's ID if the run has only one open question, or if it has none and its children and roles
+        have only one. Raises QuestionNotFound, or QuestionClosed if the question was answered, timed out or was
+        withdrawn.
         """
         id = check_text(id, "id of the question")
         run, _, path = id.rpartition("/")
@@ -155,11 +204,11 @@ class Inbox:
         known_id(run, "run id")
         head, since = await self._store.commands(
             [
-                ("HMGET", self._keys.run(run), f"open {path}", "answered"),
+                ("HMGET", self._keys.run(run), f"open {path}", "answered", f"withheld {path}"),
                 ("ZSCORE", self._keys.asks(self._keys.shard_of(run)), f"{run} {path}"),
             ]
         )
-        text, answered = list_of(head) or ("", "")
+        text, answered, withheld = list_of(head) or ("", "", "")
         if not (text or "").startswith("ask "):
             # The field describes the run's last answer: its path, a token, and who answered.
             last, _, by = (answered or "").split(" ", 2) if answered else ("", "", "")
@@ -172,23 +221,26 @@ class Inbox:
                 # The question was asked after the first read.
                 return await self.question(id)
             raise closed
-        return parse_question(run, path, text, since or 0)
+        found = await self._with_cases([parse_question(run, path, text, since or 0)], {})
+        if not found or (withheld and since is None):
+            raise await self._closed_error(run, path)
+        return found[0]
 
     async def _only_question(self, run: str) -> Question:
-        """Return a run's only open question. Raises QuestionNotFound."""
+        """Return the only open question of a run, or else of its descendants. Raises QuestionNotFound."""
         try:
             head = await self._journal.head(known_id(run, "run id"))
         except RunNotFound:
             raise QuestionNotFound(
                 f"no question or run has the ID {run!r:.80}; for the IDs of the open questions, see streammesh inbox ls"
             ) from None
-        paths = sorted(path for path, what in head.open.items() if what.startswith("ask "))
-        if len(paths) == 1:
-            return await self.question(f"{run}/{paths[0]}")
-        if paths:
-            several = ", ".join(f"{run}/{path}" for path in paths[:5])
+        tree = with_descendants(self._store, self._keys, head, detached=True)
+        ids = sorted(_question_ids(head) or [id async for below, _ in tree for id in _question_ids(below)])
+        if len(ids) == 1:
+            return await self.question(ids[0])
+        if ids:
             raise QuestionNotFound(
-                f"run {run} has {len(paths)} open questions; specify one of these question IDs: {several}"
+                f"run {run} has {len(ids)} open questions; specify one of these question IDs: {', '.join(ids[:5])}"
             )
         raise QuestionNotFound(f"run {run} has no open question; see streammesh run explain {run}")
 
@@ -264,6 +316,19 @@ class Inbox:
         )
 
 
+def _label(to: str | None) -> str | None:
+    return to if to is None else check_text(to, "to")
+
+
+def _headers(head: RunRecord) -> dict[str, str]:
+    return {name: value for name, value in sorted(head.headers.items()) if name not in UNINHERITED_HEADERS}
+
+
+def _question_ids(head: RunRecord) -> list[str]:
+    paths = (path for path, target in head.open.items() if target.startswith("ask "))
+    return [f"{head.id}/{path}" for path in paths if f"withheld {path}" not in head.fields]
+
+
 def parse_question(run: str, path: str, text: str, since: Any) -> Question:
     """Parse a question from its field in the run's record: ``ask <due> <duration> <JSON>``."""
     with legible(f"question {run}/{path}"):
@@ -280,6 +345,7 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
             _from_ms(since),
             _from_ms(due) if due != "0" else None,
             fields.get("name", ""),
+            fields.get("data"),
         )
 
 

@@ -46,12 +46,14 @@ class QuestionLink(NamedTuple):
     """The signed content of an answer link.
 
     `until` is the expiry as Unix time in seconds, and `by` is the name under which the answer is recorded. `asked`, the
-    question's Unix time in ms, keeps the link from opening a later question with the same ID.
+    question's Unix time in ms, keeps the link from opening a later question with the same ID. The page omits the
+    question's data unless the link `shows_data`, because the recipient may be an outsider.
     """
 
     until: int
     asked: int
     by: str
+    shows_data: bool = False
 
 
 class Access:
@@ -148,7 +150,7 @@ class Access:
 
     def question_key(self, id: str, link: QuestionLink) -> str:
         """Create the key of an answer link, which is valid only for the question `id`."""
-        claims = f"{link.until}.{link.asked}.{_encode_name(link.by)}"
+        claims = f"{link.until}.{link.asked}.{_encode_name(link.by)}" + (".data" if link.shows_data else "")
         return f"{claims}.{_sign(self._token, 'question', id, claims)}"
 
     def question_link(self, id: str, key: str) -> QuestionLink | None:
@@ -158,8 +160,8 @@ class Access:
             signature.encode(), _sign(self._token, "question", id, claims).encode()
         ):
             return None
-        until, asked, by = claims.split(".")
-        return QuestionLink(int(until), int(asked), _decode_name(by))
+        until, asked, by, *shown = claims.split(".")
+        return QuestionLink(int(until), int(asked), _decode_name(by), "data" in shown)
 
     def known_host(self, request: Request) -> bool:
         """Check the `Host` header against the allowed names, which prevents DNS rebinding."""

@@ -130,6 +130,7 @@ class Console:
             "json": _json,
             "ms": ms_of,
             "part": lambda id: quote(str(id), safe="~:"),
+            "redacted": redacted,
             "size": size_text,
             "span": duration,
             "stamp": lambda ms: iso(ms)[:19].replace("T", " ") + " UTC",

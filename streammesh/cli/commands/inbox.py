@@ -16,7 +16,7 @@ from streammesh.cli.commands.web import token_in
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import DURATION, json_of, payload_of
+from streammesh.cli.param_types import DURATION, header_pairs, json_of, payload_of
 from streammesh.cli.session import Noun, command
 from streammesh.text.printable import clean
 from streammesh.wire.times import iso
@@ -41,6 +41,9 @@ def _json(question: Question) -> dict[str, Any]:
         "options": list(question.options) or None,
         "schema": question.schema,
         "problem": question.problem or None,
+        "data": question.data,
+        "headers": question.headers,
+        "root": question.root,
         "run": question.run,
         "path": question.path,
         "since": question.since.isoformat(),
@@ -50,10 +53,11 @@ def _json(question: Question) -> dict[str, Any]:
 
 @command(inbox_command, looks=True, name="ls")
 @click.option("--to", metavar="WHO", help="Only questions assigned to this person or team.")
+@click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
 @limit_option(100, 1_000_000, "Maximum number of questions to list.")
-async def ls(mesh: Mesh, out: Output, to: str | None, limit: int) -> None:
+async def ls(mesh: Mesh, out: Output, to: str | None, headers: tuple[str, ...], limit: int) -> None:
     """List open questions, oldest first."""
-    questions = await mesh.inbox.questions(to, limit)
+    questions = await mesh.inbox.questions(to, limit, header=header_pairs(headers))
     if not out.listed(questions, _json, lambda question: question.id):
         now = await mesh.status.now_ms()
         rows = [
@@ -66,7 +70,7 @@ async def ls(mesh: Mesh, out: Output, to: str | None, limit: int) -> None:
             )
             for question in questions
         ]
-        empty = "no open questions" + (f" to {to}" if to else "")
+        empty = "no open questions" + (f" to {to}" if to else "") + (f" with {', '.join(headers)}" if headers else "")
         out.table(("ID", "TO", "SINCE", "DEADLINE", "QUESTION"), rows, empty=empty)
     if len(questions) == limit:
         out.note(f"showing the oldest {limit}; use --limit for more")
@@ -85,6 +89,9 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
         [
             ("id", question.id),
             ("question", question.text),
+            ("data", None if question.data is None else out.value(question.data)),
+            ("root", question.root if question.root != question.run else None),
+            ("headers", ", ".join(f"{name}={value}" for name, value in question.headers.items())),
             ("to", question.to),
             ("options", ", ".join(question.options)),
             ("schema", out.value(question.schema) if question.schema else None),
@@ -178,7 +185,10 @@ async def decline(mesh: Mesh, out: Output, id: str, by: str | None, note: str) -
     help="URL at which the recipient reaches the console.",
 )
 @click.option("--by", metavar="WHO", help="Name to record in the journal (default: the question's assignee).")
-async def link(mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path, console: str, by: str | None) -> None:
+@click.option("--show-data", is_flag=True, help="Show the question's data to anyone who has the link.")
+async def link(
+    mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path, console: str, by: str | None, show_data: bool
+) -> None:
     """Print a link that lets someone answer one question and nothing else."""
     try:
         from streammesh.web.access import Access, QuestionLink
@@ -188,7 +198,9 @@ async def link(mesh: Mesh, out: Output, id: str, lasts: float, token_file: Path,
         raise click.UsageError(f"invalid --console {console!r}; expected a URL such as https://mesh.example.com")
     question = await mesh.inbox.question(id)
     until = int(time.time() + lasts)
-    opened = QuestionLink(until, question.asked_ms, by or question.to or "somebody with a link")
+    opened = QuestionLink(until, question.asked_ms, by or question.to or "somebody with a link", show_data)
+    if question.data is not None and not show_data:
+        out.note("the link does not show the question's data; to show it, add --show-data")
     key = Access(token_in(token_file)).question_key(question.id, opened)
     url = f"{console.rstrip('/')}/answer/{quote(question.id, safe='/~:')}?key={key}"
     out.object({"id": question.id, "link": url, "until": iso(until * 1000)}) if out.json else out.line(url)

@@ -12,6 +12,7 @@ from streammesh.errors import PayloadError, QuestionClosed, QuestionNotFound
 from streammesh.runs.inbox import Question, typed
 from streammesh.web.console import DONE, Console
 from streammesh.web.guard import current_user, form_of, link_of
+from streammesh.web.list_filter import ListFilter
 from streammesh.web.schema_form import fields_of_schema, value_of_form
 
 LIMIT = 100
@@ -19,15 +20,20 @@ LIMIT = 100
 
 async def listing(console: Console, request: Request) -> Response:
     to = request.query_params.get("to", "").strip()
-    questions = await console.read(("questions", to), lambda: console.mesh.inbox.questions(to or None, LIMIT))
+    header = request.query_params.get("header", "").strip()
+    wanted = ListFilter.of({"header": header}).arguments()["headers"]
+    questions = await console.read(
+        ("questions", to, header), lambda: console.mesh.inbox.questions(to or None, LIMIT, header=wanted)
+    )
     return await console.page(
         request,
         "inbox.html",
         title="Inbox",
         questions=questions,
         to=to,
+        header=header,
         limit=LIMIT,
-        command=["inbox", "ls", *(["--to", to] if to else [])],
+        command=["inbox", "ls", *(["--to", to] if to else []), *(["--header", header] if header else [])],
         redis=["ZRANGE", console.mesh.keys.asks(), "0", "9", "WITHSCORES"],
     )
 
@@ -43,14 +49,14 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         request,
         "question.html",
         title="Question",
-        id=id,
+        run=question.run if question else id.rpartition("/")[0] or id,
         question=question,
         fields=fields_of_schema(question.schema) if question else None,
         problem=problem,
         given=dict(form_of(request)) if request.method == "POST" else {},
         status=status,
         command=["inbox", "show", id],
-        acting=["inbox", "answer", id, next(iter(question.options or ()), "ANSWER")] if question else (),
+        acting=["inbox", "answer", question.id, next(iter(question.options or ()), "ANSWER")] if question else (),
         redis=["HGETALL", console.mesh.keys.run(id.rpartition("/")[0])] if "/" in id else (),
     )
 
@@ -88,6 +94,7 @@ async def show_linked(
         fields=fields_of_schema(question.schema) if question else None,
         problem=problem,
         done=done,
+        shows_data=link_of(request).shows_data,
         given=dict(form_of(request)) if request.method == "POST" else {},
         now=await console.mesh.status.now_ms(),
     )

@@ -1,0 +1,57 @@
+"""Cases whose questions come from children and roles. Release 0.7 can run this module too."""
+
+import asyncio
+import sys
+from contextlib import suppress
+
+from streammesh import Agent, Ballot, Mesh, Run
+from streammesh.testing import working
+
+agent = Agent("adjuster", gossip=False)
+OPTIONS = ["pay", "deny"]
+
+
+async def through(run: Run, links: list[str]) -> str:
+    """Ask the question at the end of a chain of children and roles."""
+    match links:
+        case ["child", *rest]:
+            return await run.child("case", links=rest)
+        case ["role", *rest]:
+            return (await run.vote("Pay?", OPTIONS, roles=["adjuster"], payload=rest)).require()
+        case ["detached" | "abandoned" as link, *rest]:
+            await run.child("case", links=rest, wait=False, close="cancel" if link == "detached" else "abandon")
+            return await run.signal("never")
+        case ["signal", *rest]:
+            await run.signal("go")
+            return await through(run, rest)
+        case ["shield", *rest]:
+            answer = asyncio.ensure_future(through(run, rest))
+            with suppress(asyncio.CancelledError):
+                return await asyncio.shield(answer)
+            return await answer
+        case ["cleanup", *rest]:
+            with suppress(asyncio.CancelledError):
+                return await through(run, rest)
+            return await run.ask("Tell the customer?", options=OPTIONS)
+    return await run.ask("Pay?", options=OPTIONS)
+
+
+@agent.workflow("case")
+async def case(run: Run, links: list[str]) -> str:
+    return await through(run, links)
+
+
+@agent.votes()
+async def person(run: Run, ballot: Ballot[list[str]]) -> str:
+    return await through(run, ballot.payload)
+
+
+async def serve(url: str, namespace: str) -> None:
+    async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    from tests.runs import claims_app
+
+    asyncio.run(claims_app.serve(*sys.argv[1:]))
