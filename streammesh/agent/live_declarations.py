@@ -19,6 +19,8 @@ from streammesh.handlers.handler import Handler
 from streammesh.limits.limit import Limit, gates_word
 from streammesh.limits.limit_store import declared_as
 from streammesh.registry.agent_info import AgentInfo, queues_of
+from streammesh.scheduling.record import is_marked_stopped
+from streammesh.scheduling.stops import Stops, is_stale
 from streammesh.tasks.endings import Endings, ending_fields
 from streammesh.text.printable import logger
 
@@ -158,16 +160,25 @@ class LiveDeclarations:
                 await self._declared.schedules[name].put(self._mesh, self._declared.name, restore=True)
 
     async def _report_undeclared(self, agents: Sequence[AgentInfo]) -> None:
-        found = [schedule for schedule in await self._mesh.schedules.undeclared(agents) if schedule.state == "active"]
+        """Stop the schedules that were deleted from the code, and warn about the other undeclared ones."""
+        found = await self._mesh.schedules.undeclared(agents)
+        found = [schedule for schedule in found if schedule.state != "ended" and not is_marked_stopped(schedule)]
         now = time.monotonic()
         self._undeclared = {schedule.name: self._undeclared.get(schedule.name, now) for schedule in found}
         self._reported &= self._undeclared.keys()
         for schedule in found:
-            if schedule.name not in self._reported and now - self._undeclared[schedule.name] >= SETTLE:
-                self._reported.add(schedule.name)
+            if now - self._undeclared[schedule.name] < SETTLE:
+                continue
+            if is_stale(schedule, agents):
+                # The next check confirms the stop.
+                self._reported.discard(schedule.name)
+                await Stops(self._mesh.store, self._mesh.keys).update(schedule)
+                continue
+            if schedule.state == "active" and schedule.name not in self._reported:
                 message = (
                     f"schedule {schedule.name} still starts the {schedule.kind} {schedule.target}, but no live "
                     f"agent declares it (agent {schedule.fields['declared']} did); if it was removed from the code, "
                     f"run: streammesh schedule rm {schedule.name}"
                 )
                 _log.warning("agent=%s %s", self._me, message)
+            self._reported.add(schedule.name)

@@ -1,9 +1,9 @@
 #!lua
 -- Atomically starts the due occurrences of a schedule and sets its next occurrence.
--- Uses streams, journal, schedule_starts, run_statistics
+-- Uses streams, journal, schedule_starts, schedule_stops, run_statistics
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 revision and 3 next occurrence (epoch ms) as the caller read them  4 the new next occurrence in ms, or
---      ''  5 its due time in ms  6 retention ms of a replaced task  7 number of missed occurrences
+--      ''  5 its due time in ms  6 default retention ms of a replaced task  7 number of missed occurrences
 --      then per occurrence to start: its ID, its time (ISO 8601)
 --      optionally last: the IDs of earlier occurrences that no agent can execute, which do not count as an overlap
 -- Returns 'ok' | 'stale' (nothing changed: the schedule has fired or changed since it was read) | 'missing' |
@@ -21,6 +21,7 @@ if not schedule.state then
   return 'missing'
 end
 if schedule.state ~= 'active' or schedule.revision ~= ARGV[2] or schedule.next ~= ARGV[3] then return 'stale' end
+if is_stopped(schedule) then return 'stale' end
 if not stream_kind(schedule.task and TAG .. 'tasks:' .. schedule.task
   or runs_of(schedule.workflow or '', schedule.version)) then
   return 'unusable'

@@ -22,8 +22,10 @@ class ScheduleRecord:
 
     @property
     def state(self) -> str:
-        """``"active"``, ``"paused"``, or ``"ended"`` if no occurrences remain."""
-        return self.fields.get("state", "")
+        """``"active"``, ``"paused"``, ``"stopped"`` if it was deleted from the code, or ``"ended"`` if no occurrences
+        remain."""
+        state = self.fields.get("state", "")
+        return "stopped" if state == "active" and is_marked_stopped(self) else state
 
     @property
     def kind(self) -> str:
@@ -58,9 +60,9 @@ class ScheduleRecord:
 
     @property
     def next_at(self) -> datetime | None:
-        """The time of the next occurrence, or None if the schedule is paused or has ended."""
+        """The time of the next occurrence, or None if the schedule is not active."""
         try:
-            return datetime.fromtimestamp(int(self.fields["next"]) / 1000, UTC)
+            return None if is_marked_stopped(self) else datetime.fromtimestamp(int(self.fields["next"]) / 1000, UTC)
         except (KeyError, ValueError, OverflowError, OSError):
             return None
 
@@ -83,6 +85,11 @@ class ScheduleRecord:
     def missed(self) -> int:
         """The number of occurrences that no agent started in time. One outage adds at most 1,000."""
         return whole(self.fields.get("missed_count"))
+
+
+def is_marked_stopped(record: ScheduleRecord) -> bool:
+    """Return whether the schedule is stopped, or will be when it is resumed. See lua/lib/schedule_stops.lua."""
+    return record.fields.get("stopped") == record.fields.get("next", "none")
 
 
 def _ms(text: str) -> int:

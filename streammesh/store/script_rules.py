@@ -100,6 +100,7 @@ RULES: dict[str, tuple[Confirmation, OnFullServer]] = {
     "schedule_fire": ("none", "headroom"),
     "schedule_put": ("raise", "new work"),
     "schedule_read": ("none", "reads"),
+    "schedule_stop": ("none", "runs"),
     "storage_note": ("none", "runs"),
     "stream_open": ("none", "runs"),
     "task_cancel": ("raise", "runs"),

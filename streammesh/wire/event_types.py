@@ -59,6 +59,8 @@ EVENTS = {
     "schedule.fired": "an occurrence was started",
     "schedule.skipped": "an occurrence was skipped because the previous one had not ended",
     "schedule.missed": "occurrences were missed because no agent was running in time",
+    "schedule.stopped": "a schedule stopped, because it was deleted from its agent's code",
+    "schedule.revived": "a stopped schedule was declared again",
     "schedule.pause": "an operator paused a schedule",
     "schedule.resume": "an operator resumed a schedule",
     "schedule.run": "an operator started an occurrence manually",

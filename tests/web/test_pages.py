@@ -225,6 +225,15 @@ async def test_capabilities_and_schedules_can_be_paused_and_resumed(mesh: Mesh, 
     assert "schedule.run schedule morning by ada via web" in (await browser.get("/events?kind=acts")).words
 
 
+async def test_stopped_schedule_shows_its_cause(mesh: Mesh, browser: Browser) -> None:
+    await mesh.schedules.put("morning", task="read", cron="0 7 * * *", declared="reader")
+    await mesh.store.run("schedule_stop", [mesh.keys.prefix(mesh.keys.shard_of("morning"))], ["morning", "stop", 1])
+    assert "morning stopped read" in (await browser.get("/schedules")).words
+    page = (await browser.get("/schedules/morning")).words
+    assert ("stopped because agent reader no longer declares it" in page, "Upcoming" in page) == (True, False)
+    assert "schedule.stopped schedule morning" in (await browser.get("/events?kind=schedule.")).words
+
+
 async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: Mesh, browser: Browser) -> None:
     await browser.get("/runs")
     started = await browser.submit("/runs", act="start", start="digest", input='{"folder": "docs"}', id="d-1")

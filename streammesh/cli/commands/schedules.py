@@ -87,17 +87,17 @@ async def ls(mesh: Mesh, out: Output) -> None:
     if not out.listed(records, _json, lambda record: record.name):
         now = await mesh.status.now_ms()
         agents = await mesh.agents()
-        unserved, stale = await mesh.schedules.unserved(agents), await mesh.schedules.stale(agents)
-        rows = [_row(out, record, now, record in unserved, record in stale) for record in records]
+        unserved, undeclared = await mesh.schedules.unserved(agents), await mesh.schedules.undeclared(agents)
+        rows = [_row(out, record, now, record in unserved, record in undeclared) for record in records]
         none = "no schedules; add one: streammesh schedule add NAME -w WORKFLOW --cron '0 7 * * *'"
         out.table(COLUMNS, rows, right=["FIRED"], empty=none)
 
 
-def _row(out: Output, record: ScheduleRecord, now: int, unserved: bool, stale: bool) -> tuple[str, ...]:
+def _row(out: Output, record: ScheduleRecord, now: int, unserved: bool, undeclared: bool) -> tuple[str, ...]:
     remarks = [f"paused by {record.fields.get('paused')}"] if record.state == "paused" else []
     remarks += [f"{record.skipped} skipped"] if record.skipped else []
     remarks += [f"{record.missed} missed"] if record.missed else []
-    remarks += [f"! no longer declared by {record.fields['declared']}"] if stale else []
+    remarks += ["! no live agent declares it"] if undeclared else []
     detail = f"! no live agent has {record.target}" if unserved else ", ".join(remarks)
     return (
         record.name,
@@ -130,6 +130,7 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
         [
             ("name", record.name),
             ("state", record.state),
+            ("", f"! no longer declared by {fields['declared']}" if record.state == "stopped" else ""),
             ("paused by", fields.get("paused")),
             ("starts", f"{record.kind} {record.target}{version}"),
             ("", "! no live agent has it" if unserved else ""),
@@ -172,7 +173,8 @@ async def next_(mesh: Mesh, out: Output, name: str, limit: int) -> None:
     rows = [(_local(at), _utc(at), out.moment(at.timestamp() * 1000, now) if out.tty else "") for at in times]
     out.table((f"IN {record.rhythm.tz}", "IN UTC", ""), rows)
     if record.state != "active":
-        out.note(f"{name} is {record.state}" + (": it starts nothing until it is resumed" if times else ""))
+        until = "an agent declares it" if record.state == "stopped" else "it is resumed"
+        out.note(f"{name} is {record.state}" + (f": it starts nothing until {until}" if times else ""))
 
 
 _NAMES = click.argument("names", metavar="NAME...", nargs=-1, required=True)
@@ -209,7 +211,7 @@ async def resume(mesh: Mesh, out: Output, names: tuple[str, ...], by: str) -> No
 
 @command(schedule_command)
 @click.argument("names", metavar="[NAME...]", nargs=-1)
-@click.option("--stale", is_flag=True, help="Remove the schedules that their agent no longer declares.")
+@click.option("--stale", is_flag=True, help="Remove the schedules that were deleted from their agent's code.")
 @_BY
 async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: str) -> None:
     """Remove schedules. Work that has already started continues."""

@@ -24,6 +24,7 @@ from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing, Ru
 from streammesh.limits.limit_store import Limits, LimitState
 from streammesh.runs.lost_waits import LostWaits
 from streammesh.scheduling.schedules import Schedules
+from streammesh.scheduling.stops import is_stale
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import GROUP, LANES, Keys
@@ -425,15 +426,14 @@ async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Findi
         )
         for (kind, target), (name, *others) in unserved.items()
     ]
-    found += [
-        Finding(
-            "stale schedule",
-            "note",
-            f"schedule {schedule.name} is no longer declared by agent {schedule.fields['declared']}",
-            "remove it with streammesh schedule rm --stale, or ignore this note",
-        )
-        for schedule in await schedules.stale(overview.agents)
-    ]
+    for schedule in await schedules.undeclared(overview.agents):
+        text = f"schedule {schedule.name} is no longer declared by agent {schedule.fields['declared']}"
+        if is_stale(schedule, overview.agents):
+            cure = "remove it with streammesh schedule rm --stale, or ignore this note"
+            found.append(Finding("stale schedule", "note", f"{text}, and is {schedule.state}", cure))
+        elif schedule.state == "active" and (schedule.kind, schedule.target) not in unserved:
+            cure = f"if it was deleted from the code, run streammesh schedule rm {schedule.name}"
+            found.append(Finding("stale schedule", "note", f"{text}, but still fires", cure))
     states = Counter(schedule.state for schedule in await schedules.all())
     if states and not any(finding.verdict == "fault" for finding in found):
         found.append(
