@@ -15,6 +15,7 @@ from itertools import groupby
 from streammesh.erasure.archive_search import ArchiveSearch
 from streammesh.erasure.outbox_rows import OutboxRows
 from streammesh.erasure.redis_search import RedisSearch
+from streammesh.erasure.schedules import ErasedSchedules
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.shard_reads import batches
 from streammesh.erasure.topic_messages import TopicMessages
@@ -42,9 +43,10 @@ class Erased:
     - ``archived``: The objects in the archive. Each generation counts, and a run can also count in ``runs``.
     - ``dead_letters``: The dead letters.
     - ``messages``: The messages in topics, read or unread.
-    - ``warnings``: One message for each kind of data that remains because its owner is unknown, or for each SQL outbox
-      whose rows may remain.
+    - ``warnings``: One message for each kind of data that remains because its owner is unknown, for each SQL outbox
+      whose rows may remain, and for each matching schedule that an agent has declared.
     - ``outbox_rows``: The waiting and the sent rows of SQL outboxes. A dry run does not count them.
+    - ``schedules``: The schedules that clients have created.
     """
 
     runs: int
@@ -54,6 +56,7 @@ class Erased:
     warnings: tuple[str, ...]
     outbox_rows: int = 0
     messages: int = 0
+    schedules: int = 0
 
 
 class Erasure:
@@ -70,6 +73,7 @@ class Erasure:
         self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
         self._outboxes = OutboxRows(store, keys, selection)
         self._messages = TopicMessages(store, keys, selection, self._change)
+        self.schedules = ErasedSchedules(store, keys, selection)
         #: Shard -> the fields of its notes that this erasure has taken into account.
         self._notes: dict[int, set[str]] = {shard: set() for shard in self._shards}
         #: Shard -> the ms until which an archiver may write an erased run.
@@ -82,6 +86,7 @@ class Erasure:
     async def find(self) -> list[Item]:
         """Return what the erasure would delete now. This only reads."""
         await self._check_storage()
+        await self.schedules.find()
         await self._outboxes.find(int(await self._now_ms(0)))
         await self._messages.find()
         for shard in self._shards:
@@ -99,6 +104,8 @@ class Erasure:
     async def _carry_out(self, items: list[Item]) -> Erased:
         if self._store.external is not None:
             await self._store.external.verify(owner=True)
+        # First, so that no occurrence starts after the last search.
+        await self.schedules.remove(self._change)
         deleted: set[Item] = set()
         for _ in range(MAX_ROUNDS):
             deleted.update(await self._delete(items))
@@ -127,7 +134,12 @@ class Erasure:
         """Count ``items``, and add the warnings of the search."""
         records = [item for item in items if item.stamp is not None]
         counts = Counter(item.kind for item in records)
-        found = [*warnings, *self._outboxes.warnings.values(), *filter(None, [self._damage()])]
+        found = [
+            *warnings,
+            *self.schedules.warnings,
+            *self._outboxes.warnings.values(),
+            *filter(None, [self._damage()]),
+        ]
         if self._unidentified_letters:
             found.append(
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
@@ -144,6 +156,7 @@ class Erasure:
             tuple(found),
             self._outboxes.deleted,
             self._messages.count,
+            len(self.schedules.names),
         )
 
     def _damage(self) -> str:

@@ -21,9 +21,19 @@ def test_erase_lists_its_matches_and_deletes_them_only_after_a_confirmation(cli:
     assert (unconfirmed.code, "pass --yes" in unconfirmed.err, cli.state("task-ada")) == (2, True, "queued")
 
     counts = {"runs": 1, "tasks": 1, "archived": 0, "dead_letters": 0, "warnings": [], "outbox_rows": 0}
+    counts |= {"messages": 0, "schedules": 0}
     assert cli.ok(*erase, "--yes", "--json").json == counts
     assert cli.ok("task", "ls", "-q").lines + cli.ok("run", "ls", "-q").lines == ["task-bob", "run-bob"]
     assert cli.ok("erase", "--run", "run-bob", "--task", "task-bob", "-y").out.startswith("erased 1 run, 1 task, ")
+
+
+def test_erase_lists_and_counts_schedules(cli: Cli) -> None:
+    cli.ok("schedule", "add", "news", "-t", "greet", "--every", "1h", "--header", "customer=ada")
+    erase = ("erase", "--header", "customer=ada")
+    assert cli.ok(*erase, "--dry-run").lines == ["schedule news"]
+    assert "1 records match" in cli(*erase).err
+    assert cli.ok(*erase, "--yes").out.endswith(", 1 schedule\n")
+    assert cli.ok("schedule", "ls", "-q").lines == []
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,8 @@ async def erase_command(
 ) -> None:
     """Permanently delete runs and tasks with all their data, from Redis and from the external storage.
 
-    Open runs end without compensations, and running handlers are cancelled.
+    Open runs end without compensations, and running handlers are cancelled. Schedules with the --header are removed,
+    unless an agent has declared them.
     """
     from streammesh.erasure.erasure import Erasure
     from streammesh.erasure.selection import Selection
@@ -63,6 +64,7 @@ async def erase_command(
         items = await erasure.find()
     if dry_run:
         listed = [{"kind": _KINDS.get(item.kind, item.kind), "id": item.id} for item in items if item.stamp is not None]
+        listed[:0] = [{"kind": "schedule", "id": name} for name in erasure.schedules.names]
         if not out.listed(listed, dict, lambda item: item["id"]):
             for item in listed:
                 out.line(f"{item['kind']} {item['id']}")
@@ -72,6 +74,7 @@ async def erase_command(
         if not yes:
             out.note(f"found {_counts(erasure.summary(items))}")
         records = sum(item.stamp is not None for item in items) + erasure.summary(items).messages
+        records += len(erasure.schedules.names)
         confirmed("erase", records, "records", yes)
         with progress_bar(out, len(items), uncounted="searching") as erasure.on_progress:
             erased = await erasure.carry_out(items)
@@ -90,4 +93,6 @@ def _counts(erased: Erased) -> str:
         counts["outbox row"] = erased.outbox_rows
     if erased.messages:
         counts["topic message"] = erased.messages
+    if erased.schedules:
+        counts["schedule"] = erased.schedules
     return ", ".join(f"{count} {noun}{'' if count == 1 else 's'}" for noun, count in counts.items())
