@@ -13,10 +13,12 @@ from zlib import crc32
 
 from streammesh._version import VERSION
 from streammesh.agent.claiming.slots import Slots
+from streammesh.agent.shared_declarations import CARD_FIELD, card_words
 from streammesh.handlers.handler import Handler
 from streammesh.isolation.resource_pool import ResourcePool
 from streammesh.registry.a2a_card import write_skills
 from streammesh.registry.registry import Card
+from streammesh.runs.workflow import Workflow
 from streammesh.runtime.resource_use import ResourceTurns
 
 #: The maximum number of tasks listed on the card whose code is still running after their attempt ended.
@@ -35,12 +37,14 @@ class AgentCard:
         name: str,
         lease: float,
         handlers: dict[str, Handler],
+        workflows: Mapping[str, Workflow],
         slots: Slots,
         static_fields: Mapping[str, str | int],
     ) -> None:
         self._name = name
         self._lease = lease
         self._handlers = handlers
+        self._workflows = workflows
         self.slots = slots
         #: The dedicated slots of the tasks that take turns, which count toward the load.
         self.limited: Sequence[Slots] = ()
@@ -50,9 +54,9 @@ class AgentCard:
         self.pools: Sequence[ResourcePool] = ()
         self._static_fields = static_fields
         self._boot = secrets.token_hex(8)
-        #: A cache for `_parameter_hashes`.
-        self._hashed_handlers: list[Handler] = []
-        self._takes = ""
+        #: A cache for `_describe`.
+        self._described_handlers: list[Handler] | None = None
+        self._description: dict[str, str] = {}
         #: starting, ready, draining, left.
         self.state = "starting"
         self._failure, self._failed_at = "", -math.inf
@@ -83,7 +87,7 @@ class AgentCard:
             "busy": max(own, min(self.slots.count, own + sum(others))),
             **self._static_fields,
             "skills": write_skills((handler.capability, handler.skill) for handler in handlers),
-            "takes": self._parameter_hashes(handlers),
+            **self._describe(handlers),
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "version": VERSION,
@@ -100,9 +104,16 @@ class AgentCard:
             fields["occupied"] = ";".join(turns.name for turns in self.turns if turns.busy)
         return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)
 
-    def _parameter_hashes(self, handlers: list[Handler]) -> str:
-        """Return four hex digits per handler, which reveal when two releases take different parameters."""
-        if list(map(id, handlers)) != list(map(id, self._hashed_handlers)):
-            self._takes = "".join(f"{crc32(handler.takes.usage().encode()) & 0xFFFF:04x}" for handler in handlers)
-            self._hashed_handlers = handlers
-        return self._takes
+    def _describe(self, handlers: list[Handler]) -> dict[str, str]:
+        """Return the fields that change only with the handlers.
+
+        ``takes`` has four hex digits per handler, which reveal when two releases take different parameters.
+        """
+        known = self._described_handlers
+        if known is None or list(map(id, handlers)) != list(map(id, known)):
+            fields = {"takes": "".join(f"{crc32(one.takes.usage().encode()) & 0xFFFF:04x}" for one in handlers)}
+            # A heartbeat deletes no field, so it has to overwrite one that has become empty.
+            if (words := card_words(handlers, self._workflows)) or CARD_FIELD in self._description:
+                fields[CARD_FIELD] = words
+            self._description, self._described_handlers = fields, handlers
+        return self._description

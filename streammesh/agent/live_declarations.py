@@ -1,7 +1,8 @@
 """Keeps the declared limits, failure hooks, retentions and schedules in Redis equal to what the live agents declare.
 
 Each agent writes its declarations when it starts. If that agent then leaves, as after a rollback, its declarations
-would stay. So whenever the membership changes, each agent rewrites whatever no newer live agent declares.
+would stay. So whenever the membership changes, each agent rewrites whatever no newer live agent declares, and
+removes what no live agent declares. See `shared_declarations`.
 """
 
 from __future__ import annotations
@@ -9,25 +10,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from streammesh.agent.assembly import Declared
+from streammesh.agent.shared_declarations import SharedDeclarations, run_target
 from streammesh.agent.workflow_limits import WorkflowLimits
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ScheduleNotFound
-from streammesh.handlers.handler import Handler
-from streammesh.limits.limit import Limit, gates_word
+from streammesh.limits.limit import Limit
 from streammesh.limits.limit_store import declared_as
 from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.scheduling.record import is_marked_stopped
 from streammesh.scheduling.stops import Stops, is_stale
-from streammesh.tasks.endings import Endings, ending_fields
+from streammesh.tasks.endings import Endings
 from streammesh.text.printable import logger
 
 #: Seconds between checks of the in-memory roster, which cost no Redis command.
 TICK = 1.0
 #: Seconds after a membership change until a second check, which undoes a write that raced with an agent's start. A
-#: schedule must be undeclared for this long before it is reported, so that a restart causes no warning.
+#: schedule must be undeclared for this long before it is stopped or reported, so that a restart causes neither.
 SETTLE = 5.0
 #: Seconds between checks that the overrides of limits on runs have reached all shards.
 COPY_INTERVAL = 10.0
@@ -38,14 +39,13 @@ _log = logger("streammesh.agent")
 class LiveDeclarations:
     """Restores the limits, failure hooks, retentions and schedules declared by the agent with the ID ``me``."""
 
-    def __init__(self, mesh: Mesh, me: str, declared: Declared) -> None:
+    def __init__(self, mesh: Mesh, me: str, declared: Declared, run_limits: WorkflowLimits) -> None:
         self._mesh = mesh
         self._me = me
         self._declared = declared
-        self._run_limits = WorkflowLimits(mesh, declared.workflows, declared.limits)
-        self._endings = Endings(mesh.store, mesh.keys)
-        #: Newer agents -> the schedules that they declare, which never change.
-        self._schedules_of: dict[str, list[str]] = {}
+        self._run_limits = run_limits
+        #: A card field that never changes -> newer agents -> the names in that field.
+        self._lists: dict[str, dict[str, list[str]]] = {}
         #: Schedules that no live agent declares -> when that was first seen (monotonic).
         self._undeclared: dict[str, float] = {}
         self._reported: set[str] = set()
@@ -66,34 +66,40 @@ class LiveDeclarations:
                 await self._run_limits.copy_overrides()
 
     async def _check(self) -> None:
-        mesh = self._mesh
+        mesh, declared = self._mesh, self._declared
+        shared = await self._shared()
         # Most agents find nothing to do here, without reading the registry.
-        if (await self._changed_limits())[1] or await self._own_schedules():
+        if shared and (
+            (await self._changed_limits(shared))[1]
+            or await shared.endings(declared.handlers.values(), declared.workflows)
+            or any(await self._run_limits.changed(shared))
+            or await self._own_schedules()
+        ):
             # An agent that has just written its declarations may not be in the in-memory roster yet.
             await mesh.roster.look()
-            limits, gates = await self._changed_limits()
-            if gates:
-                await mesh.limits.declare(limits, gates)
-                _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
-            for name in await self._own_schedules():
-                await self._restore_schedule(name)
-        if await self._changed_endings():
-            await mesh.roster.look()
-            if endings := await self._changed_endings():
-                await self._endings.declare(endings)
-                names = ", ".join(sorted({field.partition(" ")[0] for field in endings}))
-                _log.info("agent=%s restored its declared on_failure and retention for %s", self._me, names)
-        if any(await self._run_limits.changed()):
-            await mesh.roster.look()
-            newer = self._newer()
-            if newer is not None and (restored := await self._run_limits.restore(peer.id for peer in newer)):
-                _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(restored))
+            if shared := await self._shared():
+                await self._restore(shared)
         else:
             self._run_limits.postponed_at = None
         if self._newer() == []:
             await self._report_undeclared(await mesh.registry.agents())
         else:
             self._undeclared.clear()
+
+    async def _restore(self, shared: SharedDeclarations) -> None:
+        mesh, declared = self._mesh, self._declared
+        limits, gates = await self._changed_limits(shared)
+        if gates:
+            await mesh.limits.declare(limits, gates)
+            _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(gates))
+        if endings := await shared.endings(declared.handlers.values(), declared.workflows):
+            await Endings(mesh.store, mesh.keys).declare(endings)
+            names = ", ".join(sorted({field.partition(" ")[0] for field in endings}))
+            _log.info("agent=%s restored its declared on_failure and retention for %s", self._me, names)
+        if restored := await self._run_limits.restore(shared):
+            _log.info("agent=%s restored its declared limits for %s", self._me, ", ".join(restored))
+        for name in await self._own_schedules():
+            await self._restore_schedule(name)
 
     def _newer(self) -> list[AgentInfo] | None:
         """Return newer agents that are not draining, newest first. Return None if this agent is draining or
@@ -104,54 +110,52 @@ class LiveDeclarations:
         newer = (peer for peer in peers.values() if peer.epoch > peers[self._me].epoch)
         return sorted(newer, key=lambda peer: -peer.epoch)
 
-    def _own_handlers(self) -> tuple[list[Handler], set[str]]:
-        """Return the handlers whose declarations this agent restores, and the capabilities of newer agents."""
-        newer = self._newer()
-        offered = {name for peer in newer or () for name in queues_of(peer)}
-        own = [handler for name, handler in self._declared.handlers.items() if name not in offered]
-        return [] if newer is None else own, offered
+    async def _shared(self) -> SharedDeclarations | None:
+        """Return None if this agent is draining or unlisted."""
+        if (newer := self._newer()) is None:
+            return None
+        offered = {name for peer in newer for name in queues_of(peer)}
+        offered.update(map(run_target, await self._listed_by(newer, "workflows", self._declared.workflows)))
+        return SharedDeclarations(self._mesh, self._me, offered)
 
-    async def _changed_endings(self) -> dict[str, str]:
-        handlers, _ = self._own_handlers()
-        return await self._endings.changed(ending_fields((h.capability, h.on_failure, h.retention) for h in handlers))
+    async def _listed_by(self, peers: Sequence[AgentInfo], field: str, own: Collection[str]) -> set[str]:
+        """Return those of the names ``own`` that one of ``peers`` has in this field of its card."""
+        known = self._lists.get(field, {})
+        self._lists[field] = known = {peer.id: known[peer.id] for peer in peers if peer.id in known}
+        found: set[str] = set()
+        for peer in peers:
+            if len(found) == len(own):
+                break
+            if peer.id not in known:
+                names = await self._mesh.store.look("HGET", self._mesh.keys.agent(peer.id), field)
+                if names is not None:
+                    known[peer.id] = names.split()
+            found.update(name for name in known.get(peer.id, ()) if name in own)
+        return found
 
-    async def _changed_limits(self) -> tuple[list[Limit], dict[str, str]]:
-        """Return the arguments for `Limits.declare`: whatever differs in Redis and no newer agent declares."""
-        mesh, limits = self._mesh, self._declared.limits
-        handlers, offered_by_newer = self._own_handlers()
-        if not handlers:
-            return [], {}
+    async def _changed_limits(self, shared: SharedDeclarations) -> tuple[list[Limit], dict[str, str]]:
+        """Return the arguments for `Limits.declare`. The values of a newer agent's limits stay."""
+        limits, handlers = self._declared.limits, dict(self._declared.handlers)
+        own = [handler for name, handler in handlers.items() if name not in shared.newer]
         changed = []
-        for name in sorted({name for handler in handlers for name in handler.limits}):
-            stored = await mesh.limits.get(name)
-            # An agent declares exactly the limits that its capabilities name.
-            if stored and offered_by_newer.isdisjoint(stored.capabilities) and not declared_as(stored, limits[name]):
+        for name in sorted({name for handler in own for name in handler.limits}):
+            stored = await self._mesh.limits.get(name)
+            taken = stored and any(capability in shared.newer for capability in stored.capabilities)
+            if stored and not taken and not declared_as(stored, limits[name]):
                 changed.append(limits[name])
-        stored_gates = await mesh.store.command("HMGET", mesh.keys.gated, *(handler.capability for handler in handlers))
-        gates = {}
-        for handler, before in zip(handlers, stored_gates, strict=True):
-            declared = gates_word(handler.capability, handler.limits, handler.fair, limits)
-            # "over" is a capability without limits whose queue is still emptying.
-            if (declared or "over") != (before or "over") or any(limit.name in handler.limits for limit in changed):
-                gates[handler.capability] = declared
-        return changed, gates
+        return changed, {
+            capability: wanted
+            for capability, (before, wanted) in (await shared.gates(handlers.values(), limits)).items()
+            if wanted != before or any(limit.name in handlers[capability].limits for limit in changed)
+        }
 
     async def _own_schedules(self) -> list[str]:
         """Return the schedules that this agent declares and no newer agent does."""
         newer = self._newer()
         if newer is None:
             return []
-        own = set(self._declared.schedules)
-        self._schedules_of = {peer.id: self._schedules_of[peer.id] for peer in newer if peer.id in self._schedules_of}
-        for peer in newer:
-            if not own:
-                break
-            if peer.id not in self._schedules_of:
-                names = await self._mesh.store.look("HGET", self._mesh.keys.agent(peer.id), "schedules")
-                if names is not None:
-                    self._schedules_of[peer.id] = names.split()
-            own.difference_update(self._schedules_of.get(peer.id, ()))
-        return sorted(own)
+        own = self._declared.schedules.keys()
+        return sorted(own - await self._listed_by(newer, "schedules", own))
 
     async def _restore_schedule(self, name: str) -> None:
         """Rewrite a schedule, unless an operator has removed or replaced it since the agent started."""

@@ -16,15 +16,16 @@ from threading import Event
 from streammesh.agent.claiming.claimer import Claimer
 from streammesh.agent.claiming.pauses import Pauses
 from streammesh.agent.claiming.streams import TaskStreams
+from streammesh.agent.shared_declarations import SharedDeclarations
 from streammesh.client.mesh import Mesh
 from streammesh.declarations.input_schema import accepted_schema, input_schema, output_schema
 from streammesh.errors import ConfigError, ServerFull
 from streammesh.handlers.handler import Handler, check_failure_hook
 from streammesh.handlers.lifespan import Resources
-from streammesh.limits.limit import Limit, gates_word
+from streammesh.limits.limit import Limit
 from streammesh.registry.interfaces import Interface, Kind, publish
 from streammesh.runs.workflow import Workflow
-from streammesh.tasks.endings import Endings, ending_fields
+from streammesh.tasks.endings import Endings
 from streammesh.wire.keys import GROUP
 
 _log = logging.getLogger("streammesh.agent")
@@ -95,14 +96,15 @@ class OfferedCapabilities:
             await self._mesh.registry.describe({name: handler.card() for name, handler in self._handlers.items()})
             await publish(self._mesh.store, self._mesh.keys, interfaces)
 
-    async def declare(self, *handlers: Handler) -> None:
-        """Store the limits, failure hooks and retentions of these capabilities in the mesh. Raises ConfigError."""
-        gates = {h.capability: gates_word(h.capability, h.limits, h.fair, self._limits) for h in handlers}
-        names = {name for handler in handlers for name in handler.limits}
-        if gates:
+    async def declare(self, *handlers: Handler, workflows: Mapping[str, Workflow] | None = None) -> None:
+        """Store the capabilities' limits and failure hooks, and all retentions, in the mesh. Raises ConfigError."""
+        shared = SharedDeclarations(self._mesh, self._me)
+        if found := await shared.gates(handlers, self._limits):
+            names = {name for handler in handlers for name in handler.limits}
+            # An empty word could remove the limits of an agent that is starting too.
+            gates = {capability: wanted for capability, (stored, wanted) in found.items() if stored or wanted}
             await self._mesh.limits.declare([self._limits[name] for name in sorted(names)], gates)
-        endings = ending_fields((h.capability, h.on_failure, h.retention) for h in handlers)
-        await Endings(self._mesh.store, self._mesh.keys).declare(endings)
+        await Endings(self._mesh.store, self._mesh.keys).declare(await shared.endings(handlers, workflows or {}))
 
     async def announce(self, handler: Handler) -> None:
         """Add a capability and wait until it is in the registry. Raises ConfigError if it is already offered."""

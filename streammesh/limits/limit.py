@@ -117,11 +117,7 @@ def gates_word(capability: str, names: Iterable[str], fair: bool, declared: Mapp
 
 
 def run_gates(workflow: str, names: Iterable[str], declared: Mapping[str, Limit], shards: int = 1) -> str:
-    """Encode a workflow's limit names for the scripts. Raises ConfigError for a limit that runs cannot have.
-
-    All runs join their limits in the same order, so they cannot deadlock. Per-key limits come first, so that one key's
-    backlog does not fill a shared limit.
-    """
+    """Encode a workflow's limit names for the scripts. Raises ConfigError for a limit that runs cannot have."""
     limits = [declared[name] for name in _named_limits(f"workflow {workflow!r}", names, declared)]
     for limit in limits:
         problem = f"workflow {workflow!r} cannot use the limit {limit.name!r}"
@@ -136,6 +132,15 @@ def run_gates(workflow: str, names: Iterable[str], declared: Mapping[str, Limit]
                 f"{problem}, because runs cannot be counted across the {shards} shards of this mesh; add each='key', "
                 "or use a mesh with one shard"
             )
+    return in_joining_order(limits)
+
+
+def in_joining_order(limits: Iterable[Limit]) -> str:
+    """Join the names of a workflow's limits.
+
+    All runs join their limits in the same order, so they cannot deadlock. Per-key limits come first, so that one key's
+    backlog does not fill a shared limit.
+    """
     return " ".join(limit.name for limit in sorted(limits, key=lambda one: (not one.strict, not one.each, one.name)))
 
 

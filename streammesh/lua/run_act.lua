@@ -2,7 +2,7 @@
 -- Terminates, pauses or resumes a run for an operator.
 -- Uses streams, list_updates, journal, runs, run_limits
 -- KEYS 1 prefix of the shard
--- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 retention ms
+-- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 default retention ms
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
 -- A running run pauses once its local steps have finished and are journaled, or when its agent dies.
 -- Called by runs.run_store.Journal.act

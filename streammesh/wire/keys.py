@@ -82,7 +82,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:failed-runs             LIST    IDs of at least the last 1,000 runs that failed
     {mesh}:user:<name>             any     data that workflows store through Run.redis, in the run's shard
     {mesh}:due                     ZSET    task:<id>, deadline <id>, run <id> <path>, schedule <name> … -> ms
-    {mesh}:schedule:<name>         HASH    a schedule's definition, next occurrence, catch-up and latest tasks or runs
+    {mesh}:schedule:<name>         HASH    a schedule's definition, next occurrence, catch-up, stop and latest work
     {mesh}:schedules               SET     names of the schedules in this shard
     {mesh}:auction:<id>            HASH    an auction; TTL once it has ended
     {mesh}:bids:<auction>          HASH    bidder -> its answer, as JSON; TTL once the auction has ended
@@ -130,7 +130,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:cap:<capability>        HASH    paused, retries, timeout, description
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
     {mesh}:cap:<name>:<kind>       HASH    schemas and docstring of a `capability`, or of a `workflow` version
-    {mesh}:cap:~on_failure         HASH    each capability's failure hook and retention; copied to all shards
+    {mesh}:cap:~on_failure         HASH    failure hooks, and retentions of tasks and runs; copied to all shards
     {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL

@@ -17,7 +17,7 @@ HOUR, DAY = 3600, 86400
 ENDS = [
     (begin, end, script)
     for begin, end, script in WALKS
-    if end in ("cancelled", "expired") and script not in ("task_settle", "task_cancel", "task_deduplicate")
+    if end in ("cancelled", "expired") and script not in ("task_settle", "task_cancel")
 ]
 
 
@@ -65,8 +65,8 @@ def test_cancelled_task_whose_attempt_fails_has_its_retention(shard: Shard) -> N
     assert is_kept_for(shard, 30 * DAY)
 
 
-@pytest.mark.parametrize(("declared", "kept"), [(600, 600), (30 * DAY, HOUR)])
-def test_replaced_task_is_kept_for_at_most_an_hour(shard: Shard, declared: int, kept: int) -> None:
+@pytest.mark.parametrize(("declared", "kept"), [(None, HOUR), (600, 600), (30 * DAY, 30 * DAY)])
+def test_replaced_task_has_its_retention(shard: Shard, declared: int | None, kept: int) -> None:
     retain(shard, declared)
     for id in "ab":
         shard.deduplicate(id, "finished 0 replace k")

@@ -94,7 +94,7 @@ async def test_a_rollback_restores_schedules_and_limits(mesh: Mesh, checks: list
         async with deployed(mesh, release(2, **limit)):
             checks.clear()
             await eventually(lambda: stable in checks)
-            assert await declared(mesh) == ("2", limit.get("concurrency", 2), ("charge",) if limit else ())
+            assert await declared(mesh) == ("2", limit.get("concurrency", 2), ("charge",))
         await becomes(mesh, "1", 2, ("charge",))
         assert [one.each for one in await mesh.limits.all()] == [False]
         assert (await mesh.schedules.named("invoices").record()).next_at == next_at
@@ -130,7 +130,8 @@ async def test_checking_declared_schedules_does_not_reread_the_agent_list_after_
         with monkeypatch.context() as patch:
             patch.setattr(mesh.roster, "look", None)
             patch.setattr(mesh.registry, "agents", None)
-            await live_declarations.LiveDeclarations(mesh, old, agent.serving._declared)._check()
+            declared, run_limits = agent.serving._declared, agent.serving._run_limits
+            await live_declarations.LiveDeclarations(mesh, old, declared, run_limits)._check()
 
 
 async def test_an_operators_changes_survive_a_rollback(mesh: Mesh, checks: list[str]) -> None:
@@ -218,7 +219,7 @@ async def test_redeploying_an_interval_schedule_resets_its_timer_only_if_the_per
     assert (await schedule.next())[0] > due + timedelta(minutes=59)
 
 
-async def test_schedule_removed_from_the_agent_code_logs_one_warning(
+async def test_undeclared_schedule_of_another_agent_name_logs_one_warning(
     mesh: Mesh, checks: list[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     await mesh.schedule("by-hand", workflow="invoices", cron="@yearly")
@@ -227,7 +228,7 @@ async def test_schedule_removed_from_the_agent_code_logs_one_warning(
         assert "no live agent declares" not in caplog.text
     async with deployed(mesh, release(name="billing-b21d", scheduled=False)) as new:
         await eventually(lambda: "streammesh schedule rm invoices" in caplog.text)
-        assert [one.name for one in await mesh.schedules.stale(await mesh.agents())] == ["invoices"]
+        assert await mesh.schedules.stale(await mesh.agents()) == []
         checks.clear()
         await mesh.store.command("XADD", mesh.keys.members, "*", "type", "left", "agent", "another.0")
         await eventually(lambda: checks.count(new) >= 2)

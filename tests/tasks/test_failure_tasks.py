@@ -166,22 +166,18 @@ async def test_hooks_that_name_each_other_do_not_loop(mesh):
     assert (await run_until_idle(mesh, agent)).dead == 2
 
 
-async def test_a_rollback_restores_the_hook_of_the_agents_that_remain(mesh, serve):
+async def test_the_agents_that_remain_restore_a_hook_that_another_release_has_removed(mesh, serve):
     seen = []
     old, new = exporter(seen), exporter(seen, hook=None)
     key = Keys(mesh.namespace).failure_hooks
     await serve(old)
     await serve(new)
-    await eventually(lambda: not_stored(mesh, key))
+    await mesh.store.command("DEL", key)
     new.stop()
     await eventually(lambda: mesh.store.command("HGET", key, "export"))
     for n in range(6):
         await mesh.enqueue("export", export="invalid", id=f"after-{n}")
     await eventually(lambda: len(seen) == 6)
-
-
-async def not_stored(mesh, key):
-    return not await mesh.store.command("EXISTS", key)
 
 
 CRASHING = """

@@ -70,15 +70,29 @@ async def test_rollback_restores_the_retention_of_the_agents_that_remain(mesh: M
     async def stored() -> str | None:
         return await mesh.store.command("HGET", mesh.keys.failure_hooks, "export retention")
 
-    old, new = exporter(30 * DAY), exporter(None)
+    old, new = exporter(30 * DAY), exporter(60)
     await serve(old)
     await serve(new)
-    assert await stored() is None
+    assert await stored() == "60000"
     new.stop()
-    await eventually(stored)
+
+    async def restored() -> bool:
+        return await stored() != "60000"
+
+    await eventually(restored)
     task = await mesh.enqueue("export", delay=DAY)
     await task.cancel()
     assert await days_kept(mesh, task.id) == 30
+
+
+@pytest.mark.parametrize(("retention", "hours"), [(None, 1), (2 * DAY, 48)])
+async def test_task_that_its_schedule_replaces_has_its_retention(mesh: Mesh, retention: int | None, hours: int) -> None:
+    await run_until_idle(mesh, exporter(retention))
+    first = await (await mesh.schedule("nightly", task="index", every=DAY, overlap="replace")).run_now()
+    for field in ("anchor", "next"):
+        await mesh.store.command("HINCRBY", mesh.keys.schedule("nightly"), field, -1000 * DAY)
+    await mesh.schedules.fire("nightly")
+    assert round(await mesh.store.command("PTTL", mesh.keys.task(first)) / 3_600_000) == hours
 
 
 async def test_forwarded_task_with_a_retention_of_zero_runs_once(mesh: Mesh) -> None:

@@ -141,7 +141,7 @@ async def show(mesh: Mesh, out: Output, agent: str) -> None:
         return
     now = await mesh.status.now_ms()
     first = ("state", "name", "epoch", "busy", "slots", "lease", "capabilities", "workflows", "types")
-    rest = sorted(name for name in info.fields if name not in (*first, "boot", "skills", "takes"))
+    rest = sorted(name for name in info.fields if name not in (*first, "boot", "skills", "takes", "declares"))
     pairs = [(name, info.fields.get(name)) for name in (*first, *rest)]
     shown = [(name, out.moment(text, now) if name.endswith("_at") else text) for name, text in pairs]
     listed = "\n".join(f"{skill['id']}  [{', '.join(skill['tags'][1:])}]  {skill['description']}" for skill in skills)

@@ -1,6 +1,6 @@
 -- Unique and debounced tasks.
 -- Uses large_values
--- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index, failure_tasks
+-- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
 -- enqueue checks that task's record, and a finished or missing task blocks nothing. No crash can leave a key locked.
@@ -50,9 +50,7 @@ local function enqueue_unique(stream, kind, capability, id, payload, when, extra
   if verdict ~= 'ok' then return verdict, kind end
   redis.call('SET', name, id .. ' ' .. (within == '0' and within or text(now + tonumber(within))))
   if not holder then return 'ok', kind end
-  -- Every call can replace a task, so a long retention would keep a record for each call.
-  local kept = text(math.min(retention_of({capability = capability}, 3600000), 3600000))
-  local agent = string.match(cancel_task(holder, id .. ', which takes its place', kept, now, true), '^running (.*)$')
+  local agent = string.match(cancel_task(holder, id .. ', which takes its place', '3600000', now), '^running (.*)$')
   return agent and 'replaced ' .. holder .. ' ' .. agent or 'ok', kind
 end
 
