@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING
 
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.scheduling.record import ScheduleRecord, is_marked_stopped
-from streammesh.store.store import Store
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
+
+if TYPE_CHECKING:
+    from streammesh.store.store import Store
 
 #: The interval of a stopped schedule's timer after its last occurrence.
 IDLE_MS = 86_400_000
