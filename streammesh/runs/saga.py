@@ -26,7 +26,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, cancel_again, 
 from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.lifecycle import asked_again, compensating
 from streammesh.runs.engine.outbox import Effect
-from streammesh.runs.engine.saga_blocks import Block, TaskPosition
+from streammesh.runs.engine.saga_blocks import Block
 from streammesh.runs.step_arguments.named_objects import attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
 from streammesh.runtime.argument_copies import snapshot
@@ -86,11 +86,7 @@ class Saga:
         self.cause: BaseException | None = None
         #: Resolved when the block's cancelled calls have ended.
         self._cancelled_calls: list[asyncio.Future[Any]] = []
-        self._block = Block(self._place())
-
-    def _place(self) -> TaskPosition:
-        scope = self._commands.loop.scope
-        return TaskPosition(scope.path, scope.children, len(self._commands.cursor.issued))
+        self._block = Block(commands.position())
 
     def encloses(self, path: str) -> bool:
         """Return whether the task at ``path`` belongs to the block. The tasks of its compensations do not."""
@@ -263,7 +259,7 @@ class Saga:
 
     async def _run_next(self) -> None:
         """Run the last compensation, and note which commands it issues."""
-        block, start = self._block, self._place()
+        block, start = self._block, self._commands.position()
         try:
             if run := self._choose(self._compensations.pop()):
                 await run()

@@ -51,7 +51,7 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
             while True:
                 match await commands.signals.next(signal):
                     case {"id": str(id), "given": dict(given)}:
-                        commands.updating[name] = commands.loop.scope.path
+                        commands.updating[name] = commands.position()
                         answer = await _answer(commands, name, given)
                         # During continue-as-new the update's effect would be lost, so the caller must not get this
                         # answer.
@@ -62,6 +62,7 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
                         commands.effect("answer", "answer", (id, *answer))
                         if not commands.lifecycle.over:
                             del commands.updating[name]
+                            commands.working_updates.discard(name)
                 while commands.update_waiters:
                     if not (waiter := commands.update_waiters.pop(0)).done():
                         waiter.set_result(None)
@@ -75,11 +76,29 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
 
 async def until_answered(commands: Commands) -> None:
     """Implement `Run.updates_done`."""
-    if commands.loop.scope.path in commands.updating.values():
+    if any(start.task == commands.loop.scope.path for start in commands.updating.values()):
         raise ConfigError("run.updates_done() would wait forever in an update handler; await it in the workflow")
     while commands.updating or any(commands.signals.has(update_signal(name)) for name in commands.updates):
         commands.update_waiters.append(waiter := commands.loop.create_future())
         await waiter
+
+
+def check_no_update_works(commands: Commands) -> None:
+    """Raise NonDeterminism if continue-as-new would interrupt a handler's work, which its caller would then repeat.
+
+    Waiting here would lose the handler's changes, because the workflow has already computed its next input.
+    """
+    task = commands.loop.scope.path
+    # In a handler, the call only fails the update.
+    if not commands.working_updates or any(start.covers(task) for start in commands.updating.values()):
+        return
+    # An earlier release may have gone past this point.
+    if not commands.cursor.was_here:
+        commands.mismatch(
+            f"continuing as new would interrupt the handler of the update {min(commands.working_updates)!r}, which "
+            "has started work that a repeated update would do again",
+            "add `await run.updates_done()` before you compute the input of run.continue_as_new(…)",
+        )
 
 
 async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:

@@ -249,10 +249,9 @@ async def test_updates_done_waits_for_running_and_queued_updates(mesh, ends):
     assert_replays(agent, await run.history())
 
 
-@pytest.mark.parametrize("ends", [False, True])
-async def test_an_interrupted_update_is_reported(mesh, ends, caplog):
+async def test_an_interrupted_update_is_reported(mesh, caplog):
     async with working(mesh, wallet(charges := [], asyncio.Event())):
-        run = await mesh.start("wallet", waits=False, ends=ends)
+        run = await mesh.start("wallet", waits=False, ends=True)
         answer = asyncio.create_task(run.update("top-up"))
         await eventually(lambda: charges)
         await run.signal("new month")

@@ -89,9 +89,8 @@ local function continue_as_new(id, first, last, target, archived, readers, now)
   for j = first, last do
     unread[string.match(ARGV[j], '"name": ?"update .-"payload": ?{"id": ?"([^"]+)"') or ''] = true
   end
-  fail_updates(id, head, ' continued as new before it answered; sending the update again repeats the steps that ' ..
-    'its handler has finished, so check them first. To prevent this, await run.updates_done() in the workflow',
-    unread, now)
+  fail_updates(id, head, ' continued as new before it answered; sending the update again runs its handler ' ..
+    'from the start. To prevent this, await run.updates_done() in the workflow', unread, now)
   forget_old_signal_ids(key, head, now)
   if archived then archive_generation(id, head, next_name, now) end
   redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)

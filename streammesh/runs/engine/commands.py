@@ -30,6 +30,7 @@ from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, S
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import ReplayCursor
+from streammesh.runs.engine.saga_blocks import TaskPosition
 from streammesh.runs.engine.sections import current_section
 from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentRecorder
 from streammesh.runs.engine.signals import Signals
@@ -81,8 +82,10 @@ class Commands:
         self.respondents: dict[str, tuple[str, str]] = {}
         #: The update handlers by name.
         self.updates: dict[str, Any] = {}
-        #: By name: the path of each task that is handling an update. The waiters have called `Run.updates_done`.
-        self.updating: dict[str, str] = {}
+        #: By name: where each running update handler began, and those that have started work since.
+        self.updating: dict[str, TaskPosition] = {}
+        self.working_updates: set[str] = set()
+        #: The callers of `Run.updates_done`.
         self.update_waiters: list[asyncio.Future[None]] = []
         #: By name: the number of the notification that is its last initial signal. See `initial_signals`.
         self.initial_signals: dict[str, int] = {}
@@ -125,6 +128,11 @@ class Commands:
             self.signals.gives(path)
         return path
 
+    def position(self) -> TaskPosition:
+        """Return the point that the current task has reached."""
+        scope = self.loop.scope
+        return TaskPosition(scope.path, scope.children, len(self.cursor.issued))
+
     def may_send(self, path: str) -> bool:
         """Return whether the command at ``path`` needs its effect. In a replay, most commands do not."""
         cursor = self.cursor
@@ -147,6 +155,8 @@ class Commands:
         """
         if self.lifecycle.over:
             return
+        if self.updating:
+            self._note_update_work()
         cursor, handling = self.cursor, self.handlers.current()
         if (known := cursor.known.get(path)) is not None:
             if "retry" in known:
@@ -175,6 +185,14 @@ class Commands:
             repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
             cursor.call_ids.assign(what, name, fields, repeated, identifying)
 
+    def _note_update_work(self) -> None:
+        """Note that an update handler starts work. During continue-as-new, stop the handler before its first work."""
+        for name, start in self.updating.items():
+            if name not in self.working_updates and start.covers(self.loop.scope.path):
+                if self.signals.kept and self.mark("updates start no work", passed=self.cursor.passed):
+                    raise asyncio.CancelledError("the run is continuing as new")
+                self.working_updates.add(name)
+
     def _add_circumstances(self, fields: Record, handling: str) -> None:
         if handling:
             fields["handling"] = handling
@@ -199,7 +217,7 @@ class Commands:
             # These journals have gaps for the commands that run again.
             reopened = cursor.retry and cursor.consumed in cursor.retry.reopened
             return cursor.last_command_after > cursor.consumed and not reopened
-        return cursor.behind or cursor.passed or cursor.ended_after >= 0
+        return cursor.was_here
 
     def _check_not_moved(self, what: str, name: str, path: str, recorded_at: str) -> None:
         if recorded_at:

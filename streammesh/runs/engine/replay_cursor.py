@@ -175,6 +175,11 @@ class ReplayCursor:
         return self.consumed <= self.idle_point.after
 
     @property
+    def was_here(self) -> bool:
+        """Whether an earlier execution went past this point, by any evidence."""
+        return self.behind or self.passed or self.ended_after >= 0
+
+    @property
     def command_count(self) -> int:
         """The commands that count toward the journal's limit. Marks do not, because every update has one."""
         return len(self.issued) - len(self.marks)

@@ -19,6 +19,12 @@ class TaskPosition(NamedTuple):
     #: How many commands the whole workflow has issued.
     issued: int
 
+    def covers(self, task: str) -> bool:
+        """Return whether ``task`` is this task, or descends from a task that it has created since this point."""
+        prefix = f"{self.task}." if self.task else ""
+        number = task.removeprefix(prefix).partition(".")[0]
+        return task == self.task or (task.startswith(prefix) and number.isdecimal() and int(number) >= self.children)
+
 
 @dataclass(slots=True, eq=False)
 class Block:
