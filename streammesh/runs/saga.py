@@ -27,6 +27,7 @@ from streammesh.runs.engine.input_digest import sketched
 from streammesh.runs.engine.lifecycle import asked_again, compensating
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.saga_blocks import Block
+from streammesh.runs.engine.saga_waits import wait_for_block
 from streammesh.runs.step_arguments.named_objects import attributes_of
 from streammesh.runs.step_arguments.shared_objects import LASTING, Lifetime, lifetime_of
 from streammesh.runtime.argument_copies import snapshot
@@ -234,6 +235,8 @@ class Saga:
     async def _run_all(self) -> list[BaseException]:
         failures: list[BaseException] = []
         await self._commands.loop.rest()
+        if not self.over:
+            await wait_for_block(self._commands, self, self._block.start, compensates=bool(self._compensations))
         while self._compensations:
             self._commands.lifecycle.compensated = True
             while self._cancelled_calls:

@@ -25,7 +25,7 @@ from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
 from streammesh.runs.engine.input_digest import HeadCache, sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, WORDING, Kind, Record, named, only
-from streammesh.runs.engine.lifecycle import Lifecycle, compensating
+from streammesh.runs.engine.lifecycle import Lifecycle, OpenSaga, compensating
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
 from streammesh.runs.engine.plain_steps import PlainStep, plain_step
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
@@ -44,6 +44,7 @@ from streammesh.serialization.value_builders import Shape
 from streammesh.wire.error_text import error_text
 
 _NOTHING_SHARED = frozenset[int]()
+_STOP_MARK = "undo-after-children"
 
 
 def _is_raced_sleep(task: asyncio.Task[Any] | None) -> bool:
@@ -158,6 +159,8 @@ class Commands:
         if self.updating:
             self._note_update_work()
         cursor, handling = self.cursor, self.handlers.current()
+        if (self.lifecycle.sagas or cursor.start.in_saga) and what != "ask":
+            self.lifecycle.work[path] = self.loop.scope.path
         if (known := cursor.known.get(path)) is not None:
             if "retry" in known:
                 inherited = cursor.fork and cursor.fork.inherits(path)
@@ -509,7 +512,7 @@ class Commands:
             self.outbox.given_up.add(path)
             if self.lifecycle.sagas:
                 self.lifecycle.given_up.add(path)
-            if drop is not None and not (drop[0].startswith("task ") and self._stop_for_sagas(path, drop)):
+            if drop is not None and not self._stop_for_sagas(path, drop):
                 self.effect("drop", path, drop)
             raise
 
@@ -526,6 +529,8 @@ class Commands:
 
     def resolve(self, path: str, result: Any, error: BaseException | None) -> None:
         """Deliver the outcome of the command at ``path``, if the workflow still waits for it."""
+        if self.lifecycle.stopping:
+            self.lifecycle.stopping.pop(path, None)
         future = self.pending.pop(path, None)
         if future is None or future.done():
             return
@@ -542,20 +547,45 @@ class Commands:
     def close(self) -> None:
         """Drop the references that lead back to the execution."""
         self.timers.clear()
+        self.lifecycle.waits.clear()
+        self.lifecycle.stopping.clear()
         self.tracker = self.on_read = None
         self.defers_invalid_values = bool
 
-    def _stop_for_sagas(self, path: str, task: tuple[Any, ...]) -> bool:
-        """If a cancelled call belongs to a saga, stop its task and make the compensations wait for its end."""
+    def enclosing_sagas(self) -> list[OpenSaga]:
+        """Return the sagas of this run to whose blocks the current task belongs."""
         caller = f"{self.loop.scope.path}."
-        sagas = [saga for saga in self.lifecycle.sagas if saga.encloses(caller)]
-        if not sagas or self.lifecycle.over or not self.mark("undo-after-calls"):
+        return [saga for saga in self.lifecycle.sagas if saga.encloses(caller)]
+
+    def _stop_for_sagas(self, path: str, target: tuple[Any, ...]) -> bool:
+        """If a cancelled task or child belongs to a saga, stop it and make the compensations wait for its end."""
+        lifecycle, is_task = self.lifecycle, target[0].startswith("task ")
+        if not (is_task or (target[0].startswith("child ") and not target[0].endswith(" abandon"))):
             return False
-        end = self.pending[path] = self.loop.create_future()
-        for saga in sagas:
-            saga.await_end(end)
-        self.effect("stop", path, task)
+        sagas, is_noted = self.enclosing_sagas(), path in lifecycle.work
+        if lifecycle.over:
+            if is_noted:
+                lifecycle.unstopped[path] = target
+            return False
+        if is_task and sagas:
+            if not self.mark("undo-after-calls"):
+                return False
+            end = self.pending[path] = self.loop.create_future()
+            for saga in sagas:
+                saga.await_end(end)
+        elif is_noted and (sagas or self.cursor.start.in_saga) and self._marks_from_here(_STOP_MARK):
+            lifecycle.stopping[path] = sagas
+        else:
+            return False
+        self.effect("stop", path, target)
         return True
+
+    def _marks_from_here(self, id: str) -> bool:
+        """Like `mark`, but apply from the first point that no earlier release has passed."""
+        cursor = self.cursor
+        known = cursor.known.get(f"patched/{id}")
+        is_early = id not in cursor.marks and (known["after"] > cursor.consumed if known else cursor.was_here)
+        return not is_early and self.mark(id)
 
     def wait_length(self, left: float) -> float:
         """Return the seconds for the timer that the caller sets next, for a wait with ``left`` seconds remaining.
@@ -588,6 +618,9 @@ class Commands:
         # Without the kind, new code that waits with a timeout could take the end of an old sleep for its own.
         fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
         timeout = (self.loop.scope.children,) if kind == "timeout" or _is_raced_sleep(asyncio.current_task()) else ()
+        if kind != "timeout" and self.lifecycle.sagas and getattr(asyncio.current_task(), "is_gathered", False):
+            # A sibling may be between two steps, as in a backoff.
+            self.lifecycle.work[path] = self.loop.scope.path
         if kind != "timeout" and self.signals.idle:
             self.signals.note_sleep()
         self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)

@@ -33,6 +33,7 @@ from streammesh.runs.engine.outbox import Effect, Outbox
 from streammesh.runs.engine.recorded_errors import error_of, error_of_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.run_fork import stopped
+from streammesh.runs.engine.saga_waits import advance_waits
 from streammesh.runs.engine.signals import Signals
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import caller_text
@@ -159,6 +160,8 @@ class Execution:
         first |= {"generation": start.generation + 1, "workflow": workflow, "version": version, "typed": True}
         if self.cursor.call_ids:
             first["by_arguments"] = self.cursor.call_ids.version
+        if start.in_saga:
+            first["in_saga"] = True
         first["input"] = input
         if self.cursor.headers:
             first["headers"] = dict(self.cursor.headers)
@@ -278,8 +281,11 @@ class Execution:
         loop.replays = self.cursor.consumed <= self.cursor.delivered_before
         yield from loop.driving(first)
         root = lifecycle.root
-        if root and not loop.closed and (root.done() or self.signals.kept):
-            self._wind_up(root)
+        while root and not loop.closed:
+            if root.done() or self.signals.kept:
+                self._wind_up(root)
+            if not ((lifecycle.waits or self.cursor.start.in_saga) and advance_waits(self.commands)):
+                break
         if outbox.given_up and outbox.starts:
             # An agent that takes over the run must not restart a step that nothing awaits.
             outbox.starts = [start for start in outbox.starts if start.path not in outbox.given_up]

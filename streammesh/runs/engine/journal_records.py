@@ -57,6 +57,8 @@ class StartRecord(Header, total=False):
     typed: bool
     #: Present if the IDs of tasks and children follow from their arguments. See `call_ids`.
     by_arguments: int
+    #: Set if the parent awaits the run within a saga. See `saga_waits`.
+    in_saga: bool
     #: For a fork: its origin, the original's seed, and the times to which the clock jumps after some notifications.
     fork: ForkOrigin
     seed: str
@@ -357,6 +359,7 @@ RETRY_MARK, PIECES_MARK = FENCES = "retry/2", "resend/"
 #: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
 _ENGINE_MARK = re.compile(
     r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"
+    r"|undo-after-children"
     r"|cancel-passed-on|cancelled-first|keeps-signals|large-values|numpy-values|streammesh-llm(\..*)?|.* .*"
 )
 #: The name of the steps with which a run waits for agents. A retry never reuses their results.

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
 
@@ -16,7 +17,7 @@ from streammesh.runs.engine.cpython.asyncio_tasks import RunTask, missed_cancell
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.replay_cursor import ReplayCursor
-from streammesh.runs.engine.saga_blocks import Block
+from streammesh.runs.engine.saga_blocks import Block, TaskPosition
 from streammesh.runtime.guarded_call import Raised
 from streammesh.wire.error_text import failure_text, leaves_of
 from streammesh.wire.text_checks import truncated
@@ -64,6 +65,17 @@ class OpenSaga(Protocol):
     def await_end(self, end: asyncio.Future[Any]) -> None: ...
 
 
+@dataclass(slots=True, eq=False)
+class BlockWait:
+    """A wait for the work of a saga's block or, without a saga, of the whole run. See `saga_waits`."""
+
+    saga: OpenSaga | None
+    start: TaskPosition
+    until: float
+    resume: Callable[[], object] = bool
+    timer: asyncio.TimerHandle | None = None
+
+
 class Lifecycle:
     """The workflow's main task from its start to the end of the run. ``write`` serializes its result."""
 
@@ -80,6 +92,15 @@ class Lifecycle:
         self.blocks: list[Block] = []
         #: The paths of the commands whose wait was cancelled while a saga was open.
         self.given_up: set[str] = set()
+        #: By path: the task that issued each command for which a saga may wait.
+        self.work: dict[str, str] = {}
+        #: By path: the stopped work that has not ended, with the sagas that wait for it.
+        self.stopping: dict[str, Sequence[OpenSaga]] = {}
+        #: By path: the targets whose wait was cancelled after the workflow had ended.
+        self.unstopped: dict[str, tuple[Any, ...]] = {}
+        #: The open waits for such work, and whether one of them delays the end of the run.
+        self.waits: list[BlockWait] = []
+        self.held = False
         #: Whether the workflow has called `Run.uuid`.
         self.drew_uuid = False
         #: The exception that ended the workflow.
@@ -112,7 +133,9 @@ class Lifecycle:
             return False
         if self._loop.is_closed():
             return True
-        return not self._has_running_saga() and not (self._loop.generators.closing and self._closes_generators())
+        if self.held or self._has_running_saga():
+            return False
+        return not (self._loop.generators.closing and self._closes_generators())
 
     @property
     def over(self) -> bool:
@@ -160,8 +183,7 @@ class Lifecycle:
         generators = self._loop.generators
         while True:
             if not self.winding_up and (self.sagas or generators.closing):
-                self.winding_up = True
-                self._loop.drive(self._cancel_other_tasks)
+                self._loop.drive(self.cancel_other_tasks)
             idle = [] if self._has_running_saga() or generators.closing else generators.left(by_all=bool(self.sagas))
             if not idle:
                 return True
@@ -184,8 +206,9 @@ class Lifecycle:
             self.winding_up or cursor.consumed != cursor.ended_after or cursor.behind
         )
 
-    def _cancel_other_tasks(self) -> None:
+    def cancel_other_tasks(self) -> None:
         """Cancel the remaining tasks, newest first, except those that compensate a saga or close a generator."""
+        self.winding_up = True
         kept = [*self._loop.generators.closing, *(saga.undoing for saga in self.sagas if saga.undoing is not None)]
         prefixes = tuple(f"{cast(RunTask, task).scope.path}." for task in kept)
         for task in reversed(self._loop.unfinished()):

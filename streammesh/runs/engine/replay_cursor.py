@@ -42,6 +42,8 @@ class RunStart(NamedTuple):
     generation: int = 0
     #: Whether the journal records validation errors. Journals of the first release do not.
     typed: bool = False
+    #: Whether the parent awaits the run within a saga.
+    in_saga: bool = False
 
 
 class IdlePoint(NamedTuple):
@@ -121,7 +123,13 @@ class ReplayCursor:
         life = first.get("life", "")
         seed = first.get("seed", f"{self.id}~{life}" if life else self.id)
         self.start = RunStart(
-            seed, first["workflow"], first["version"], life, first.get("generation", 0), "typed" in first
+            seed,
+            first["workflow"],
+            first["version"],
+            life,
+            first.get("generation", 0),
+            "typed" in first,
+            "in_saga" in first,
         )
         if "by_arguments" in first:
             self.call_ids = CallIds(self.id, life, self.start.generation, first["by_arguments"])

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from operator import attrgetter
 from typing import Any
 
 from streammesh.errors import PayloadError, StepNotFound
@@ -107,9 +108,12 @@ def _note_old_input(first: Record, records: Sequence[Record]) -> None:
 
 
 def stopped(again: Sequence[Effect], cancelled: Collection[str]) -> list[Effect]:
-    """Return effects that stop the reissued tasks whose paths are ``cancelled``, because a saga waits for their end."""
-    tasks = [effect for effect in again if effect.verb == "task" and effect.path in cancelled]
-    return [Effect("stop", effect.path, (f"task {effect.args[2]}",)) for effect in tasks]
+    """Return effects that stop the reissued work whose paths are ``cancelled``, because a saga waits for its end."""
+    return [
+        Effect("stop", path, (f"task {args[2]}" if verb == "task" else f"child {args[0]} {args[4]}",))
+        for verb, path, args in map(attrgetter("verb", "path", "args"), again)
+        if path in cancelled and (verb == "task" or (verb == "child" and args[4] != "abandon"))
+    ]
 
 
 class ForkHistory:

@@ -16,6 +16,9 @@ from streammesh.runs.engine.failure_causes import Ending
 from streammesh.runs.engine.journal_records import KINDS, Record, sent_again
 from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
 
+#: The errors of the tasks and children that the run itself has stopped.
+_STOPPED = ("cancelled by its run", "cancelled by its parent", "terminated with its parent")
+
 
 @dataclass(slots=True, eq=False)
 class UnsafeRetry(Exception):
@@ -60,7 +63,7 @@ def plan_retry(id: str, records: Sequence[Record], ending: Ending | None) -> Ret
         if records[index]["what"] == "cancel" and (end["state"] == "cancelled" or records[index]["by"] == "its parent")
     ]
     retried = failures_to_retry(journal, ending, cancels)
-    cuts = [index for index in retried if records[index].get("error") != "cancelled by its run"] + cancels
+    cuts = [index for index in retried if records[index].get("error") not in _STOPPED] + cancels
     cut = min(cuts) if cuts else _before_own_error(journal)
     number = journal.number.get(cut, 0)
     steps = {journal.path(index): index for index in retried if index >= cut}

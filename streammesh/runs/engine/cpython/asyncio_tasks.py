@@ -47,8 +47,8 @@ class RunTask(asyncio.Task[Any]):
 
     #: The task whose cancellation asyncio forwarded to this task.
     cancelled_for: RunTask | None = None
-    #: Whether an `asyncio.wait` ends with the first of this task and others.
-    is_raced = False
+    #: Whether an `asyncio.wait` ends with the first of this task and others, and whether a `gather` awaits it.
+    is_raced = is_gathered = False
 
     def __init__(
         self,

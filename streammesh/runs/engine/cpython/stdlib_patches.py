@@ -74,6 +74,9 @@ class _NumberedGather(_GatheringFuture):  # type: ignore[misc]
     def __init__(self, children: Any, *, loop: RunLoop) -> None:
         self._number = loop.next_number(0 if loop.layout_1_numbers else 1)
         super().__init__(children, loop=loop)
+        for child in children:
+            if isinstance(child, RunTask):
+                child.is_gathered = True
 
     def __hash__(self) -> int:
         return self._number
