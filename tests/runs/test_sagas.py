@@ -261,13 +261,12 @@ async def test_cancelled_run_reports_its_failed_compensation(mesh: Mesh, serve: 
 
 
 async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, serve: Serve) -> None:
-    agent, booked, ever, go_on = Agent("trips"), set[str](), set[str](), asyncio.Event()
+    agent, booked, ever = Agent("trips"), set[str](), set[str]()
 
     @agent.capability("book")
     async def book(what: str) -> None:
         if what == "flight":
             raise OSError("no seat left")
-        await go_on.wait()
         booked.add(what)
         ever.add(what)
 
@@ -278,7 +277,11 @@ async def test_step_that_ends_after_its_saga_failed_is_compensated(mesh: Mesh, s
 
     @agent.workflow("trip")
     async def trip(run: Run) -> str:
+        go_on = asyncio.Event()
+
         async def reserve(what: str) -> None:
+            if what == "hotel":
+                await go_on.wait()
             await run.call("book", what=what)
             saga.undo("unbook", what=what)
 
