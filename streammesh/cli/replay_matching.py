@@ -16,12 +16,16 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.encrypted_values import is_unchecked
+from streammesh.runs.engine.journal_records import ACCEPT_COMMAND
 from streammesh.runs.record import RunState
 from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run, unchecked_warning
 from streammesh.runs.replay import journals_of
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
 BATCH_SIZE, SHOWN_IDS = 20, 5
+
+#: By location, and by whether the change can be accepted: the first error and the IDs of the runs.
+_Groups = dict[tuple[str, bool], tuple[str, list[str]]]
 
 
 async def replay_matching(
@@ -40,7 +44,7 @@ async def replay_matching(
     names = {known.name for known in check.workflows.values()}
     ids = [id for id, name in listed if workflow or name in names]
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
-    groups: dict[str, tuple[str, list[str]]] = {}
+    groups: _Groups = {}
     unreadable: dict[str, str] = {}
     checked = encrypted_unchecked = 0
     hidden = out.quiet or not sys.stderr.isatty()
@@ -74,16 +78,17 @@ def replay_exported(out: Output, runs: list[StoredRun], check: ReleaseCheck) -> 
     """Replay the runs of an export. Raises Ended if one does not match the code."""
     names = {known.name for known in check.workflows.values()}
     skipped = Counter(run.records[0]["workflow"] for run in runs if run.records[0]["workflow"] not in names)
-    groups: dict[str, tuple[str, list[str]]] = {}
+    groups: _Groups = {}
     known = [run for run in runs if run.records[0]["workflow"] in names]
     for run in known:
         _add_mismatches(groups, check, run)
     _report(out, check, len(known), sum(is_unchecked(run.records) for run in known), skipped, groups, {})
 
 
-def _add_mismatches(groups: dict[str, tuple[str, list[str]]], check: ReleaseCheck, run: StoredRun) -> None:
+def _add_mismatches(groups: _Groups, check: ReleaseCheck, run: StoredRun) -> None:
     for where, error in check.mismatches(run).items():
-        groups.setdefault(where, (error, []))[1].append(run.id)
+        general = error.replace(f"{ACCEPT_COMMAND} {run.id}", f"{ACCEPT_COMMAND} ID")
+        groups.setdefault((where, ACCEPT_COMMAND in error), (general, []))[1].append(run.id)
 
 
 async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | None:
@@ -104,7 +109,7 @@ def _report(
     checked: int,
     encrypted_unchecked: int,
     skipped: Counter[str],
-    groups: dict[str, tuple[str, list[str]]],
+    groups: _Groups,
     unreadable: dict[str, str],
 ) -> None:
     """``encrypted_unchecked`` counts the replayed runs whose encrypted values this process has no key for."""
@@ -113,12 +118,12 @@ def _report(
     unserved = skipped.total() if check.fails_on_skipped else 0
     empty = check.fails_on_skipped and not checked
     if out.json:
-        mismatches = [{"where": where, "error": error, "runs": ids} for where, (error, ids) in ordered]
+        mismatches = [{"where": where, "error": error, "runs": ids} for (where, _), (error, ids) in ordered]
         counts = {"ok": not (failed or unreadable or unserved or empty), "checked": checked, "skipped": dict(skipped)}
         gaps = {"unreadable": unreadable, "encrypted_unchecked": encrypted_unchecked}
         out.object({**counts, "mismatches": mismatches, **{name: gap for name, gap in gaps.items() if gap}})
     else:
-        for where, (error, ids) in ordered:
+        for (where, _), (error, ids) in ordered:
             more = f" and {len(ids) - SHOWN_IDS} more" if len(ids) > SHOWN_IDS else ""
             out.line(f"{where}: {' '.join(ids[:SHOWN_IDS])}{more}")
             out.line(f"  {error}")

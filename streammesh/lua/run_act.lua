@@ -3,6 +3,7 @@
 -- Uses streams, list_updates, journal, runs, run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 default retention ms
+--      The action `accept` resumes the run, and records that its calls may have other arguments.
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
 -- A running run pauses once its local steps have finished and are journaled, or when its agent dies.
 -- Called by runs.run_store.Journal.act
@@ -33,11 +34,17 @@ elseif action == 'pause' then
     count_run(id, stream, state, 'paused', now)
   end
   if already_paused and state ~= 'stuck' then return 'unchanged paused' end
-elseif action == 'resume' then
+elseif action == 'resume' or action == 'accept' then
   if state ~= 'paused' and state ~= 'stuck' then
-    return redis.call('HDEL', key, 'paused') == 1 and 'ok' or 'unchanged ' .. state
+    -- An agent that is still executing the run could not read an acceptance, so its pause stays.
+    return action == 'resume' and redis.call('HDEL', key, 'paused') == 1 and 'ok' or 'unchanged ' .. state
   end
-  redis.call('HDEL', key, 'paused', 'error', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
+  if action == 'accept' then
+    append_journal(id, '{"what":"patched","path":"accepted/","name":"accepted changes, which need agents of 0.8",' ..
+      '"after":0,"by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}')
+    action, by = 'resume', by .. ', accepting changed arguments'
+  end
+  redis.call('HDEL', key, 'paused', 'error', 'changes', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
   local begins = finite(redis.call('HGET', key, 'begins'))
   if begins and begins > now and soft('ZADD', TAG .. 'due', text(begins), 'wake ' .. id) then
     -- The run has a delayed start.

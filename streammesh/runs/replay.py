@@ -20,7 +20,7 @@ from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.data_loss import DroppedValue, LossCheck
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.initial_signals import INITIAL_MARK
-from streammesh.runs.engine.journal_records import Record, inherited_count, of_kind
+from streammesh.runs.engine.journal_records import ACCEPT_MARK, Record, inherited_count, of_kind
 from streammesh.runs.engine.replay_cursor import NOTHING_COMPARED, IdlePoint
 from streammesh.runs.engine.typed_arguments import ChangedStep
 from streammesh.runs.record import RunRecord
@@ -179,8 +179,12 @@ def replay_every_prefix(
     # A local step that timed out has no record.
     recorded = {record["path"] for record in journal if "path" in record} | abandoned
     recorded |= {f"patched/{mark['name']}" for mark in of_kind("patched", journal)}
-    # A retry has changed the records before it, so the run never had those prefixes.
-    retries = [length for length, record in enumerate(journal, 1) if record["what"] == "retry"]
+    # A retry has changed the records before it, and an earlier prefix lacks the acceptance of changed arguments.
+    retries = [
+        length
+        for length, record in enumerate(journal, 1)
+        if record["what"] == "retry" or record.get("path") == ACCEPT_MARK
+    ]
     # The start record and its signals are written together.
     first = 1 + sum(record["payload"] for record in of_kind("patched", journal) if record["path"] == INITIAL_MARK)
     for length in range(max([inherited_count(journal), first, *retries]), len(journal)):

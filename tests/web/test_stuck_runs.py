@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable
 
 import pytest
 
-from streammesh import Agent, Mesh, Run
+from streammesh import Agent, Encrypted, Mesh, Run
 from streammesh.testing import run_until_idle, working
 from tests.support.library import reaches
 from tests.web.browser import Browser
@@ -48,6 +49,47 @@ async def test_stuck_run_shows_its_key_its_waiters_and_a_pending_cancellation(me
     for words in ("acme:holder Resume Terminate stuck", "Key acme", "2 runs wait for it: acme:second , acme:third"):
         assert words in page
     assert "pending" not in page
+    assert "accept" not in page.lower()
     assert "stuck cancellation pending" in (await browser.submit("/runs/acme:holder", act="cancel", sure="yes")).words
     assert "wait for it" not in (await browser.submit("/runs/acme:holder", act="terminate", sure="yes")).words
     assert "a stuck run" not in (await browser.get("/limits")).words
+
+
+def summarize(prompt: str, api_key: str) -> None: ...
+
+
+def prompting(prompt: str, *, records: bool) -> Agent:
+    agent = Agent("desk", gossip=False)
+
+    @agent.capability("notify")
+    async def notify(text: str, password: str, card: Encrypted[str]) -> None: ...
+
+    @agent.workflow("review", record_arguments=records)
+    async def review(run: Run, card: Encrypted[str]) -> None:
+        await run.step(summarize, f"{prompt} step", "hunter2")
+        await run.call("notify", text=f"{prompt} task", password="hunter2", card=card)
+        await run.signal("go")
+
+    return agent
+
+
+@pytest.mark.parametrize("records", [False, True])
+async def test_changed_arguments_are_shown_without_secrets_and_can_be_accepted(
+    mesh: Mesh, browser: Browser, records: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("STREAMMESH_ENCRYPTION_KEYS", base64.b64encode(bytes(range(32))).decode())
+    run = await mesh.start("review", card=Encrypted.of("4242-4242"), id="claim")
+    await run_until_idle(mesh, prompting("<b>old", records=records))
+    await run.signal("go")
+    await run_until_idle(mesh, prompting("<b>new", records=records))
+    page, stored = await browser.get("/runs/claim"), str((await run.head()).fields)
+    shown = page.words.partition("Changed arguments")[2].partition("Accept changes and resume")[0]
+    assert "<b>old task" in shown
+    assert "<b>new task" in shown
+    assert ("<b>old step" in shown, "<b>new step" in shown, "new step" in stored) == (records,) * 3
+    assert not [secret for secret in ("hunter2", "4242-4242") if secret in page.text + stored]
+    assert "<b>new" not in page.text
+    assert "Accept the changes" in (await browser.submit("/runs/claim", act="accept")).words
+    assert "Changed arguments" not in (await browser.submit("/runs/claim", act="accept", sure="yes")).words
+    await run_until_idle(mesh, prompting("<b>new", records=records))
+    await run.result(0)

@@ -27,7 +27,7 @@ from streammesh.agent.runs.run_committer import check_size, encode_waits, head_e
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import MAX_COMMANDS, WARN_COMMANDS, Record, named
+from streammesh.runs.engine.journal_records import ACCEPT_COMMAND, MAX_COMMANDS, WARN_COMMANDS, Record, named
 from streammesh.runs.engine.outbox import Effect, StepStart
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
@@ -687,8 +687,10 @@ class RunActivation:
     async def _handle_mismatch(self, reason: str, unread: bool) -> bool:
         """Hand a mismatched run to agents that may have other code, or make it stuck.
 
-        Return True if the problem is an ``unread`` invalid value that is now the workflow's own error.
+        Return True to replay the run again: an ``unread`` invalid value is now the workflow's own error, and a
+        remembered mismatch lacks the changed arguments.
         """
+        changes, acceptable = self._execution.cursor.changes, ACCEPT_COMMAND in reason
         others = await self._mesh.journal.untried(
             self._id, self._workflow.stream, self._services.me, other_shapes=unread
         )
@@ -710,16 +712,17 @@ class RunActivation:
             )
             if status == "stuck":
                 _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
-        elif unread:
+        elif unread or (acceptable and not changes and not self._claim.final):
             self._claim.final, self._claim.length = True, self._execution.cursor.seen or self._claim.length
             return True
         else:
-            await self._mark_stuck(reason)
+            notes = [Effect("changes", "", (changes.report(),))] if acceptable and changes else []
+            await self._mark_stuck(reason, *notes)
         return False
 
-    async def _mark_stuck(self, reason: str) -> None:
+    async def _mark_stuck(self, reason: str, *notes: Effect) -> None:
         _log.error("agent=%s run=%s is stuck: %s", self._services.me, self._id, reason)
-        await self._services.committer.send_last(self._claim, self._without_records("stuck", reason, []))
+        await self._services.committer.send_last(self._claim, self._without_records("stuck", reason, [*notes]))
 
     # -- waiting
 

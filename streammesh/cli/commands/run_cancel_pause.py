@@ -62,9 +62,12 @@ async def pause(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
 
 
 @_action_command(RESUME)
-async def resume(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
+@click.option("--accept-changes", is_flag=True, help="Keep recorded results even if the code passes other arguments.")
+async def resume(mesh: Mesh, out: Output, by: str, accept_changes: bool, **selection: Any) -> None:
     """Resume paused or stuck runs."""
-    await apply_action(mesh, out, RESUME, lambda id: mesh.run(id).resume(by=by), **selection)
+    await apply_action(
+        mesh, out, RESUME, lambda id: mesh.run(id).resume(by=by, accept_changes=accept_changes), **selection
+    )
 
 
 @_action_command(RETRY)

@@ -20,6 +20,7 @@ from streammesh.runs.engine.call_digest import (
     main_part,
 )
 from streammesh.runs.engine.call_matching import Ambiguous
+from streammesh.runs.engine.changed_arguments import ArgumentChanges, Change
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
@@ -32,7 +33,7 @@ from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.saga_blocks import TaskPosition
 from streammesh.runs.engine.sections import current_section
-from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentRecorder
+from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentRecorder, by_name
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
@@ -156,11 +157,9 @@ class Commands:
         """
         if self.lifecycle.over:
             return
-        if self.updating:
-            self._note_update_work()
         cursor, handling = self.cursor, self.handlers.current()
-        if (self.lifecycle.sagas or cursor.start.in_saga) and what != "ask":
-            self.lifecycle.work[path] = self.loop.scope.path
+        if self.updating or self.lifecycle.sagas or cursor.start.in_saga:
+            self._note_work(path, what)
         if (known := cursor.known.get(path)) is not None:
             if "retry" in known:
                 inherited = cursor.fork and cursor.fork.inherits(path)
@@ -169,7 +168,8 @@ class Commands:
             elif (what == "auction" or "roles" in fields) and not (cursor.fork and cursor.fork.inherits(path)):
                 fields |= only(known, ("identity", "resumes"))
             if cursor.retry and cursor.compares and known["name"] == name:
-                self._check_not_moved(what, name, path, cursor.retry.replayed(known, digest, cursor.consumed))
+                recorded_at = cursor.retry.replayed(known, digest, cursor.consumed)
+                self._check_not_moved(what, name, path, "" if cursor.is_accepted(path) else recorded_at)
             return
         fields |= (found := digest())
         if type(found) is OnceRejected and self._was_passed():
@@ -184,15 +184,33 @@ class Commands:
                     f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
                     f"{doubt.earlier.path!r} before the retry. {doubt}"
                 )
+        if cursor.changes:
+            self._check_new_call(cursor.changes, path, what, name, fields)
         if cursor.call_ids and what != "step":
             repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
             cursor.call_ids.assign(what, name, fields, repeated, identifying)
 
-    def _note_update_work(self) -> None:
-        """Note that an update handler starts work. During continue-as-new, stop the handler before its first work."""
+    def _check_new_call(self, changes: ArgumentChanges, path: str, what: Kind, name: str, fields: Record) -> None:
+        """Raise NonDeterminism if a new command may repeat a call whose changed arguments were accepted."""
+        if recorded_at := changes.moved_from(what, name, fields):
+            self.mismatch(
+                f"the code issues {what} {name!r} at path {path!r} with the arguments that the journal has at path "
+                f"{recorded_at!r}, where it passes others, so a call may have been added or moved"
+            )
+        earlier = changes.superseded.get(path)
+        if earlier and earlier.is_available and "repeats" not in fields:
+            self._stop_retry(
+                f"{what} {name!r} at path {path!r} succeeded before the retry with other arguments, which may differ "
+                "only by the change that an operator has accepted"
+            )
+
+    def _note_work(self, path: str, what: Kind) -> None:
+        """Note work for sagas and update handlers. During continue-as-new, stop a handler before its first work."""
+        if what != "ask" and (self.lifecycle.sagas or self.cursor.start.in_saga):
+            self.lifecycle.work[path] = self.loop.scope.path
         for name, start in self.updating.items():
             if name not in self.working_updates and start.covers(self.loop.scope.path):
-                if self.signals.kept and self.mark("updates start no work", passed=self.cursor.passed):
+                if self.signals.kept and self.mark_from_here("updates start no work"):
                     raise asyncio.CancelledError("the run is continuing as new")
                 self.working_updates.add(name)
 
@@ -240,8 +258,11 @@ class Commands:
     def _unfinished_scopes(self) -> set[str]:
         return {task.scope.path for task in self.loop.unfinished() if isinstance(task, RunTask)}
 
-    def issue(self, what: Kind, name: str, fields: Record, effect: Effect | None, path: str) -> bool:
-        """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism."""
+    def issue(self, what: Kind, name: str, fields: Record, effect: Effect | None, path: str, body: bytes = b"") -> bool:
+        """Issue a command with the record ``fields``, and return whether it is new. Raises NonDeterminism.
+
+        ``body`` is its payload, which an operator sees if it has changed.
+        """
         if self.broken is not None:
             raise self.broken
         cursor = self.cursor
@@ -251,7 +272,7 @@ class Commands:
         known = cursor.known.get(path)
         if known is not None:
             if difference := cursor.compare(known, what, name, fields, self.compares(known)):
-                self.mismatch(f"at path {path!r} the journal has {difference}")
+                self._note_change(known, fields, difference, cursor.compare(known, what, name, fields, False), body)
             if cursor.fork:
                 cursor.fork.given(path, effect)
             if cursor.retry:
@@ -273,6 +294,28 @@ class Commands:
         elif effect is not None:
             self.outbox.effects.append(effect)
         return True
+
+    def _note_change(self, known: Record, fields: Record, difference: str, besides_arguments: str, body: bytes) -> None:
+        """Raise NonDeterminism, unless only the arguments differ, and an operator has accepted that or still can."""
+        cursor, path = self.cursor, known["path"]
+        changes = cursor.changes = cursor.changes or ArgumentChanges(cursor.known, cursor.issued)
+        accepted = cursor.is_accepted(path)
+        reason = f"at path {path!r} the journal has {(accepted and besides_arguments) or difference}"
+        if besides_arguments or not (accepted or cursor.collects_changes) or not changes.note(known, fields):
+            self.mismatch(reason)
+        if not accepted:
+            changes.unaccepted.append(Change(path, reason, self.lifecycle.where()))
+            if body and changes.is_shown(path):
+                changes.show(codec.decode_own(body))
+
+    def check_changes(self, *, acceptable: bool) -> None:
+        """End a replay: raise NonDeterminism for the first changed arguments that no operator has accepted."""
+        cursor = self.cursor
+        cursor.collects_changes = False
+        if cursor.changes and cursor.changes.unaccepted:
+            run = cursor.id if acceptable and cursor.ended_after < 0 else ""
+            self.broken = NonDeterminism(cursor.changes.message(run))
+            raise self.broken from None
 
     def effect(self, verb: str, path: str, args: tuple[Any, ...]) -> None:
         """Send an effect that has no record, unless the journal shows that it was already committed."""
@@ -313,6 +356,9 @@ class Commands:
             if known["what"] != "step" and not once:
                 self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
             self.issue("begin" if once else "step", name, fields, None, path)
+            if cursor.changes and self.arguments and cursor.changes.is_shown(path):
+                with suppress(ConfigError):
+                    cursor.changes.show(by_name(*self._copy(path, function, args, kwargs, plain is not None)[0]))
             # One difference is enough, unless the unknown ID of the run may explain it.
             compares = cursor.compares_fields(known) and not (self.changed_steps and cursor.compares)
             # Digesting an error reads its text, so `compares` is asked afterwards.
@@ -483,6 +529,13 @@ class Commands:
             cursor.marks[id] = path is not None and not path.startswith(OLD_WAY)
         return cursor.marks[id]
 
+    def mark_from_here(self, id: str) -> bool:
+        """Like `mark`, but apply from the first point that no earlier release has passed, and record no refusal."""
+        cursor = self.cursor
+        known = cursor.known.get(f"patched/{id}")
+        is_early = id not in cursor.marks and (known["after"] > cursor.consumed if known else cursor.was_here)
+        return not is_early and self.mark(id)
+
     def encode(self, value: Any, what: str = "payload") -> bytes:
         """Serialize a payload or input. Raises PayloadError.
 
@@ -573,19 +626,12 @@ class Commands:
             end = self.pending[path] = self.loop.create_future()
             for saga in sagas:
                 saga.await_end(end)
-        elif is_noted and (sagas or self.cursor.start.in_saga) and self._marks_from_here(_STOP_MARK):
+        elif is_noted and (sagas or self.cursor.start.in_saga) and self.mark_from_here(_STOP_MARK):
             lifecycle.stopping[path] = sagas
         else:
             return False
         self.effect("stop", path, target)
         return True
-
-    def _marks_from_here(self, id: str) -> bool:
-        """Like `mark`, but apply from the first point that no earlier release has passed."""
-        cursor = self.cursor
-        known = cursor.known.get(f"patched/{id}")
-        is_early = id not in cursor.marks and (known["after"] > cursor.consumed if known else cursor.was_here)
-        return not is_early and self.mark(id)
 
     def wait_length(self, left: float) -> float:
         """Return the seconds for the timer that the caller sets next, for a wait with ``left`` seconds remaining.

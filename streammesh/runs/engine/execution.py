@@ -30,7 +30,7 @@ from streammesh.runs.engine.initial_signals import note_initial_signals
 from streammesh.runs.engine.journal_records import Kind, Record, named, read_record
 from streammesh.runs.engine.lifecycle import Lifecycle, asked_again
 from streammesh.runs.engine.outbox import Effect, Outbox
-from streammesh.runs.engine.recorded_errors import error_of, error_of_step
+from streammesh.runs.engine.recorded_errors import UnreadInvalidValue, error_of, error_of_step
 from streammesh.runs.engine.replay_cursor import ReplayCursor
 from streammesh.runs.engine.run_fork import stopped
 from streammesh.runs.engine.saga_waits import advance_waits
@@ -118,8 +118,14 @@ class Execution:
             work = self._reject_input(error)
         # Entering the loop costs as much as feeding a record, so enter it once per slice.
         next_slice = partial(next, self._beginning(work, notifications), False)
-        while self.loop.within(next_slice):
-            yield
+        self.cursor.collects_changes = True
+        try:
+            while self.loop.within(next_slice):
+                yield
+        except NonDeterminism as error:
+            self.commands.check_changes(acceptable=isinstance(error, UnreadInvalidValue))
+            raise
+        self.commands.check_changes(acceptable=True)
         if self.cursor.fork and (effects := self.cursor.fork.again()) is not None:
             self._reissue("reissued", effects)
         if self.cursor.retry and (effects := self.cursor.retry.unsent(ended=self.done)) is not None:
@@ -313,6 +319,7 @@ class Execution:
         """Report an unawaited error only once: not in a replay, and not while a parked run may still await it."""
         cursor, parked = self.cursor, self.loop.is_closed() and not self.done
         live = cursor.consumed > cursor.last_command_after and not parked and self.commands.broken is None
+        live = live and not (cursor.changes and cursor.changes.unaccepted)
         return _Reporter(self._report if live else None, cursor.start.generation, self.lifecycle.continued)
 
 

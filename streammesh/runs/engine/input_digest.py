@@ -24,6 +24,7 @@ from zlib import crc32
 
 from streammesh.errors import PayloadError
 from streammesh.runs.engine.journal_records import Record, only
+from streammesh.runs.engine.shown_arguments import described
 from streammesh.runtime.argument_copies import content_of
 from streammesh.serialization import codec
 from streammesh.serialization.plain_json import JSON_TYPES, SCALARS, SortedJson
@@ -170,7 +171,7 @@ def difference(known: Record, now: Record) -> str:
             return ""
     if ("core" in known or "core" in now) and _core_of(known) == _core_of(now):
         return ""
-    was, given = (only(record, (*_ARGUMENT_FIELDS, "uses")) for record in (known, now))
+    was, given = (described(only(record, (*_ARGUMENT_FIELDS, "uses")), 1024) for record in (known, now))
     text = f"{brief(was)}, but the code passes {brief(given)}"
     if known.get("wait") != now.get("wait") or known.get("uses") != now.get("uses"):
         return text

@@ -166,6 +166,11 @@ class HoldCommand(CommandRecord, total=False):
     error: str
 
 
+class MarkCommand(CommandRecord, total=False):
+    #: The operator who has accepted changed arguments.
+    by: str
+
+
 class FailureDetails(TypedDict, total=False):
     """Describes the failure of a command."""
 
@@ -282,6 +287,7 @@ class Record(
     AskCommand,
     TimerCommand,
     HoldCommand,
+    MarkCommand,
     StepRecord,
     OutcomeRecord,
     SignalRecord,
@@ -326,7 +332,7 @@ KINDS: dict[Kind, KindTraits] = {
     "begin": KindTraits(BeginCommand, is_command=True),
     "step": KindTraits(StepRecord, is_command=True, is_notification=True),
     # The answer of `run.patched`, or one of the engine's own marks. Some marks have a ``payload``.
-    "patched": KindTraits(CommandRecord, is_command=True),
+    "patched": KindTraits(MarkCommand, is_command=True),
     "done": KindTraits(OutcomeRecord, is_notification=True, is_answer=True),
     "failed": KindTraits(OutcomeRecord, is_notification=True, is_answer=True),
     "fired": KindTraits(OutcomeRecord, is_notification=True, is_answer=True),
@@ -354,8 +360,10 @@ WORDING = 1
 #: The path prefix of a patch that does not apply to the run, when its commands alone would not show that.
 OLD_WAY = "unpatched/"
 #: The paths of marks that no workflow code issues. A replay detects a retry by the first. The journals of wide retries
-#: and forks from releases 0.5 to 0.7 have the second, which readers skip.
-RETRY_MARK, PIECES_MARK = FENCES = "retry/2", "resend/"
+#: and forks from releases 0.5 to 0.7 have the second, which readers skip. For the third, see `changed_arguments`.
+RETRY_MARK, PIECES_MARK, ACCEPT_MARK = FENCES = "retry/2", "resend/", "accepted/"
+#: A mismatch names this command, followed by the run's ID, only if that would let the run continue.
+ACCEPT_COMMAND = "streammesh run resume --accept-changes"
 #: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
 _ENGINE_MARK = re.compile(
     r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"

@@ -9,8 +9,10 @@ from typing import NamedTuple, Self
 
 from streammesh.errors import NonDeterminism
 from streammesh.runs.engine.call_ids import CallIds
+from streammesh.runs.engine.changed_arguments import ArgumentChanges
 from streammesh.runs.engine.input_digest import difference
 from streammesh.runs.engine.journal_records import (
+    ACCEPT_MARK,
     ANSWERS,
     COMMANDS,
     FENCES,
@@ -103,6 +105,9 @@ class ReplayCursor:
         self.unguarded = ""
         #: The paths of reworded questions, by the digest of their recorded text.
         self.reworded: dict[str, str] = {}
+        #: Set once arguments differ or were accepted. Only a replay from the start can tell whether accepting helps.
+        self.changes: ArgumentChanges | None = None
+        self.collects_changes = False
 
     def open(self, records: list[Record]) -> list[Record]:
         """Index a journal and return its notifications."""
@@ -115,6 +120,9 @@ class ReplayCursor:
         if self.known.pop(RETRY_MARK, None):
             self.retry = RetryHistory(self.id, records)
             self.step_numbers.read_retries(records, self.retry.calls)
+        if self.known.pop(ACCEPT_MARK, None):
+            self.changes = ArgumentChanges(self.known, self.issued)
+            self.changes.read(records, self.retry.calls if self.retry else ())
         if self.known:
             self.step_numbers.read(self.known.values())
             self._expected = deque(sorted(self.known.values(), key=itemgetter("after")))
@@ -220,6 +228,10 @@ class ReplayCursor:
             )
         return ""
 
+    def is_accepted(self, path: str) -> bool:
+        """Return whether an operator has accepted other arguments for the recorded call at ``path``."""
+        return self.changes is not None and path in self.changes.accepted
+
     def compares_fields(self, known: Record) -> bool:
         """Return whether to compare a step's typed arguments. A fork or retry may follow a fix that changes them."""
         if self.compared is None:
@@ -227,7 +239,8 @@ class ReplayCursor:
         life, generation, count = self.compared
         if self.consumed < count and life == self.start.life and generation == self.start.generation:
             return False
-        return not ((self.fork and self.fork.inherits(known["path"])) or (self.retry and self.retry.has_kept(known)))
+        is_kept = (self.fork and self.fork.inherits(known["path"])) or (self.retry and self.retry.has_kept(known))
+        return not (is_kept or self.is_accepted(known["path"]))
 
     def mark_path(self, id: str) -> str | None:
         """Return the path under which the journal has recorded the patch ``id``."""

@@ -23,7 +23,16 @@ from streammesh.errors import PayloadError, StepNotFound
 from streammesh.runs.engine.call_ids import CALL_IDS_VERSION
 from streammesh.runs.engine.earlier_releases import converted
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import COMMANDS, FENCES, Record, is_told, of_kind, only, sent_again
+from streammesh.runs.engine.journal_records import (
+    ACCEPT_MARK,
+    COMMANDS,
+    FENCES,
+    Record,
+    is_told,
+    of_kind,
+    only,
+    sent_again,
+)
 from streammesh.runs.engine.outbox import Effect
 from streammesh.serialization import codec
 from streammesh.serialization.large_reference import LargeValue, encode_with_reference
@@ -61,7 +70,7 @@ def taken_over(records: Sequence[Record], path: str) -> tuple[list[int], int]:
     indexes = []
     for index, record in enumerate(records[1:], 1):
         if record["what"] in COMMANDS:
-            keep = record["path"] in kept
+            keep = record["path"] in kept or record["path"] == ACCEPT_MARK
         elif not is_told(record) or record["what"] == "end":
             keep = False
         else:

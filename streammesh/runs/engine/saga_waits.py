@@ -28,7 +28,7 @@ async def wait_for_block(commands: Commands, saga: OpenSaga, start: TaskPosition
     ignored = lifecycle.given_up - lifecycle.stopping.keys() if compensates else lifecycle.given_up
     if not any(_unfinished(commands, wait, ignored)):
         return
-    if commands.mark(f"undo waits {loop.scope.path}", passed=commands.cursor.passed):
+    if commands.mark_from_here(f"undo waits {loop.scope.path}"):
         ended = loop.create_future()
         _begin(commands, wait, lambda: ended.done() or ended.set_result(None))
         try:

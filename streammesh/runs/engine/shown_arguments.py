@@ -54,12 +54,12 @@ class ArgumentRecorder:
 
     def fields(self, call: CopiedCall, limit: int = MAX_STEP_BYTES) -> Record:
         """Return the record field for a call, with about ``limit`` bytes at most."""
-        arguments, size = _describe(_by_name(*call), min(limit, max(self._left, BRIEF_BYTES)), 0)
+        arguments, size = _describe(by_name(*call), min(limit, max(self._left, BRIEF_BYTES)), 0)
         self._left -= size
         return {"shown": {"$arguments": arguments, "bytes": size}}
 
 
-def _by_name(
+def by_name(
     function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any], shared: Container[int]
 ) -> dict[str, Any]:
     """Return the arguments, with the values of the run that a partial, method or closure carries."""
@@ -78,6 +78,11 @@ def _by_name(
         return carried | signature_of(function).bind_partial(*args, **kwargs).arguments
     except (TypeError, ValueError):
         return carried | ({"args": args} if args else {}) | kwargs
+
+
+def described(value: Any, room: int) -> Any:
+    """Describe any value in about ``room`` bytes of JSON, without the entries whose names suggest a secret."""
+    return _describe(value, room, 0)[0]
 
 
 def _describe(value: Any, room: int, depth: int) -> _Sized:

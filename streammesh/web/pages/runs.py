@@ -11,6 +11,7 @@ from starlette.responses import RedirectResponse, Response
 
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.inspection.list_filters import states_of
+from streammesh.inspection.runs.changed_calls import changed_calls
 from streammesh.inspection.runs.run_explain import RunCause, RunExplainer
 from streammesh.inspection.runs.run_history import RunHistory, RunSteps
 from streammesh.inspection.runs.run_limit_explain import places_of
@@ -173,6 +174,7 @@ async def show(console: Console, request: Request) -> Response:
         headers=redacted(headers),
         waits=_grouped_waits(run),
         advice=advice,
+        changes=await changed_calls(mesh.store, mesh.keys, run),
         places=await places_of(mesh.store, mesh.keys, run.head),
         child=belongs_to_parent(run.head),
         has_archive=mesh.store.external is not None,
@@ -204,6 +206,9 @@ async def act(console: Console, request: Request) -> Response:
             return console.done(request, "signalled" if reply == "ok" else reply.partition(" ")[0])
         case "retry":
             return await retry_one(console, request, run.id)
+        case "accept":
+            verdict = (await run.resume(by=by, accept_changes=True)).partition(" ")[0]
+            return console.done(request, "resumed" if verdict == "ok" else verdict)
         case str(action) if action in _DONE:
             return console.done(request, await _control(console, request, run.id, action))
         case other:
