@@ -1,7 +1,7 @@
 """Decides when a recorded call may keep its result although the code now passes other arguments.
 
-`RunHandle.resume` with ``accept_changes`` appends an `ACCEPT_MARK`, which covers the calls before it. A replay continues
-past a change that no mark covers, to find all such changes and whether accepting them would help, and then fails.
+`RunHandle.resume` with ``accept_changes`` appends an `ACCEPT_MARK`, which covers the calls before it. A replay
+continues past a change that no mark covers, to find all of them and whether accepting would help, and then fails.
 """
 
 from __future__ import annotations

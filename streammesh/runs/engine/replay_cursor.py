@@ -130,15 +130,8 @@ class ReplayCursor:
         self.headers = self.headers or first.get("headers", {})
         life = first.get("life", "")
         seed = first.get("seed", f"{self.id}~{life}" if life else self.id)
-        self.start = RunStart(
-            seed,
-            first["workflow"],
-            first["version"],
-            life,
-            first.get("generation", 0),
-            "typed" in first,
-            "in_saga" in first,
-        )
+        flags = "typed" in first, "in_saga" in first
+        self.start = RunStart(seed, first["workflow"], first["version"], life, first.get("generation", 0), *flags)
         if "by_arguments" in first:
             self.call_ids = CallIds(self.id, life, self.start.generation, first["by_arguments"])
             self.call_ids.read(records)

@@ -30,7 +30,7 @@ async def wait_for_block(commands: Commands, saga: OpenSaga, start: TaskPosition
         return
     if commands.mark_from_here(f"undo waits {loop.scope.path}"):
         ended = loop.create_future()
-        _begin(commands, wait, lambda: ended.done() or ended.set_result(None))
+        _begin(commands, wait, lambda: None if ended.done() else ended.set_result(None))
         try:
             await ended
         except asyncio.CancelledError:
