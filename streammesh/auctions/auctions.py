@@ -40,10 +40,13 @@ from streammesh.tasks.queue import Tasks
 from streammesh.text.printable import logger
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import exc_info, reason_text
+from streammesh.wire.inheritance import CALL
 from streammesh.wire.keys import Keys
-from streammesh.wire.lineage import lineage
+from streammesh.wire.lineage import inherited, lineage
 from streammesh.wire.names import check_id, known_id, new_id
 from streammesh.wire.option_checks import several
+from streammesh.wire.passed_headers import with_inherited_fields
+from streammesh.wire.runaway_limits import refusal
 
 _log = logger("streammesh.auctions")
 
@@ -165,10 +168,10 @@ class Auctions:
             deadline=deadline,
         )
         bidders = None if bidders is None else list(several(bidders, "bidders"))
-        terms |= waiting_terms(fallback, bidders) | dict(trace)
-        parent = lineage.get()
+        parent = inherited(CALL)
+        terms |= with_inherited_fields(parent.headers if parent else {}, {**waiting_terms(fallback, bidders), **trace})
         if parent is not None:
-            terms |= {"correlation": parent.correlation, "causation": parent.causation, "traceparent": parent.trace}
+            terms |= parent.terms() | {"bounds": self._tasks.boundaries.for_task()}
         on_reply: Callable[[Answer], None] | None = None
         if callable(score):
             terms["scorer"] = self._replies.client
@@ -180,6 +183,8 @@ class Auctions:
         )
         if status != "ok" and on_reply is not None:
             self._replies.unwatch(f"auction {id}", on_reply)
+        if status.startswith("refused"):
+            raise refusal(status, f"auction {id}", lineage.get())
         if status.startswith("conflict"):
             raise PayloadConflict(
                 f"auction {id} already exists (state: {status.partition(' ')[2]}) with a different capability or "

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from streammesh.erasure.redis_search import owner_in
 from streammesh.erasure.selection import ErasedWork, Item
+from streammesh.erasure.shared_work import marked
 from streammesh.errors import InvalidPayload
 from streammesh.runs.archive.file_format import folder_of, read_heads
 from streammesh.store.storage.external_storage import ExternalStorage
@@ -47,9 +48,8 @@ class ArchiveSearch:
             verdict = self._erased.selection.verdict(fields)
             if verdict or self._erased.is_related(id):
                 shard, owner, at = self._keys.shard_of(id), owner_in(fields), fields.get("started_at", "")
-                items.add(
-                    Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner, started_at=at)
-                )
+                item = Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner, started_at=at)
+                items.add(marked(item, self._erased.selection, fields))
         self._reads_all = False
         return items
 

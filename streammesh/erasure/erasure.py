@@ -18,6 +18,7 @@ from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.schedules import ErasedSchedules
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.shard_reads import batches
+from streammesh.erasure.shared_work import spare_shared
 from streammesh.erasure.topic_messages import TopicMessages
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
@@ -43,8 +44,8 @@ class Erased:
     - ``archived``: The objects in the archive. Each generation counts, and a run can also count in ``runs``.
     - ``dead_letters``: The dead letters.
     - ``messages``: The messages in topics, read or unread.
-    - ``warnings``: One message for each kind of data that remains because its owner is unknown, for each SQL outbox
-      whose rows may remain, and for each matching schedule that an agent has declared.
+    - ``warnings``: One message for each kind of data that remains because it is shared or its owner is unknown, for
+      each SQL outbox whose rows may remain, and for each matching schedule that an agent has declared.
     - ``outbox_rows``: The waiting and the sent rows of SQL outboxes. A dry run does not count them.
     - ``schedules``: The schedules that clients have created.
     """
@@ -80,6 +81,8 @@ class Erasure:
         self._leases: dict[int, float] = {}
         self._stopped_work = False
         self._unidentified_letters = 0
+        #: The kinds and IDs of the matches that other customers have joined.
+        self._shared: list[str] = []
         #: Receives the name of the current phase, and the number of items that were just processed.
         self.on_progress: Callable[[str, int], object] = lambda phase, count: None
 
@@ -144,6 +147,12 @@ class Erasure:
             found.append(
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
                 "records have expired; review them with `streammesh dead ls`"
+            )
+        if self._shared:
+            found.append(
+                f"{', '.join(self._shared[:10])}{', …' if len(self._shared) > 10 else ''} and the work that they "
+                "started were kept, because callers with another value of the header have used the same ID; erase "
+                "runs and tasks by their IDs if no other customer needs them"
             )
         # The generations that wait for the archive are part of their run.
         runs = len({(item.id, item.life) for item in records if item.kind in ("run", "replaced")})
@@ -223,7 +232,8 @@ class Erasure:
         # A run leaves Redis only after it is archived, so this order misses none.
         if self._archive:
             found |= await self._archive.run(lambda: self.on_progress("searching", 1))
-        items = self._erased.choose(found)
+        items = self._erased.choose(spare_shared(found))
+        self._shared = sorted({f"{'run' if item.life else item.kind} {item.id}" for item in found if item.shared})
         self._unidentified_letters = len({letter for search in searches for letter in search.unidentified} - {*items})
         return items + (self._archive.identify_damaged() if self._archive else [])
 

@@ -1,8 +1,8 @@
 """Finds the candidates of an erasure in one shard.
 
 The header index names the matching records. Unless it is known to be complete, the search also reads the headers of
-every record. Votes, auctions and some tasks have no headers, so one scan of the key names finds the relatives of the
-matches. Dead letters and raw stream entries have no index.
+every record. Some records have no headers, so one scan of the key names finds the relatives of the matches. Votes,
+auctions, dead letters and raw stream entries have no index.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 from hashlib import sha1
 from typing import Literal
 
+from streammesh.erasure import shared_work
 from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.erasure.shard_reads import ShardReads, batches
 from streammesh.runs.archive.file_format import life_of
@@ -30,7 +31,7 @@ _RECORD_KINDS: dict[str, Literal["run", "task", "vote", "auction"]] = {
 _RECORD_PREFIXES = tuple(f"{word}:" for word in _RECORD_KINDS)
 _STREAM_PREFIXES = ("dead:", "tasks:", "inbox:", "runs:")
 _INDEXED_KINDS: tuple[Literal["run", "task"], ...] = ("run", "task")
-_DETAILS = ("started_at", "enqueued_at", "parent", "life", "run", "waiters")
+_DETAILS = ("started_at", "enqueued_at", "parent", "life", "run", "waiters", *shared_work.FIELDS)
 _FORWARDED = re.compile(r"(?:^| )forwarded=(\S+)")
 
 
@@ -66,6 +67,9 @@ class RedisSearch:
             self._candidates.update(name for name in records if related(name.partition(":")[2]))
             if reads_headers:
                 self._candidates.update(await self._with_headers(records))
+            elif self._selection.header:
+                outside_runs = [name for name in records if name.startswith(("vote:", "auction:")) and "~" not in name]
+                self._candidates.update(await self._with_headers(outside_runs))
         # A claim or a replay turns an entry into an indexed record, so the streams must be read before the index.
         for name in streams:
             await (self._letters(name) if name.startswith("dead:") else self._raw_entries(name))
@@ -162,20 +166,20 @@ class RedisSearch:
                 continue
             kind, fields = _RECORD_KINDS[word], dict(zip(read, reply, strict=True))
             time = {"run": "started_at", "task": "enqueued_at"}.get(kind)
-            stamp = " ".join(fields[name] or "" for name in (time, *header)) if time else ""
-            self.items.add(
-                Item(
-                    kind,
-                    id,
-                    self._shard,
-                    lives[id] if kind == "run" else "",
-                    stamp=stamp,
-                    verdict=self._selection.verdict(fields),
-                    owner=owner_in(fields),
-                    started_at=fields["started_at"] or "",
-                    origin=origin_in(fields["waiters"]),
-                )
+            stamped = ("shared_by", time, *header) if fields["shared_by"] else (time, *header)
+            stamp = " ".join(fields[name] or "" for name in stamped if name) if time else ""
+            item = Item(
+                kind,
+                id,
+                self._shard,
+                lives[id] if kind == "run" else "",
+                stamp=stamp,
+                verdict=self._selection.verdict(fields),
+                owner=owner_in(fields),
+                started_at=fields["started_at"] or "",
+                origin=origin_in(fields["waiters"]),
             )
+            self.items.add(shared_work.marked(item, self._selection, fields))
 
     async def _replaced(self, copies: list[str]) -> None:
         """Find the copies of runs whose ID was reused before they were archived."""
@@ -188,7 +192,7 @@ class RedisSearch:
             if id and (verdict or self._erased.is_related(id)):
                 owner, at = owner_in(fields), fields.get("started_at", "")
                 item = Item("replaced", id, self._shard, life, copy, verdict=verdict, owner=owner, started_at=at)
-                self.items.add(item)
+                self.items.add(shared_work.marked(item, self._selection, fields))
 
     async def _lives(self, ids: list[str]) -> list[str]:
         firsts = await self._reads.replies(("LINDEX", f"{self._reads.prefix}journal:{id}", 0) for id in ids)

@@ -78,6 +78,7 @@ class Item:
     - ``owner``: the ID and, if known, the life of the run that started the object.
     - ``origin``: the task whose work a proxy task does.
     - ``started_at``: when a run started.
+    - ``shared``, ``causes``: see `shared_work`.
     """
 
     kind: Kind
@@ -90,6 +91,8 @@ class Item:
     owner: tuple[str, str | None] | None = field(default=None, compare=False)
     origin: str = field(default="", compare=False)
     started_at: str = field(default="", compare=False)
+    shared: bool = field(default=False, compare=False)
+    causes: tuple[str, ...] = field(default=(), compare=False)
 
 
 def root_of(id: str) -> str:

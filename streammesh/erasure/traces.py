@@ -8,6 +8,7 @@ ask for them any more, so only a caller that was already waiting could still rea
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -130,7 +131,9 @@ class TraceCleanup:
 
     async def _flows(self, names: list[str]) -> None:
         """Delete the traces and counters of the flows that erased work has started."""
-        flows = {n: (_Record("run", n[5:]), _Record("task", n[5:])) for n in names if n[:5] in ("flow:", "corr:")}
+        # The counters of a step execution have a suffix. See `Lineage.budget`.
+        ids = {n: re.sub(r"~[0-9a-f]{8}$", "", n[5:]) for n in names if n[:5] in ("flow:", "corr:")}
+        flows = {n: (_Record("run", id), _Record("task", id)) for n, id in ids.items()}
         erased = {name: subjects for name, subjects in flows.items() if any(map(self._is_erased, subjects))}
         alive = await self._existing(subject for subjects in erased.values() for subject in subjects)
         await self._reads.replies(("DEL", self._reads.prefix + n) for n in erased if alive.isdisjoint(erased[n]))

@@ -43,7 +43,8 @@ from streammesh.serialization.pydantic_models import describe_mismatch, fields_o
 from streammesh.serialization.value_builders import shape_of
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch, with_caller_text
 from streammesh.wire import option_checks
-from streammesh.wire.lineage import lineage
+from streammesh.wire.inheritance import FROM_BATCH
+from streammesh.wire.lineage import inherited, lineage
 from streammesh.wire.work_key import IN_BATCH, current_work
 
 _log = logging.getLogger("streammesh.agent")
@@ -397,7 +398,7 @@ class _Gatherer:
 
     async def _work(self, group: _Group) -> None:
         # A batch serves many traces, so work that it enqueues starts a new trace.
-        lineage.set(None)
+        lineage.set(inherited(FROM_BATCH))
         current_work.set(IN_BATCH)
         try:
             async with group.site.use():

@@ -234,7 +234,8 @@ class TaskContext:
         except ConfigError:
             work.close()
             raise
-        line = self.line
+        # A thread that the handler has started may have no lineage. Only `new_flow` and a batch set it to None.
+        line = lineage.get(self.line) and self.line
 
         async def inherit() -> _Result:
             lineage.set(line)

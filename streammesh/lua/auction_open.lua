@@ -6,9 +6,10 @@
 --      Required terms: capability, payload (JSON), window and confirm (ms), weights (JSON: term -> weight), fallback
 --      (queue | wait | none)
 --      Optional terms: min_score, deadline (ms from now), scorer (the client that scores the bids), waiters,
---      correlation, causation, traceparent, and header.<name> for the task
+--      correlation, causation, traceparent, hops, via, bounds, latest (an upper limit of the deadline), and
+--      header.<name> for the task
 -- Returns 'ok' | 'duplicate <state>' | 'conflict <state>' (nothing changed: the ID exists with another capability or
---      payload)
+--      payload) | 'refused <guard> <limit>' (the flow has exceeded a limit)
 -- Called by auctions.auctions.Auctions.open
 local terms = {}
 local first = 3 + 2 * tonumber(ARGV[2])

@@ -24,10 +24,12 @@ local function add_note(name, lease)
   notes[#notes + 1], notes[#notes + 2] = name, lease
 end
 
--- Whether another run or task has taken the ID since the search, or a debounced call has replaced the headers.
+-- Whether another run or task has taken the ID since the search, a debounced call has replaced the headers, or another
+-- customer has joined the work.
 local function has_changed(key, time_field, stamp)
   if redis.call('EXISTS', key) == 0 then return false end
-  local parts = soft('HMGET', key, time_field, unpack(header_names)) or {}
+  local parts = soft('HMGET', key, 'shared_by', time_field, unpack(header_names)) or {}
+  if not parts[1] then table.remove(parts, 1) end
   for n = 1, #parts do parts[n] = parts[n] or '' end
   return table.concat(parts, ' ') ~= stamp
 end

@@ -374,7 +374,8 @@ class Subscription:
         fields.pop("number", None)
         check_entry(fields)
         # A late event is still valid, so subscribers do not inherit its deadline.
-        line = Lineage.of(fields, fields.get("id") or entry, self._topics.messages.source)._replace(deadline=None)
+        line = Lineage.of_message(fields, fields.get("id") or entry, self._topics.messages.source)
+        line = line._replace(deadline=None)
         message = Message.of(fields, line, self._mesh, entry)
 
         async def settle(failure: str = "") -> None:

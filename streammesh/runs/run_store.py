@@ -44,10 +44,12 @@ from streammesh.store.when_full import WhenFull
 from streammesh.text.printable import logger
 from streammesh.wire.durability import PRIMARY, Durability
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
+from streammesh.wire.inheritance import SHARED_RUN, START
 from streammesh.wire.keys import Keys
-from streammesh.wire.lineage import Lineage, lineage
+from streammesh.wire.lineage import Lineage, inherited, inherited_headers, lineage
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import one_of, whole
+from streammesh.wire.passed_headers import with_inherited_fields
 from streammesh.wire.retention import RUN_RETENTION
 from streammesh.wire.runaway_limits import FlowLimits, refusal
 from streammesh.wire.sent_rows import Unlinked
@@ -181,8 +183,9 @@ class Journal:
         records = [await record_text(self.values, _signal_record(signal), shard) for signal in signals]
         if len(body) > codec.MAX_BYTES:
             body = await self.values.stored(body, shard)
-        flat: list[Any] = [item for pair in (pairs or {}).items() for item in pair]
-        origin = lineage.get()
+        origin = inherited(SHARED_RUN if records else START)
+        given = with_inherited_fields(origin.headers if origin else {}, pairs or {})
+        flat: list[Any] = [item for pair in given.items() for item in pair]
         if origin is not None:
             flat += (*origin.pairs(), "by", origin.agent, "bounds", self.boundaries.for_task())
         if named:
@@ -199,6 +202,7 @@ class Journal:
                 )
             # This token keeps a retried start from delivering the signals twice.
             flat += (f"signal {new_id()}", "1")
+            flat += (item for name, value in inherited_headers(START).items() for item in (f"~header.{name}", value))
         item = [id, workflow, version, body, on_conflict, len(records), *records, len(flat) // 2, *flat]
         if durability is None:
             batches = self._linked_starts if pairs and "link" in pairs else self._starts
@@ -207,7 +211,7 @@ class Journal:
             (reply,) = await uploading_again(self._start, shard, [item], Durability.named(durability))
         if reply != "ok":
             await self.values.release(body, *records)
-            _check_started(reply, id, workflow, origin)
+            _check_started(reply, id, workflow, lineage.get())
         if on_conflict == "replace":
             await self.try_to_finish_releases(id)
         return reply == "ok", not isinstance(reply, UnconfirmedReply)
@@ -811,6 +815,8 @@ class Journal:
                     elif effect.verb == "child":
                         if rest[-2] == "key" and self._keys.shard_of(str(rest[-1])) != shard:
                             rest = (*rest[:-2], "foreign_key", rest[-1])
+                        rest = (*rest, self.boundaries.for_task())
+                    elif effect.verb in ("vote", "auction"):
                         rest = (*rest, self.boundaries.for_task())
                     args += (effect.verb, effect.path, len(rest), *rest)
             try:

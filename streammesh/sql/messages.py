@@ -9,22 +9,20 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from streammesh.errors import InvalidPayload, MeshError
+from streammesh.errors import InvalidPayload
 from streammesh.runs.engine.call_ids import CALL_IDS_VERSION
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
-from streammesh.text.printable import logger
+from streammesh.wire.inheritance import OUTBOX
+from streammesh.wire.lineage import inherited_headers
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
-from streammesh.wire.reserved_entry_fields import HEADERS_TAKEN
+from streammesh.wire.passed_headers import with_inherited
 from streammesh.wire.sent_rows import header_digest, target_digest
 from streammesh.wire.task_options import RECORD_OPTIONS, TaskOptions
 from streammesh.wire.text_checks import check_text
 from streammesh.wire.times import moment, when
-from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
-
-_log = logger("streammesh.sql")
 
 FORMAT = 1
 _COMMON_OPTIONS = ("id", "delay", "at", "deadline", "headers", "key")
@@ -72,7 +70,7 @@ class OutboxMessage:
         is_task = verb == "enqueue"
         name = check_name(name, "capability" if is_task else "workflow")
         checked, id = _checked_options(options), options.get("id")
-        checked |= _with_run_headers(checked.get("headers", {}))
+        checked |= _with_inherited(checked.get("headers", {}))
         if id is not None:
             id = check_id(id, "task id") if is_task else check_run_id(id)
         elif "key" in checked:
@@ -90,7 +88,7 @@ class OutboxMessage:
         id = new_id() if id == "" else check_id(id, "signal id")
         name = check_text(name, "the name of a signal")
         # The run does not receive these headers. They only let `erase` find the row.
-        options = {"run": known_id(run, "run id"), **_with_run_headers({})}
+        options = {"run": known_id(run, "run id"), **_with_inherited({})}
         return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), options)
 
     def encode(self) -> str:
@@ -140,18 +138,9 @@ def prefixes_of(id: str) -> tuple[str, str]:
     return f"{start}enque", f"{start}start"
 
 
-def _with_run_headers(own: Mapping[str, str]) -> dict[str, Any]:
-    """Return the option ``headers`` with those of the run whose step or task is running, or no option."""
-    work = current_work.get()
-    claim = work.claim if isinstance(work, WorkAttempt) and work.problem != ENDED else None
-    inherited = claim.run_headers if claim else {}
-    headers = {name: value for name, value in inherited.items() if name not in HEADERS_TAKEN} | dict(own)
-    try:
-        sent_headers(headers)
-    except MeshError as error:
-        # The call is valid by itself, so it must not fail.
-        _log.warning("an outbox row does not inherit its run's headers, so `erase` may miss its work: %s", error)
-        headers = dict(own)
+def _with_inherited(own: Mapping[str, str]) -> dict[str, Any]:
+    """Return the option ``headers`` with those of the running handler or step, or no option."""
+    headers = with_inherited(inherited_headers(OUTBOX), own)
     return {"headers": headers} if headers else {}
 
 

@@ -6,7 +6,7 @@
 
 Each call runs the async `streammesh.Mesh` on a background event loop, so the options, guarantees and errors are the
 same. One client can be shared between threads. Interrupting a call with Ctrl-C also cancels it on the background loop.
-Tasks enqueued from a thread handler inherit the handler's correlation ID.
+Work that a handler starts in a thread or worker process inherits the handler's headers and flow.
 
 In a coroutine, use the async client, because these calls block the event loop. In an async handler, they raise
 `ConfigError` immediately. Elsewhere on an agent's event loop, they raise `ConfigError` after blocking for 3 seconds.

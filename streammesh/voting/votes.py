@@ -36,10 +36,12 @@ from streammesh.voting.record import Recount, VoteRecord, recount_from_audit
 from streammesh.voting.roles import Roles, role_fields
 from streammesh.voting.scatter_gather import Collected, Collection, collected
 from streammesh.wire.durability import PRIMARY
+from streammesh.wire.inheritance import CALL
 from streammesh.wire.keys import Keys
-from streammesh.wire.lineage import lineage
+from streammesh.wire.lineage import inherited
 from streammesh.wire.names import check_id, known_id, new_id
-from streammesh.wire.option_checks import several
+from streammesh.wire.option_checks import header_fields, several
+from streammesh.wire.passed_headers import with_inherited_fields
 from streammesh.wire.roles import is_about
 from streammesh.wire.runaway_limits import FlowLimits
 
@@ -82,6 +84,7 @@ class Votes:
         roles: Roles | None = None,
         voters: Voters = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         **rules: Unpack[VoteOptions],
     ) -> Decision:
         """Open a vote and wait for its decision. See `Mesh.vote`."""
@@ -92,7 +95,7 @@ class Votes:
         else:
             electorate = await self.electorate(voters, topic=motion.topic)
             fields = motion.fields(id, electorate, weighted=isinstance(voters, Mapping))
-        return Decision.of(await self._result(id, fields), motion.options)
+        return Decision.of(await self._result(id, {**fields, **header_fields(headers)}), motion.options)
 
     async def open_for_roles(self, motion: Motion, roles: Roles, *, id: str | None = None) -> str:
         """Open a vote among roles, as `open` does among processes."""
@@ -113,17 +116,15 @@ class Votes:
 
     async def _open(self, id: str, fields: Mapping[str, str | bytes | int]) -> tuple[str, float]:
         """Open or find a vote. Return its JSON result ('' while open) and the seconds to wait before polling."""
-        parent = lineage.get()
         context = {
             "source": f"client-{self._replies.client}",
             "waiters": self._replies.client,
-            "correlation": parent.correlation if parent else id,
-            "causation": parent.causation if parent else "",
+            "correlation": id,
+            "causation": "",
         }
-        if parent is not None:
-            context["traceparent"] = parent.trace
-            if "roles" in fields:
-                context |= {"hops": str(parent.hops + 1), "bounds": self._limits.for_task(), "latest": parent.until("")}
+        if (parent := inherited(CALL)) is not None:
+            fields = with_inherited_fields(parent.headers, fields)
+            context |= parent.terms() | {"bounds": self._limits.for_task()}
         flat = [item for pair in {**fields, **context}.items() for item in pair]
         status, state, text = await self._store.run("vote_open", [self._prefix(id)], [id, *flat])
         if status == "conflict":
@@ -323,6 +324,7 @@ class Votes:
         roles: Roles | None = None,
         to: Voters = None,
         id: str | None = None,
+        headers: Mapping[str, str] | None = None,
         expected: int | None = None,
         at_least: int | None = None,
         timeout: float = DEFAULT_DEADLINE,
@@ -338,7 +340,7 @@ class Votes:
             fields = role_fields(collection, id, roles, to=to)
         else:
             fields = collection.fields(await self.electorate(to, type=collection.type))
-        return collected(await self._result(id, fields), collection.at_least)
+        return collected(await self._result(id, {**fields, **header_fields(headers)}), collection.at_least)
 
 
 def _missing(id: str) -> VoteNotFound:

@@ -2,7 +2,7 @@
 
 A flow is everything that one task, run or message caused, directly or indirectly, and has one correlation ID. A call
 that would exceed a limit raises a BoundaryError. An event is written once per flow and limit, and `{mesh}:refused`
-counts every rejection.
+counts every rejection. In a run's flow, each execution of a step has a separate budget of messages and tasks.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from streammesh.errors import BoundaryError, BudgetExceeded, Cycle, DeadlinePassed, HopLimit
+from streammesh.wire.inheritance import CALL, ENQUEUE, SHARED_CALL, SHARED_TASK, Rule
 from streammesh.wire.lineage import Lineage
 
 
@@ -26,8 +27,8 @@ class FlowLimits:
 
     The limits are:
 
-    - ``hops``: the length of a chain of calls, runs and messages, each caused by the previous one. If you set it,
-      `Mesh.enqueue` and `Mesh.enqueue_many` use a hop too.
+    - ``hops``: the length of a chain of calls, runs, messages, votes and auctions, each caused by the previous one.
+      If you set it, `Mesh.enqueue` and `Mesh.enqueue_many` use a hop too.
     - ``messages``: the messages in one flow, excluding the first. The count resets after an hour without messages.
     - ``fan_out``: the messages that one task or message may cause.
     - ``tasks``: the tasks that the handlers of one flow may enqueue, per shard. Tasks from clients do not count.
@@ -41,9 +42,11 @@ class FlowLimits:
     tasks: int = 100_000
     mail: int = 10_000
 
-    def hops_of_task(self, *, awaited: bool) -> int:
-        """Return the hops that a task uses. A task that no caller awaits may be one of thousands of pages."""
-        return int(awaited or type(self.hops) is not _Default)
+    def rule_for_task(self, *, awaited: bool, shared: bool) -> Rule:
+        """Return what a task inherits. A task that no caller awaits may be one of thousands of pages."""
+        if awaited or type(self.hops) is not _Default:
+            return SHARED_CALL if shared else CALL
+        return SHARED_TASK if shared else ENQUEUE
 
     def for_message(self) -> str:
         return f"{self.hops} {self.messages} {self.fan_out}"

@@ -7,10 +7,10 @@ Other systems store keys, so these must never change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextvars import ContextVar
 from hashlib import sha256
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from streammesh.errors import ConfigError
 from streammesh.posix_features import register_at_fork
@@ -43,13 +43,6 @@ _OUTSIDE = (
 )
 
 
-class WorkClaim(Protocol):
-    """The claim of a run or a task."""
-
-    @property
-    def run_headers(self) -> Mapping[str, str]: ...
-
-
 class WorkAttempt:
     """One attempt of a task or local step. Its threads and asyncio tasks share this object.
 
@@ -62,8 +55,8 @@ class WorkAttempt:
     function: object
     #: Why the key must not be used, or ''.
     problem = ""
-    #: The rows that the work adds to an SQL outbox inherit this claim's ``run_headers``.
-    claim: WorkClaim | None = None
+    #: The claim of the task or run. A worker process has none, because the agent stops the work by killing it.
+    claim: object = None
     #: Set for a local step, which is cancelled separately from its run's claim.
     is_cancelled: Callable[[], bool] | None = None
     #: Whether ``ctx.cancel_requested`` has told the handler to stop.
@@ -72,7 +65,6 @@ class WorkAttempt:
     @property
     def stopped(self) -> bool:
         """Whether the attempt has ended or was asked to stop. Its code may still be running."""
-        # In a worker process, the claim lacks this attribute, because the agent stops the work by killing it.
         asked = self.is_cancelled() if self.is_cancelled else getattr(self.claim, "stopping", None)
         return bool(asked) or self.problem == ENDED
 

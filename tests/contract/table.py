@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from inspect import getdoc
 
 from streammesh.errors import ConfigError, InvalidPayload, InvalidSchedule, NoCapableAgent
+from tests.contract import inheritance
 from tests.contract.kinds import KINDS
 from tests.contract.promises import PROMISES, NotReplayed
 
@@ -43,7 +44,8 @@ GAPS: dict[tuple[str, str], Gap] = {
         [("headers", "auction"), ("erase", "auction"), ("limit per key", "auction")],
         refused(
             "`mesh.auction` takes no `headers=` or `key=`. Next to a payload mapping they raise `InvalidPayload`, and "
-            "otherwise they are payload fields. `run.auction` uses those of its run.",
+            "otherwise they are payload fields. `run.auction` uses those of its run, and a handler's auction inherits "
+            "the handler's headers.",
             InvalidPayload,
             "the keyword field",
         ),
@@ -134,3 +136,4 @@ def page() -> Iterator[str]:
     yield from (f"| {promise.name} | {getdoc(promise.check)} |" for promise in PROMISES)
     yield "\n## Kinds of work\n\n| Kind | Meaning |\n|---|---|"
     yield from (f"| {kind.name} | {kind.about[0].upper()}{kind.about[1:]} |" for kind in KINDS)
+    yield from inheritance.page()

@@ -23,7 +23,7 @@ def stored(sql):
 
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("mesh", [4], indirect=True)
-async def test_the_work_of_a_run_passes_its_headers_on(sql, mesh):
+async def test_steps_and_tasks_pass_their_headers_on(sql, mesh):
     agent = sql.agent()
     agent.limit("few", concurrency=2)
 
@@ -48,7 +48,7 @@ async def test_the_work_of_a_run_passes_its_headers_on(sql, mesh):
     assert found == {
         **{id: ADA | {"plan": "big"} for id in ("step", "task", "proxy")},
         "overridden": {"customer": "own", "plan": "big"},
-        "plain": {},
+        "plain": ADA,
     }
 
 
@@ -67,8 +67,8 @@ async def test_a_row_without_room_for_the_headers_of_its_run_keeps_its_own(sql, 
 
     await mesh.start("flow", {}, headers=inherited)
     await run_until_idle(mesh, agent)
-    assert (await mesh.task("task").record()).headers == own
-    assert "does not inherit its run's headers" in caplog.text
+    assert (await mesh.task("task").record()).headers.items() >= own.items()
+    assert "does not inherit the headers" in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "sqlalchemy-async", "django-sqlite"])

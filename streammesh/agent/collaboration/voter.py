@@ -20,6 +20,8 @@ from streammesh.runtime.guarded_call import Raised, in_own_task
 from streammesh.serialization import codec
 from streammesh.voting.ballot import ballot_json, ballot_of, ballot_words
 from streammesh.wire.error_text import error_text, exc_info
+from streammesh.wire.lineage import Lineage, lineage
+from streammesh.wire.reserved_entry_fields import header_field
 
 _log = logging.getLogger("streammesh.agent")
 
@@ -58,6 +60,7 @@ class Voter:
             await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
         self._ignored.warn("votes", topic)
+        lineage.set(_lineage_of(message))
         paper = message.payload
         eligible = map(int, message.headers.get("eligible", "").split())
         ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self._me, message.correlation)
@@ -78,7 +81,9 @@ class Voter:
 
     async def collect(self, message: Message) -> None:
         """Answer a collection by calling the handler for its message type."""
+        line = _lineage_of(message)
         fields = {
+            **{header_field(name): value for name, value in line.headers.items()},
             "type": message.headers.get("topic", ""),
             "payload": codec.encode(message.payload).decode(),
             "id": message.id,
@@ -87,7 +92,7 @@ class Voter:
             "vote": message.headers.get("vote", ""),
         }
         try:
-            status, _, text = (await self._handlers.hear(fields)).partition(" ")
+            status, _, text = (await self._handlers.hear(fields, line=line)).partition(" ")
         except Exception as error:
             status, text = "failed", self._failed(error, "could not answer collection", fields["vote"])
         await self._cast(message, f"answer {text}" if status == "replied" else f"invalid {text}", b"null")
@@ -108,3 +113,11 @@ class Voter:
         text = error_text(cause)
         _log.error("agent=%s %s %s: %s", self._me, action, id, text, exc_info=exc_info(cause))
         return text
+
+
+def _lineage_of(message: Message) -> Lineage:
+    """Return a voter's lineage. The vote's headers have a prefix, because the message's own describe the vote."""
+    line = lineage.get()
+    assert line is not None
+    headers = {name[8:]: value for name, value in message.headers.items() if name.startswith("~header.")}
+    return line._replace(headers=headers)

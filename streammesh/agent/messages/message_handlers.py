@@ -71,12 +71,17 @@ class MessageHandlers:
         return text
 
     async def hear(
-        self, fields: Mapping[str, str], *, request: bool = False, left: Callable[[], bool] | None = None
+        self,
+        fields: Mapping[str, str],
+        *,
+        request: bool = False,
+        left: Callable[[], bool] | None = None,
+        line: Lineage | None = None,
     ) -> str:
         """Run a message's handler and return the reply as '<status> <body>'.
 
         Raises `Raised` if the handler fails, and `PayloadError` if the message is malformed. ``left`` is passed to
-        `in_thread`.
+        `in_thread`. ``line`` replaces the lineage in ``fields``.
         """
         kind = fields.get("type", "")
         deadline = fields.get("deadline")
@@ -88,7 +93,7 @@ class MessageHandlers:
             return f"not_understood agent {self._me} has no handler for messages of type {kind!r} (it knows: {known})"
         self._ignored.warn("on", kind)
         check_entry(fields)
-        line = Lineage.of(fields, fields.get("id", ""), self._me)
+        line = line or Lineage.of_message(fields, fields.get("id", ""), self._me)
         message = Message.of(fields, line, self._mesh)
         # Only requests propagate their deadline, because a late event is still valid.
         lineage.set(line if request else line._replace(deadline=None))

@@ -242,7 +242,8 @@ class LocalSteps:
     @cached_property
     def _lineage(self) -> Lineage:
         hops, _, trace = self._claim.flow.partition(" ")
-        return Lineage.of({"correlation": self._id, "hops": hops, "traceparent": trace}, self._id, self._me)
+        flow = {"correlation": self._id, "hops": hops, "traceparent": trace}
+        return Lineage.of(flow, self._id, self._me, self._claim.fields)
 
     @property
     def busy(self) -> bool:
@@ -432,10 +433,9 @@ class LocalSteps:
             if path in self._interrupted:
                 await stream.restart()
             start.enter()
-            # Messages and tasks that the step sends belong to the run's lineage.
-            lineage.set(self._lineage.caused_by(f"{run}:{path}"))
             while True:
                 attempt += 1
+                lineage.set(self._lineage.of_step(f"{run}:{path}"))
                 current_fields.set({**(current_fields.get() or {}), "step": path, "attempt": attempt})
                 current_work.set(current := self._new_attempt(start))
                 current.is_cancelled = lambda: self.tasks.get(path) is not me

@@ -38,6 +38,8 @@ from streammesh.runtime.thread_queue import ThreadQueue
 from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import caller_text, with_caller_text
+from streammesh.wire.lineage import lineage
+from streammesh.wire.passed_headers import passable
 from streammesh.wire.work_key import WorkAttempt, current_work
 
 #: The payloads of an isolated batch travel in one frame, whose size has 32 bits.
@@ -239,8 +241,8 @@ class _SubprocessRunner(Runner):
         scope: dict[str, Any] = {"trace": export_trace()} if self.tracing else {}
         if isinstance(attempt := current_work.get(), WorkAttempt):
             scope["identity"] = attempt.identity
-            if headers := call.claim.run_headers:
-                scope["run_headers"] = headers
+        if (line := lineage.get()) is not None:
+            scope["lineage"] = [*line._replace(headers=passable(line.headers))]
         if call.claim.retry_limit is not None:
             # The other process applies the retry policy, because only it has the real exception.
             scope["retry_limit"] = call.claim.retry_limit

@@ -1,7 +1,7 @@
 -- The auction lifecycle: open -> deciding -> awarded -> working -> done | failed | cancelled. The first three states
 -- can also lead to expired or cancelled. If no bidder takes the work, the state becomes queued (the task goes to the
 -- capability's stream), no_bids or all_refused.
--- Uses streams, tasks, auction_endings, runaway_limits, enqueue
+-- Uses streams, tasks, auction_endings, runaway_limits, enqueue, inheritance
 
 -- Appends to the auction's audit log.
 local function audit_auction(id, kind, now, ...)
@@ -49,14 +49,9 @@ end
 
 -- Returns the record fields of the auction's task, as the `extra` of `enqueue`.
 local function work_fields(id, auction)
-  local extra = {'waiters', 'auction', 'correlation', auction.correlation, 'causation', id,
-    'traceparent', auction.traceparent or trace_of(auction.correlation)}
-  for name, value in pairs(auction) do
-    if name == 'deadline' or name == 'key' or string.sub(name, 1, 7) == 'header.' then
-      extra[#extra + 1], extra[#extra + 2] = name, value
-    end
-  end
-  return extra
+  local given = inherited_fields(INHERITS.AUCTIONED, auction)
+  given.traceparent = given.traceparent or trace_of(auction.correlation)
+  return with_fields({'waiters', 'auction', 'correlation', auction.correlation, 'causation', id}, given)
 end
 
 -- Handles an auction without a winner: queues the work for its capability, or ends the auction. Work that has already
@@ -213,7 +208,7 @@ local function decide(id, auction, now)
   award_work(id, auction, list, now)
 end
 
--- Opens an auction for the agents in `list`. Returns 'ok' | 'duplicate <state>' | 'conflict <state>'.
+-- Opens an auction for the agents in `list`. Returns a status as described in auction_open.
 local function open_auction(id, terms, list, now)
   local key = TAG .. 'auction:' .. id
   local existing = soft('HMGET', key, 'state', 'capability', 'payload', 'digest')
@@ -221,12 +216,18 @@ local function open_auction(id, terms, list, now)
   if existing[1] then
     -- The digest is the same for keys in any order.
     local same = existing[3] == terms.payload or existing[4] == terms.digest
+    if existing[2] == terms.capability and same then note_join(key, terms) end
     return (existing[2] == terms.capability and same and 'duplicate ' or 'conflict ') .. existing[1]
   end
   local work = redis.pcall('HGET', TAG .. 'task:' .. id .. '/work', 'state')
   if work then return 'conflict task' end
   if terms.deadline then terms.deadline = text(now + tonumber(terms.deadline)) end
+  -- `latest` is the deadline of the task that opens the auction.
+  if terms.latest then terms.deadline = earliest(terms.latest .. ' ' .. (terms.deadline or ''), now) end
   terms.correlation = terms.correlation or terms.run or id
+  local refused = check_flow(terms, 'task ' .. terms.capability, now)
+  if refused then return refused end
+  terms.latest, terms.bounds = nil, nil
   terms.round = '1'
   local flat = {'state', 'open', 'opened_at', iso(now)}
   for name, value in pairs(terms) do flat[#flat + 1], flat[#flat + 2] = name, value end

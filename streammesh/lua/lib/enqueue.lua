@@ -1,5 +1,5 @@
 -- Enqueues new tasks.
--- Uses large_values, streams, deadlines, runaway_limits, limits, record_index
+-- Uses large_values, streams, deadlines, runaway_limits, limits, record_index, inheritance
 
 -- Stream -> whether it has older tasks that have not moved to the wait queue yet.
 local BACKLOGS = {}
@@ -46,6 +46,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
   if existing.err and check_permissions(existing, 'HGET', key, 'state') then return 'conflict unusable', kind end
   if existing[1] then
     if existing[3] and existing[3] ~= capability then return 'conflict other ' .. existing[3], kind end
+    if existing[2] == payload then note_join(key, fields(extra)) end
     return (existing[2] == payload and 'duplicate ' or 'conflict ') .. existing[1], kind
   end
   if not kind then return 'unusable ' .. stream, kind end

@@ -1,4 +1,5 @@
 -- Limits and traces of flows. A flow is everything that one message or task has caused.
+-- Uses inheritance
 
 -- Returns the earliest of the space-separated `deadlines`, in epoch ms. Each is epoch ms or '+ms' from now. A time
 -- before 1970 counts as 0.
@@ -44,7 +45,7 @@ local function refuse_publish(guard, limit, values, what, now)
     redis.call('PEXPIRE', key, 3600000)
     event('boundary.reached', 'guard', guard, 'limit', limit, 'correlation', values.correlation,
       'causation', values.causation or '', 'what', what, 'source', values.source or values.by or '',
-      'path', values.via or '', 'at', iso(now))
+      'path', (string.gsub(values.via or '', '^~%x+ ?', '')), 'at', iso(now))
   end
   return 'refused ' .. guard .. ' ' .. limit
 end
@@ -52,17 +53,17 @@ end
 -- Counts `what` ('message <type>' | 'task <capability>') against the limits of its flow. `values.bounds` is 'hops count
 -- fan_out', where a fan-out of 0 is unlimited. A flow's first message is not counted, because most flows have no other.
 -- A fourth word, 'published', means that `count` is the limit of tasks, applied separately to topic messages.
--- Returns nil, or 'refused <guard> <limit>'.
+-- If `bounds` is only the hop limit, nothing is counted. Returns nil, or 'refused <guard> <limit>'.
 local function check_flow(values, what, now)
-  local hops, count, fan_out, counter = string.match(values.bounds or '', '^(%d+) (%d+) (%d+) ?(%a*)$')
+  local hops, count, fan_out, counter = string.match(values.bounds or '', '^(%d+) ?(%d*) ?(%d*) ?(%a*)$')
   if not hops or not values.correlation then return end
   local published = counter == 'published'
   if (finite(values.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, values, what, now) end
-  if values.deadline and (tonumber(values.deadline) or now + 1) <= now then
+  if values.deadline and (tonumber(earliest(values.deadline, now)) or now + 1) <= now then
     return refuse_publish('deadline', values.deadline, values, what, now)
   end
-  if values.id == values.correlation and count ~= '0' then return end
-  local key = TAG .. 'corr:' .. values.correlation
+  if count == '' or values.id == values.correlation and count ~= '0' then return end
+  local key = TAG .. 'corr:' .. values.correlation .. (budget_in(values.via) or '')
   local kind = published and 'tasks' or string.match(what, '^%a+') .. 's'
   if (soft('HINCRBY', key, published and 'published' or kind, 1) or 0) > tonumber(count) then
     return refuse_publish(kind, count, values, what, now)
