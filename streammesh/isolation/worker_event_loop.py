@@ -19,7 +19,7 @@ from typing import Any, cast
 from weakref import WeakSet
 
 from streammesh.runtime.guarded_call import CANCEL_TIMEOUT_S
-from streammesh.wire.work_key import in_this_attempt
+from streammesh.wire.lineage import in_this_attempt
 
 #: Async generators that have already survived a task.
 _kept: WeakSet[Any] = WeakSet()

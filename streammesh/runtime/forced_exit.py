@@ -33,7 +33,8 @@ from streammesh.runtime.protected_tasks import agent_loop
 from streammesh.runtime.resource_use import current_use
 from streammesh.runtime.to_thread_executor import LoopThreads
 from streammesh.wire.error_text import error_text, exc_info
-from streammesh.wire.work_key import WorkAttempt, current_work, in_this_attempt
+from streammesh.wire.lineage import in_this_attempt
+from streammesh.wire.work_key import WorkAttempt, current_work
 
 #: How long cancelled asyncio tasks, and threads at exit, get to finish.
 EXIT_WAIT_S = 1.0

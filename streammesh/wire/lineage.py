@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from zlib import crc32
 
 from streammesh.posix_features import register_at_fork
@@ -15,6 +15,8 @@ from streammesh.wire.inheritance import NEW_FLOW, Rule
 from streammesh.wire.passed_headers import passable
 from streammesh.wire.reserved_entry_fields import ENTRY_FIELDS
 from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
+
+_T = TypeVar("_T")
 
 #: A step may seed the global generator, or depend on its sequence.
 _random = Random()
@@ -137,6 +139,23 @@ def inherited(rule: Rule) -> Lineage | None:
         return None
     hops, deadline = line.hops + rule.hops, line.deadline if rule.deadline else None
     return Lineage(*line[:3], hops, line.via, deadline, line.agent, line.prepaid, inherited_headers(rule), line.budget)
+
+
+def in_this_attempt(function: Callable[[], _T]) -> Callable[[], _T]:
+    """Return a function that belongs to the caller's attempt in any thread. `run_in_executor` copies no context."""
+    if not isinstance(attempt := current_work.get(), WorkAttempt):
+        return function
+    line = lineage.get()
+
+    def call() -> _T:
+        token, line_token = current_work.set(attempt), lineage.set(line)
+        try:
+            return function()
+        finally:
+            current_work.reset(token)
+            lineage.reset(line_token)
+
+    return call
 
 
 @contextmanager

@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from hashlib import sha256
-from typing import TypeVar
 
 from streammesh.errors import ConfigError
 from streammesh.posix_features import register_at_fork
-
-_T = TypeVar("_T")
 
 #: The identity of a task that may or may not repeat a failed task of its retried run.
 IN_DOUBT = "?"
@@ -90,21 +87,6 @@ class WorkAttempt:
 #: The running attempt, or the reason why code that the mesh repeats has no key.
 current_work: ContextVar[WorkAttempt | str | None] = ContextVar("streammesh_work", default=None)
 register_at_fork(after_in_child=lambda: current_work.set(current_work.get() and _FORKED))
-
-
-def in_this_attempt(function: Callable[[], _T]) -> Callable[[], _T]:
-    """Return a function that belongs to the caller's attempt in any thread. `run_in_executor` copies no context."""
-    if not isinstance(attempt := current_work.get(), WorkAttempt):
-        return function
-
-    def call() -> _T:
-        token = current_work.set(attempt)
-        try:
-            return function()
-        finally:
-            current_work.reset(token)
-
-    return call
 
 
 def in_handler() -> bool:

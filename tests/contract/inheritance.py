@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
+from textwrap import fill
 from typing import Any, NamedTuple
 
 from streammesh import Agent, Ballot, Debounce, Mesh, Message, Run, TaskContext, Unique, injected, new_flow
@@ -189,12 +190,13 @@ def page() -> Iterator[str]:
         hops = "reset" if rule.hops is None else f"+{rule.hops}" if rule.hops else "same"
         headers, *others = ("yes" if flag else "no" for flag in (rule.headers, rule.deadline, rule.key, rule.trace))
         yield f"| {' | '.join((rule.work, headers, hops, *others))} |"
+    own = ", ".join(f"`{name}`" for name in sorted(OWN_HEADERS))
     yield f"""
 - The table applies to steps and to all handlers, including those in threads and worker processes.
 - A call's `headers=` add to or override single headers. Priority and durability never pass.
-- A task's code does not pass on {", ".join(f"`{name}`" for name in sorted(OWN_HEADERS))}.
-- If a client's call would exceed 64 headers or 65,536 characters, the longest inherited headers are left out, and the
-  agent logs a warning.
+{fill(f"- These headers describe one task, so its code does not pass them on: {own}.", 120, subsequent_indent="  ")}
+- If a handler's or step's call would exceed 64 headers or 65,536 characters, the longest inherited headers are left
+  out, and the agent logs a warning.
 - A schedule inherits nothing. Background code that outlives its handler passes no headers.
 - A run that reaches its deadline cancels its work. The tasks of a run that a client has started are at hop 0.
 - If you set [`mesh.boundaries.hops`](../agents/messaging.md#flow-limits), `enqueue` and `enqueue_many` use a hop too."""

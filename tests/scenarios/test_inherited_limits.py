@@ -57,7 +57,8 @@ async def test_background_code_that_outlives_its_handler_passes_no_headers(mesh)
         assert await background[0] == {}
 
 
-async def test_the_sync_client_inherits_and_takes_headers_for_votes(mesh):
+@pytest.mark.parametrize("handler", ["thread", "executor"])
+async def test_the_sync_client_inherits_and_takes_headers_for_votes(mesh, handler):
     agent, seen = Agent("shop"), []
 
     @agent.on("ask")
@@ -69,8 +70,12 @@ async def test_the_sync_client_inherits_and_takes_headers_for_votes(mesh):
         await mesh.request("ask")
         return "yes"
 
-    @agent.capability("first", retries=0)
-    def first() -> None:
+    @agent.capability("executor", retries=0)
+    async def in_executor() -> None:
+        await asyncio.get_running_loop().run_in_executor(None, in_thread)
+
+    @agent.capability("thread", retries=0)
+    def in_thread() -> None:
         with sync.Mesh.connect(mesh.url, namespace=mesh.namespace) as client:
             for roles in (["shop"], None):
                 # The request to a voter has a field of this name.
@@ -80,7 +85,7 @@ async def test_the_sync_client_inherits_and_takes_headers_for_votes(mesh):
                 client.collect("ask", headers={"hops": "0"})
 
     async with working(mesh, agent):
-        await mesh.call("first", {}, headers={"tenant": "acme", "topic": "inherited"}, timeout=30)
+        await mesh.call(handler, {}, headers={"tenant": "acme", "topic": "inherited"}, timeout=30)
     assert seen == [("acme", "own")] * 4
 
 
