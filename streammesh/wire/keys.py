@@ -113,7 +113,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:reported:<agent>        STRING  the agent's last report that was added to the totals; TTL an hour
     {mesh}:clock                   STRING  ms by which the test clock is ahead of the server; only in tests
     {mesh}:caps                    SET     capabilities that were ever used in this shard
-    {mesh}:corr:<flow>             HASH    what a flow, or one step execution in it, has sent, and limits reached; TTL an hour
+    {mesh}:corr:<flow>             HASH    what a flow or step execution has sent, and limits reached; TTL an hour
     {mesh}:flow:<flow>             LIST    the flow's trace of sent and received work, as JSON; TTL an hour
     {mesh}:refused                 HASH    flow limit -> number of rejections
     {mesh}:replies:<client>        STREAM  results pushed to a waiting client; TTL

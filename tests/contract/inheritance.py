@@ -184,7 +184,7 @@ def probe(mesh: Mesh, seen: dict[str, Seen]) -> Agent:
 
 def page() -> Iterator[str]:
     """Yield the section of docs/reference/contract.md with the table."""
-    yield "\n## What started work inherits\n"
+    yield "\n## Inheritance\n\nWork inherits these values from the task, step, message or run that starts it.\n"
     yield "| Started work | Headers | Hops | Deadline | Key | Trace |\n|---|---|---|---|---|---|"
     for rule in RULES.values():
         hops = "reset" if rule.hops is None else f"+{rule.hops}" if rule.hops else "same"
@@ -199,4 +199,4 @@ def page() -> Iterator[str]:
   out, and the agent logs a warning.
 - A schedule inherits nothing. Background code that outlives its handler passes no headers.
 - A run that reaches its deadline cancels its work. The tasks of a run that a client has started are at hop 0.
-- If you set [`mesh.boundaries.hops`](../agents/messaging.md#flow-limits), `enqueue` and `enqueue_many` use a hop too."""
+- If you set [`mesh.boundaries.hops`](../agents/messaging.md#flow-limits), enqueued tasks use a hop too."""
