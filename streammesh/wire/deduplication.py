@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from hashlib import sha256
 
 from streammesh.wire.limit_options import TaskKey
 from streammesh.wire.option_checks import one_of, seconds, switch
@@ -15,7 +17,8 @@ class Unique:
 
     Options:
 
-    - ``key`` defaults to the task's key (``key=`` in the call), and then to the whole capability.
+    - ``key`` defaults to the task's key (``key=`` in the call). Without either, a call with a payload raises
+      `ConfigError`, and other calls share a task if their headers are equal.
     - ``until="finished"`` holds the key until the task ends. With ``"started"``, one task may run while another waits.
     - ``within`` keeps a succeeded task's key until this many seconds after it was enqueued.
     - ``then="replace"`` makes the new task win. The existing task is cancelled, or asked to stop if it is running.
@@ -42,8 +45,8 @@ class Debounce:
     seconds after the first. The task has the payload, headers and options of the last call. It does not start before
     the previous task with the same debounce key has ended.
 
-    ``key`` defaults to the task's key, and then to the capability. With ``collect``, each payload has one field, a
-    list, and the task receives the concatenated lists of up to about a thousand calls or 1 MiB.
+    ``key`` is as in `Unique`. With ``collect``, each payload has one field, a list, and the task receives the
+    concatenated lists of up to about a thousand calls or 1 MiB. Such calls need no key.
     """
 
     wait: float | timedelta
@@ -68,8 +71,18 @@ class Deduplication:
     verb: str
     words: str
     key: str
+    #: Whether the call has no key, payload or headers. Its task serves all callers, so it inherits no headers.
+    for_everyone: bool = False
 
     @property
     def pair(self) -> tuple[str, str]:
         """The name and value that `task_deduplicate` expects."""
         return self.verb, f"{self.words} {self.key}"
+
+
+def default_key(capability: str, headers: Mapping[str, str]) -> str:
+    """Return the key that the calls without a key share if they have the header fields ``headers``."""
+    # The trace context differs for each call.
+    pairs = sorted(pair for pair in headers.items() if pair[0] not in ("header.tracestate", "header.baggage"))
+    # The text before the colon selects the shard.
+    return f"{capability}:{sha256(ascii(pairs).encode()).hexdigest()[:24]}" if pairs else capability

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, NamedTuple, TypedDict
 
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.wire.deduplication import Debounce, Deduplication, Unique
+from streammesh.wire.deduplication import Debounce, Deduplication, Unique, default_key
 from streammesh.wire.limit_options import TaskKey, check_key
-from streammesh.wire.option_checks import number, seconds, whole
+from streammesh.wire.option_checks import header_fields, number, seconds, whole
 from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
 from streammesh.wire.text_checks import shown
 
@@ -72,8 +72,17 @@ class TaskOptions(NamedTuple):
             pairs += (RECORD_FIELDS[name], value if isinstance(value, str) else f"{value:.12g}")
         return pairs
 
-    def deduplication(self, capability: str, payload: Mapping[str, Any]) -> Deduplication | None:
-        """Validate and encode ``unique`` or ``debounce``. Raises ConfigError, InvalidName or InvalidPayload."""
+    def deduplication(
+        self,
+        capability: str,
+        payload: Mapping[str, Any],
+        inherited: Mapping[str, str] = {},
+        needs_key: Callable[[], bool] = lambda: True,
+    ) -> Deduplication | None:
+        """Validate and encode ``unique`` or ``debounce``. Raises ConfigError, InvalidName or InvalidPayload.
+
+        A run passes the headers that its task has ``inherited``, and whether a call with a payload ``needs_key``.
+        """
         unique, debounce = self.unique, self.debounce
         if unique is None and debounce is None:
             return None
@@ -97,7 +106,21 @@ class TaskOptions(NamedTuple):
                 "'unique', pass the payload as a dict"
             )
         key = option.key if option.key is not None else self.key
-        return Deduplication(kind, option.words(), capability if key is None else check_key(key))
+        if key is not None:
+            return Deduplication(kind, option.words(), check_key(key))
+        own = header_fields(self.headers)
+        if not (payload or own):
+            return Deduplication(kind, option.words(), capability, for_everyone=True)
+        if not payload or (isinstance(option, Debounce) and option.collect):
+            headers = {f"header.{name}": value for name, value in inherited.items()} | own
+            return Deduplication(kind, option.words(), default_key(capability, headers))
+        if needs_key():
+            raise ConfigError(
+                f"{kind}= needs a key, because the call to {capability} has a payload, and different requests would be "
+                "merged; pass what the request is about, such as a customer ID, as key= (--key in a command). To merge "
+                f"all calls, use the key {capability!r}"
+            )
+        return Deduplication(kind, option.words(), capability)
 
 
 NO_OPTIONS = TaskOptions()
