@@ -139,6 +139,7 @@ class Auctions:
         id: str | None = None,
         deadline: float | None = None,
         trace: Mapping[str, str] = {},
+        keywords: str = "",
     ) -> Auction:
         """Open an auction among the currently eligible agents. The call is atomic, and safe to repeat with an ``id``.
 
@@ -151,6 +152,7 @@ class Auctions:
           "none" makes the result raise `NoBids`.
         - ``deadline``: seconds until the task expires.
         - ``trace``: the record fields with the trace context.
+        - ``keywords``: see `wire.keyword_options`.
 
         Raises `UnknownAgent`, `ConfigError`, or `PayloadConflict` if the ID exists with another capability or payload.
         """
@@ -166,6 +168,7 @@ class Auctions:
             min_score=min_score,
             fallback=fallback,
             deadline=deadline,
+            keywords=keywords,
         )
         bidders = None if bidders is None else list(several(bidders, "bidders"))
         parent = inherited(CALL)

@@ -9,6 +9,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.serialization import codec
+from streammesh.wire.keyword_options import KEYWORDS_FIELD
 from streammesh.wire.names import check_name, is_agent_name
 from streammesh.wire.option_checks import number, one_of, seconds
 from streammesh.wire.reserved_entry_fields import BIDDERS
@@ -94,6 +95,7 @@ def terms_of(
     min_score: float | None,
     fallback: str,
     deadline: float | None,
+    keywords: str = "",
 ) -> dict[str, Any]:
     """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
 
@@ -133,6 +135,8 @@ def terms_of(
         terms["min_score"] = repr(float(min_score))
     if deadline is not None:
         terms["deadline"] = int(deadline * 1000)
+    if keywords:
+        terms[KEYWORDS_FIELD] = keywords
     return terms
 
 

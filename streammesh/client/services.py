@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Collection
 from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
@@ -34,6 +35,7 @@ from streammesh.tasks.queue import Tasks
 from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
+from streammesh.wire.keyword_options import check_keywords
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds, switch
 from streammesh.wire.runaway_limits import FlowLimits
@@ -86,6 +88,8 @@ class RunningAgent(Protocol):
 
     def stop(self) -> None: ...
 
+    def parameters(self, kind: str, name: str) -> Collection[str]: ...
+
 
 class Services:
     """The connections of a client and the services that share them. Call `open` before use."""
@@ -126,6 +130,12 @@ class Services:
         self._implied = self._starts_embedded = False
         self._embedded = Embedded.at(url) if url.startswith("embedded://") else None
         self._create_store()
+
+    def _check_keywords(self, keywords: str, kind: str, name: str) -> None:
+        """Raise InvalidPayload if an agent on this client knows that one of the ``keywords`` is a parameter."""
+        # A sync client calls this from another thread.
+        for agent in tuple(self.at_work) if keywords else ():
+            check_keywords(keywords, agent.parameters(kind, name), name.partition("@")[0])
 
     def _create_store(self) -> None:
         """Create the store, discarding the connections and agents of an earlier process or event loop."""

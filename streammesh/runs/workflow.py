@@ -31,6 +31,7 @@ from streammesh.runtime.value_kinds import add_workflow_module, facts_of, has_js
 from streammesh.serialization.pydantic_builder import lapsing_check
 from streammesh.serialization.pydantic_models import makes_defaults
 from streammesh.wire import option_checks
+from streammesh.wire.keyword_options import check_keywords
 from streammesh.wire.names import check_name
 from streammesh.wire.retention import RUN_RETENTION
 
@@ -119,6 +120,10 @@ class Workflow:
         isolate_decimal_context()
         if self.record_arguments:
             execution.commands.arguments = ArgumentRecorder(execution.cursor.known.values())
+        cursor = execution.cursor
+        # A run that has begun continues, even if a deployment adds a parameter that is named like one of its options.
+        if cursor.start.keywords and not (cursor.known or cursor.passed):
+            check_keywords(cursor.start.keywords, self.takes.allowed, self.name)
         given = self._bind(input)
         if makes_defaults(given) or INPUT_DEFAULTS in execution.cursor.known:
             replaced = bool(execution.cursor.fork and execution.cursor.fork.has_new_input)

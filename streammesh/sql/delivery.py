@@ -21,6 +21,7 @@ from streammesh.sql.sent_statements import Sent
 from streammesh.sql.waiting_signals import BEHIND_LOST, FAILED, MISSING
 from streammesh.tasks.queue import unconfirmed
 from streammesh.wire.error_text import error_text
+from streammesh.wire.keyword_options import KEYWORDS_FIELD
 from streammesh.wire.sent_rows import Unlinked
 
 
@@ -115,7 +116,7 @@ async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str, 
         continue_trace(message.trace)
     if message.verb == "enqueue":
         options = {"id": message.id, "origin": message.origin, "link": link, **message.options}
-        await mesh.queue.enqueue(message.name, message.payload, **options)
+        await mesh.queue.enqueue(message.name, message.payload, keywords=message.keywords, **options)
     elif message.verb == "start":
         if await _start(mesh, message, link) and batch.lost and message.target in batch.lost:
             batch.lost.remove(message.target)
@@ -130,6 +131,8 @@ async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
     version = options.pop("version", 1)
     pairs = start_pairs(**options) | {"cause": message.origin} | ({"link": link} if link else {})
     pairs["call_ids"] = str(message.by_arguments)
+    if message.keywords:
+        pairs[KEYWORDS_FIELD] = message.keywords
     id = mesh.journal.id_for_key(message.id, pairs.get("key"))
     created, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
     if not confirmed:

@@ -48,6 +48,8 @@ class OutboxMessage:
     first_sent: int = 0
     #: For a start: the version of `call_ids`. The run of an earlier release's row must get its earlier keys.
     by_arguments: int = 0
+    #: See `wire.keyword_options`. It is not among the ``options``, because a relay rejects unknown ones.
+    keywords: str = ""
 
     @property
     def run(self) -> str:
@@ -78,9 +80,8 @@ class OutboxMessage:
         payload = _as_json(codec.fields_of(payload), "payload" if is_task else "input of the run")
         # No span can be open unless the application has imported OpenTelemetry.
         trace = export_trace() if "opentelemetry.trace" in sys.modules else {}
-        return OutboxMessage(
-            id or new_id(), verb, name, payload, checked, trace, by_arguments=0 if is_task else CALL_IDS_VERSION
-        )
+        ids, keywords = 0 if is_task else CALL_IDS_VERSION, options.get("keywords", "")
+        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace, by_arguments=ids, keywords=keywords)
 
     @staticmethod
     def for_signal(run: str, name: str, payload: Any, id: str) -> OutboxMessage:
@@ -94,7 +95,7 @@ class OutboxMessage:
     def encode(self) -> str:
         """Return the JSON for the ``message`` column. `prefixes_of` relies on the order of the fields."""
         fields = {"v": FORMAT, **vars(self)}
-        for optional in ("trace", "first_sent", "by_arguments"):
+        for optional in ("trace", "first_sent", "by_arguments", "keywords"):
             if not fields[optional]:
                 del fields[optional]
         return codec.encode(fields, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1).decode()
@@ -119,8 +120,9 @@ class OutboxMessage:
                 sent_headers(dict(options.get("headers", {})))
             id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
             first_sent, by_arguments = int(stored.get("first_sent", 0)), int(stored.get("by_arguments", 0))
+            keywords = check_text(stored["keywords"], "keywords") if "keywords" in stored else ""
             return OutboxMessage(
-                id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent, by_arguments
+                id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent, by_arguments, keywords
             )
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None

@@ -152,10 +152,11 @@ def _message(verb: str, callee: Any, args: tuple[Any, ...], fields: dict[str, An
 
 def _message_by_name(verb: str, name: str, payload: Mapping[str, Any] | None, fields: dict[str, Any]) -> OutboxMessage:
     _reject_unsupported(verb, fields, ". To send a payload field with that name, pass the payload as a dict")
-    options = take_options(fields, KEYWORDS[verb], payload if verb == "enqueue" else None)
-    if verb == "start" and payload is None and "key" in options:
-        # As in `Mesh.start`, key= among keyword inputs is an input field.
-        fields["key"] = options.pop("key")
+    # As in `Mesh.start`, key= among keyword inputs is an input field.
+    names = [option for option in KEYWORDS[verb] if option != "key" or verb == "enqueue" or payload is not None]
+    options = take_options(fields, names, payload if verb == "enqueue" else None)
+    if payload is not None:
+        options.pop("keywords", None)
     with options_or_fields(options, payload):
         return OutboxMessage.for_call(verb, name, codec.either(payload, fields), options)
 

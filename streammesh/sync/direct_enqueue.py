@@ -34,6 +34,8 @@ def enqueue_from_thread(
         return portal.wait(partial(mesh.enqueue, capability, *args, **fields))
     payload = args[0] if args else None
     options = {} if BLOCKING_OPTIONS.isdisjoint(fields) else take_options(fields, ENQUEUE_KEYWORDS, payload)
+    if options:
+        mesh._check_keywords(options.get("keywords", ""), "capability", capability)
     try:
         return mesh.queue.enqueue_blocking(capability, codec.either(payload, fields), options, portal)
     except MeshError:

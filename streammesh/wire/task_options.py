@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, TypedDict
 
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.wire.deduplication import Debounce, Deduplication, Unique, default_key
+from streammesh.wire.keyword_options import KEYWORDS_FIELD
 from streammesh.wire.limit_options import TaskKey, check_key
 from streammesh.wire.option_checks import header_fields, number, seconds, whole
 from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
@@ -26,10 +27,11 @@ RECORD_FIELDS = {"key": "key", "cost": "cost", "attempt_timeout": ATTEMPT_TIMEOU
 
 # The keywords that are options even among payload fields. Never add one, because programs may have such a field.
 _KEYWORDS = ("deadline", "priority", "to", "headers", "key", "cost", "unique", "debounce")
-ENQUEUE_KEYWORDS = ("id", "delay", "at", *_KEYWORDS, "durability")
+ENQUEUE_KEYWORDS = ("id", "delay", "at", *_KEYWORDS, "durability", "strategy", "affinity")
+CALL_KEYWORDS = (*ENQUEUE_KEYWORDS, "timeout")
 RUN_CALL_KEYWORDS = (*_KEYWORDS, "emit_to")
 # The options that `with_options` may set for these calls.
-ENQUEUE_OPTIONS = frozenset((*ENQUEUE_KEYWORDS, *RECORD_OPTIONS, "strategy", "affinity"))
+ENQUEUE_OPTIONS = frozenset((*ENQUEUE_KEYWORDS, *RECORD_OPTIONS))
 RUN_CALL_OPTIONS = frozenset((*RUN_CALL_KEYWORDS, *RECORD_OPTIONS, "affinity"))
 
 
@@ -59,6 +61,8 @@ class TaskOptions(NamedTuple):
     durability: str | None = None
     attempt_timeout: float | timedelta | None = None
     retry_limit: int | None = None
+    #: The names of the options that were given among keyword fields. See `keyword_options`.
+    keywords: str = ""
 
     def record_values(self) -> dict[str, str | float]:
         """Validate the `RECORD_OPTIONS` that are set, and return their JSON values. Raises their validators' errors."""
@@ -67,7 +71,7 @@ class TaskOptions(NamedTuple):
 
     def record_pairs(self) -> list[str]:
         """Return `record_values` as flat field-value pairs for the scripts."""
-        pairs: list[str] = []
+        pairs = [KEYWORDS_FIELD, self.keywords] if self.keywords else []
         for name, value in self.record_values().items():
             pairs += (RECORD_FIELDS[name], value if isinstance(value, str) else f"{value:.12g}")
         return pairs
@@ -127,11 +131,17 @@ NO_OPTIONS = TaskOptions()
 
 
 def take_options(fields: dict[str, Any], keywords: Iterable[str], payload: object) -> dict[str, Any]:
-    """Remove and return the ``keywords`` in ``fields``. Given a ``payload``, also take any of `RECORD_OPTIONS`."""
+    """Remove and return the ``keywords`` in ``fields``. Given a ``payload``, also take any of `RECORD_OPTIONS`.
+
+    Without a ``payload``, the result lists their names under "keywords".
+    """
     if not fields:
         return {}
     names = keywords if payload is None else (*keywords, *RECORD_OPTIONS)
-    return {name: fields.pop(name) for name in names if name in fields}
+    options = {name: fields.pop(name) for name in names if name in fields}
+    if options and payload is None:
+        options["keywords"] = " ".join(options)
+    return options
 
 
 def _check_list(payload: Mapping[str, Any]) -> None:

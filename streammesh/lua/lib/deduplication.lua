@@ -69,7 +69,7 @@ local MAX_PAYLOAD_BYTES, MAX_JOINED_IDS_BYTES = 1048576, 24000
 local function replace_call(key, task, extra)
   -- Record fields that describe the call, apart from its headers.
   local CALL_FIELDS = {priority = true, to = true, chosen = true, correlation = true, causation = true, hops = true,
-    via = true, traceparent = true, by = true, inherited_deadline = true, named = true}
+    via = true, traceparent = true, by = true, inherited_deadline = true, named = true, ['~keywords'] = true}
   for _, name in ipairs(RECORD_OPTIONS) do CALL_FIELDS[name] = true end
   local function belongs_to_call(name) return CALL_FIELDS[name] or string.sub(name, 1, 7) == 'header.' end
   for name in pairs(task) do

@@ -29,8 +29,8 @@ end
 
 -- Enqueues one task: writes its record, plus a stream entry or a due time. `kind` is the result of `stream_kind`.
 -- `extra` is a flat list of record fields and values:
---   `waiters`, `priority`, `to`, `chosen`, `emit_to` and `inherited_deadline` are not copied to the entry, and
---   `header.x` is copied as `x`.
+--   `waiters`, `priority`, `to`, `chosen`, `emit_to`, `inherited_deadline` and `~keywords` are not copied to the entry,
+--   and `header.x` is copied as `x`.
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
 --   `named` is the agent name with which the task stays (see `hand_on`).
 --   `identity` replaces the task's default identity (see task_identity.lua).
@@ -92,7 +92,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     if name == 'to' or name == 'identity' then name, value = 'capability', capability end
     if name == 'named' and string.find(stream, '^tasks:', #TAG + 1) then name = '~named' end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
-      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= 'named' then
+      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' and name ~= 'named' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name
       entry[#entry + 1] = value

@@ -50,6 +50,8 @@ class StartRecord(Header, total=False):
     version: int
     input: Any
     headers: dict[str, str]
+    #: The options that the start had among its keyword inputs. See `wire.keyword_options`.
+    keywords: str
     #: Distinguishes the runs that have reused one ID, and the generations of continue-as-new.
     life: str
     generation: int

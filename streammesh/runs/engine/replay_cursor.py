@@ -46,6 +46,8 @@ class RunStart(NamedTuple):
     typed: bool = False
     #: Whether the parent awaits the run within a saga.
     in_saga: bool = False
+    #: The options that the start had among its keyword inputs.
+    keywords: str = ""
 
 
 class IdlePoint(NamedTuple):
@@ -130,8 +132,8 @@ class ReplayCursor:
         self.headers = self.headers or first.get("headers", {})
         life = first.get("life", "")
         seed = first.get("seed", f"{self.id}~{life}" if life else self.id)
-        flags = "typed" in first, "in_saga" in first
-        self.start = RunStart(seed, first["workflow"], first["version"], life, first.get("generation", 0), *flags)
+        facts = "typed" in first, "in_saga" in first, first.get("keywords", "")
+        self.start = RunStart(seed, first["workflow"], first["version"], life, first.get("generation", 0), *facts)
         if "by_arguments" in first:
             self.call_ids = CallIds(self.id, life, self.start.generation, first["by_arguments"])
             self.call_ids.read(records)

@@ -92,6 +92,7 @@ def opening(
     first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life")))
     if input is not None:
         first["input"] = input
+        first.pop("keywords", None)
     first["by_arguments"] = CALL_IDS_VERSION
     life = records[0].get("life", "")
     first["seed"] = records[0].get("seed", f"{of}~{life}" if life else of)
