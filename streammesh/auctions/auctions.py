@@ -135,7 +135,7 @@ class Auctions:
         confirm: float = 1.0,
         score: Mapping[str, float] | Scorer | None = None,
         min_score: float | None = None,
-        fallback: str = "queue",
+        fallback: str | None = None,
         id: str | None = None,
         deadline: float | None = None,
         trace: Mapping[str, str] = {},
@@ -149,7 +149,7 @@ class Auctions:
         - ``score``: weights for eta, cost, quality, free and history, or a function that returns a score for each bid.
         - ``min_score``: the lowest score that can win.
         - ``fallback``: if no bid wins, "queue" enqueues the task normally, "wait" keeps it for the ``bidders``, and
-          "none" makes the result raise `NoBids`.
+          "none" makes the result raise `NoBids`. The default is "wait" with ``bidders``, and otherwise "queue".
         - ``deadline``: seconds until the task expires.
         - ``trace``: the record fields with the trace context.
         - ``keywords``: see `wire.keyword_options`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -93,7 +93,7 @@ def terms_of(
     confirm: float,
     score: Mapping[str, float] | Scorer | None,
     min_score: float | None,
-    fallback: str,
+    fallback: str | None,
     deadline: float | None,
     keywords: str = "",
 ) -> dict[str, Any]:
@@ -106,7 +106,7 @@ def terms_of(
         seconds(value, name, least=0.001, most=10**8) for name, value in (("window", window), ("confirm", confirm))
     )
     deadline = None if deadline is None else seconds(deadline, "deadline", least=0.001, most=10**8)
-    fallback = one_of(fallback, "fallback", ("queue", "wait", "none"))
+    fallback = "queue" if fallback is None else one_of(fallback, "fallback", ("queue", "wait", "none"))
     if min_score is not None:
         min_score = number(min_score, "min_score", least=-1e15, most=1e15)
     if score is not None and not callable(score) and not isinstance(score, Mapping):
@@ -140,9 +140,12 @@ def terms_of(
     return terms
 
 
-def waiting_terms(fallback: str, bidders: Iterable[str] | None) -> dict[str, str]:
+def waiting_terms(fallback: str | None, bidders: Collection[str] | None) -> dict[str, str]:
     """Return the terms that keep the task for its ``bidders``. An ID stands for its name, which outlives a restart."""
-    if fallback != "wait" or not bidders:
+    if fallback == "queue" or bidders is None:
         return {}
+    if not bidders:
+        return {"fallback": "none"}
     names = {bidder if is_agent_name(bidder) else str(bidder).rpartition(".")[0] for bidder in bidders}
-    return {f"header.{BIDDERS}": " ".join(sorted(names))}
+    # Even with "none", the task of a winner that dies goes to the queue.
+    return {"fallback": fallback or "wait", f"header.{BIDDERS}": " ".join(sorted(names))}

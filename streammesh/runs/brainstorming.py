@@ -25,6 +25,7 @@ from typing import Any
 from streammesh.errors import VoteError
 from streammesh.runs.run import Run
 from streammesh.serialization import codec
+from streammesh.tasks.chosen_agent import Preferred
 from streammesh.voting.motion import DEFAULT_DEADLINE, VoteOptions
 from streammesh.voting.scatter_gather import Collected, as_cause
 
@@ -168,7 +169,7 @@ async def _implement_phase(
     else:
         owner = author if author in candidates else run.random().choice(candidates) if candidates else ""
     phases.append({"phase": "implement", "inputs": _input_hash(work), "owner": owner})
-    return owner, await run.call(implement, work, to=owner or None)
+    return owner, await run.call(implement, work, to=Preferred(owner) if owner else None)
 
 
 def _participation(collected: Collected) -> dict[str, Any]:

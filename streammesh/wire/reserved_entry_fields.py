@@ -28,11 +28,11 @@ _COMMON = frozenset(
 )
 #: Reserved fields of a message.
 ENTRY_FIELDS = _COMMON | {"request", "source"}
-#: The agent name with which a task in a shared queue stays. No header can have this name.
+#: The agent name with which a task stays. No header can have this name.
 NAMED = "~named"
 #: The task options that replace the handler's ``timeout`` and ``retries``. No header can have these names either.
 ATTEMPT_TIMEOUT, RETRY_LIMIT = "~attempt_timeout", "~retry_limit"
-#: The header with the agent names that may run an auctioned task, if it has ``fallback="wait"``.
+#: The header with the agent names that may run an auctioned task, unless it has ``fallback="queue"``.
 BIDDERS = "auction.bidders"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}

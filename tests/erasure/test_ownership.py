@@ -159,10 +159,10 @@ async def test_erase_deletes_texts_from_the_millisecond_in_which_a_run_id_change
 async def test_erase_keeps_a_matched_task_whose_customer_header_changes_before_the_deletion(
     mesh: Mesh, ada: Customer, bob: Customer
 ) -> None:
-    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
+    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600, key="echo"), headers=ada.headers)
     erasure = Erasure(mesh.store, mesh.keys, Selection.of(ada.headers, (), ()))
     items = await erasure.find()
-    await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600), headers=bob.headers)
+    await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600, key="echo"), headers=bob.headers)
     assert (len(items), (await erasure.carry_out(items)).tasks) == (1, 0)
     assert (await task.record()).payload == {"text": BOB}
 
@@ -195,13 +195,13 @@ async def test_erase_finds_tasks_and_runs_that_are_missing_from_the_header_index
 async def test_erasing_a_task_raises_task_cancelled_in_waiting_callers_and_frees_its_debounce_key(
     mesh: Mesh, ada: Customer
 ) -> None:
-    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600), headers=ada.headers)
+    task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600, key="echo"), headers=ada.headers)
     waiter = asyncio.ensure_future(task.result(timeout=20))
     await eventually(lambda: _has_waiter(mesh, task.id))
     await mesh.erase(tasks=[task.id])
     with pytest.raises(TaskCancelled, match="erasure"):
         await waiter
-    assert (await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600))).created
+    assert (await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600, key="echo"))).created
 
 
 @pytest.mark.parametrize(("kind", "name"), [("task", "echo"), ("run", "order")])

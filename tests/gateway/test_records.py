@@ -73,7 +73,7 @@ def shop(release: asyncio.Event | None = None) -> Agent:
         elif where == "child":
             await run.child("failing", where="task", how=how)
         elif where == "auction":
-            await run.auction("fail", {"how": how}, bidders=[], window=0.01)
+            await run.auction("fail", {"how": how}, bidders=[], fallback="queue", window=0.01)
         elif where == "group":
             async with asyncio.TaskGroup() as group:
                 group.create_task(run.call("fail", how=how))

@@ -201,7 +201,7 @@ async def test_tasks_are_found_by_header(mesh: Mesh) -> None:
     await mesh.queue.retry(["t00"])
     assert "t00" in await all_pages(mesh.tasks, header={"user": "a"}, prefix="t0")
     for user in "cd":
-        await mesh.enqueue("digest", headers={"user": user}, debounce=Debounce(60))
+        await mesh.enqueue("digest", headers={"user": user}, debounce=Debounce(60, key="digest"))
     assert [len(await mesh.tasks(header={"user": user})) for user in "cd"] == [0, 1]
 
 

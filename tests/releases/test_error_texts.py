@@ -85,7 +85,7 @@ USES = {
     "typed": lambda run, text: run.step(read_note, Note(text)),
     "task": lambda run, text: run.call(echo, text=text),
     "child": lambda run, text: run.child(forward, text=text),
-    "auction": lambda run, text: run.auction("echo", text=text, bidders=[], window=0.01),
+    "auction": lambda run, text: run.auction("echo", text=text, bidders=[], fallback="queue", window=0.01),
     "vote": lambda run, text: run.vote(text, ["yes", "no"], roles=["desk"]),
     "collect": lambda run, text: run.collect("repeat", text, roles=["desk"]),
     "ask": lambda run, text: asyncio.gather(run.ask(text, timeout=0.01), return_exceptions=True),

@@ -27,7 +27,7 @@ async def debit(way: str):
 @agent.workflow("pay")
 async def pay(run: Run) -> list:
     try:
-        await run.auction("debit", way=run.id, bidders=[], window=0.01)
+        await run.auction("debit", way=run.id, bidders=[], fallback="queue", window=0.01)
     except StepFailed as error:
         seen = [error.reason, type(error).__name__, error.error_type, error.attempts, error.detail]
     before = await run.step(lambda: seen)

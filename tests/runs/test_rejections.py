@@ -32,7 +32,7 @@ def payments(errors: list[Exception]) -> Agent:
                 case "shared":
                     await run.call("charge", unique="card")
                 case "auction":
-                    await run.auction("charge", bidders=[], window=0.01)
+                    await run.auction("charge", bidders=[], fallback="queue", window=0.01)
                 case _:
                     await run.call(charge)
         except StepFailed as error:

@@ -60,7 +60,7 @@ def bank(paid: list) -> Agent:
             case "map":
                 await run.map(debit, [{"error": error}])
             case "auction":
-                await run.auction("debit", {"error": error}, bidders=[], window=0.01)
+                await run.auction("debit", {"error": error}, bidders=[], fallback="queue", window=0.01)
             case "step":
                 await run.step(debit, error)
             case "group":
@@ -264,7 +264,7 @@ async def test_an_auctioned_task_that_dies_without_a_traceback_is_not_a_rejectio
 
     @agent.workflow("pay")
     async def pay(run: Run, way: str) -> None:
-        await (run.call("debit") if way == "task" else run.auction("debit", bidders=[], window=0.01))
+        await (run.call("debit") if way == "task" else run.auction("debit", bidders=[], fallback="queue", window=0.01))
 
     called, auctioned = [await mesh.start(pay, way) for way in ("task", "auction")]
     await run_until_idle(mesh, agent)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from streammesh import Mesh, Run, RunHandle, remote_capability, remote_workflow
+from streammesh import Agent, Mesh, Run, RunHandle, remote_capability, remote_workflow
 from streammesh.errors import ConfigError, MeshError
 from streammesh.sql import PendingMessage
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
@@ -153,7 +153,7 @@ async def test_record_options_reach_the_task(sql, mesh):
 
 
 async def test_no_option_of_mesh_silently_becomes_a_payload_field(sql, mesh):
-    options = {"enqueue": {*ENQUEUE_KEYWORDS, *mesh._enqueue.__kwdefaults__}, "start": {*mesh._start.__kwdefaults__}}
+    options = {"enqueue": {*ENQUEUE_KEYWORDS}, "start": {*mesh._start.__kwdefaults__}}
     for verb, names in options.items():
         for name in names - {"key"}:
             with pytest.raises(MeshError):
@@ -259,3 +259,30 @@ async def test_rows_in_format_1_are_delivered(sql, mesh):
     await drain(sql, mesh)
     assert (await mesh.task("t").record()).fields["due"] == "4102444800000"
     assert await mesh.run("r").signal("paid", id="s") == "duplicate"
+
+
+@pytest.mark.leaves_work
+@pytest.mark.parametrize("mesh", [1, 4], indirect=True)
+async def test_an_option_that_is_also_a_parameter_fails_the_work(sql, mesh):
+    agent = Agent("shop")
+
+    @agent.capability("report")
+    def report(id: str = "all"):
+        return id
+
+    @agent.workflow("remind")
+    async def remind(run: Run, id: str = "all"):
+        return id
+
+    async def write(tx):
+        for send, name in ((sql.db.outbox(tx).enqueue, "report"), (sql.db.outbox(tx).start, "remind")):
+            await resolved(send(name, id="keyword"))
+            await resolved(send(name, {}, id="dict"))
+
+    await sql.commit(write)
+    await drain(sql, mesh)
+    await run_until_idle(mesh, agent)
+    for handle in (mesh.task, mesh.run):
+        assert await handle("dict").result(0) == "all"
+        with pytest.raises(MeshError, match="id= is ambiguous"):
+            await handle("keyword").result(0)

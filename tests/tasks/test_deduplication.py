@@ -60,9 +60,9 @@ async def test_callers_with_the_same_unique_key_share_one_task_and_result(mesh: 
 async def test_unique_task_with_the_replace_option_cancels_the_running_duplicate(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
-    old = await mesh.enqueue("report", quarter="old", unique=Unique(then="replace"))
+    old = await mesh.enqueue("report", quarter="old", unique=Unique("report", then="replace"))
     await eventually(lambda: desk.done == ["old"])
-    new = await mesh.enqueue("report", quarter="new", unique=Unique(then="replace"))
+    new = await mesh.enqueue("report", quarter="new", unique=Unique("report", then="replace"))
     assert new.created
     assert await eventually(lambda: "new" in desk.done)
     desk.go_on.set()

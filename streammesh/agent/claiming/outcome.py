@@ -42,9 +42,11 @@ class RetryLater(NamedTuple):
     wait: int
     #: Whether to take back the attempt, because no code has seen it.
     unstarted: bool = False
+    #: Whether the task waits for a name without an agent. It is then unstarted too, and gives up its unique key.
+    absent: bool = False
 
     def args(self) -> Args:
-        return "again", self.reason, self.wait, "unstarted" if self.unstarted else ""
+        return "again", self.reason, self.wait, "absent" if self.absent else "unstarted" if self.unstarted else ""
 
 
 class Rejection(NamedTuple):
@@ -110,9 +112,11 @@ class Delegate(NamedTuple):
     to: str
     #: Whether the agent only lacks the capacity. A task that was routed by name then keeps that name.
     busy: bool = False
+    #: Whether the task is for another name. This is no refusal, and takes back the attempt.
+    foreign: bool = False
 
     def args(self) -> Args:
-        return "delegate", self.why, self.to, "busy" if self.busy else ""
+        return "delegate", self.why, self.to, "foreign" if self.foreign else "busy" if self.busy else ""
 
 
 class Ack(NamedTuple):

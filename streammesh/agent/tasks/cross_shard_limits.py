@@ -120,7 +120,9 @@ class ForwardedTasks:
         extra = ["correlation", fields.get("correlation") or claim.id, "causation", claim.id]
         extra += ("waiters", f"forwarded={claim.id}")
         for name, value in fields.items():
-            if name in FORWARDED_FIELDS or not (name in HEADERS_TAKEN or name in UNINHERITED_HEADERS):
+            if name == NAMED and value.endswith(" required"):
+                extra += ("named", value)
+            elif name in FORWARDED_FIELDS or not (name in HEADERS_TAKEN or name in UNINHERITED_HEADERS):
                 extra += (name if name in FORWARDED_FIELDS else f"header.{name}", value)
         streams = {self._keys.tasks(claim.capability, lane, claim.shard): lane for lane in LANES}
         lane = streams.get(claim.stream, "normal")

@@ -20,8 +20,5 @@ async def check_task_keywords(mesh: Mesh, claim: TaskClaim, parameters: Collecti
     Reads the task record only if that is possible, and then raises the errors of the store too.
     """
     if missing := OPTION_NAMES.intersection(parameters).difference(claim.payload):
-        cause = claim.fields.get("causation", "")
-        # A proxy does the work of the task that caused it.
-        id = cause if cause and claim.id.startswith(mesh.keys.work_of(cause)) else claim.id
-        keywords = await mesh.store.command("HGET", mesh.keys.task(id), KEYWORDS_FIELD)
+        keywords = await mesh.store.command("HGET", mesh.keys.task(claim.original(mesh.keys)), KEYWORDS_FIELD)
         check_keywords(keywords or "", missing, claim.capability)

@@ -14,16 +14,15 @@ from dataclasses import dataclass
 from streammesh.agent.claiming.claimed_entry import TaskClaim
 from streammesh.agent.claiming.outcome import Delegate, Outcome, RetryLater
 from streammesh.agent.claiming.timing import ServerClock
-from streammesh.agent.tasks.refused_tasks import reoffer_delay
+from streammesh.agent.tasks.refused_tasks import ATTEMPTS_PER_ROUND, reoffer_delay
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.routing.strategies import two_choices
-from streammesh.wire.reserved_entry_fields import BIDDERS, NAMED
+from streammesh.store.lenient_replies import whole
+from streammesh.tasks.chosen_agent import awaited_agent
+from streammesh.wire.reserved_entry_fields import NAMED
 from streammesh.wire.text_checks import truncated
-
-#: A task that all agents have refused goes to one of them, returns to the queue, and is then deferred.
-ATTEMPTS_PER_ROUND = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,26 +40,23 @@ class Placement:
 
     async def outcome(self, claim: TaskClaim) -> Outcome | None:
         """Return the outcome if the task must not run here."""
+        names, mine = claim.required_names(self.mesh.keys), self.me.rpartition(".")[0]
         name, _, required = claim.fields.get(NAMED, "").partition(" ")
-        if name and name != self.me.rpartition(".")[0]:
+        if name and name != mine and not required:
             peers = [peer for peer in await self.mesh.peers(claim.capability, fresh=True) if peer.name == name]
-            if peers or required:
-                return self._elsewhere(
-                    claim, peers, f"it waits for an agent named {name} that offers {claim.capability}"
-                )
-        auction = self._auction_of(claim)
-        # Other tasks can inherit the header.
-        invited = claim.fields.get(BIDDERS, "").split() if auction else []
-        if invited and self.me.rpartition(".")[0] not in invited:
-            peers = [peer for peer in await self.mesh.peers(claim.capability, fresh=True) if peer.name in invited]
-            return self._elsewhere(claim, peers, f"it waits for an invited bidder: {', '.join(invited)}")
+            if peers:
+                return self._elsewhere(claim, peers, f"it waits for {awaited_agent([name], claim.capability)}")
+        if names and mine not in names:
+            return await self._to_named(claim, names)
+        id = claim.original(self.mesh.keys)
+        auction = id.removesuffix("/work") if id.endswith("/work") else ""
         has_won = self._is_addressed(claim) and "refused" not in claim.fields
         if has_won or not auction or claim.capability not in self.bids:
             return None
         if (reason := await self.refusal(claim, auction)) is None:
             return None
         others = [peer for peer in await self.mesh.peers(claim.capability) if peer.id != self.me]
-        others = [peer for peer in others if peer.name in invited or not invited]
+        others = [peer for peer in others if peer.name in names or not names]
         peers = [peer for peer in others if peer.id not in claim.fields.get("refused", "").split()]
         if not peers and not self._is_addressed(claim) and claim.attempt % ATTEMPTS_PER_ROUND == 0:
             # A refusal may be temporary, and the same agent could win every claim from the queue.
@@ -81,11 +77,18 @@ class Placement:
             return None
         return Delegate(reason, two_choices(replicas).id)
 
-    def _auction_of(self, claim: TaskClaim) -> str:
-        """Return the task's auction, or '' if it has none."""
-        cause = claim.fields.get("causation", "")
-        id = cause if cause and claim.id.startswith(self.mesh.keys.work_of(cause)) else claim.id
-        return id.removesuffix("/work") if id.endswith("/work") else ""
+    async def _to_named(self, claim: TaskClaim, names: list[str]) -> Outcome:
+        """Pass the task to an agent with one of these names, or let it wait for one."""
+        mesh, reason = self.mesh, truncated(f"it waits for {awaited_agent(names, claim.capability)}")
+        peers = [peer for peer in await mesh.peers(claim.capability, fresh=True) if peer.name in names and peer.willing]
+        if not (peers or self._is_addressed(claim)):
+            absences = whole(await mesh.store.command("HGET", mesh.keys.task(claim.id), "absences"))
+            return RetryLater(reason, self._delay_ms(claim, absences), absent=True)
+        if claim.fields.get(NAMED, "").endswith(" required"):
+            return Delegate(reason, two_choices(peers).id if peers else "", foreign=True)
+        # A bid function that refuses the task returns it to the queue at once, so only some rounds may ask it again.
+        unasked = [peer for peer in peers if peer.id not in claim.fields.get("refused", "").split()]
+        return self._elsewhere(claim, unasked or (peers if claim.attempt % ATTEMPTS_PER_ROUND == 0 else []), reason)
 
     def _is_addressed(self, claim: TaskClaim) -> bool:
         return claim.stream == self.mesh.keys.inbox(self.me, claim.shard)
@@ -96,8 +99,11 @@ class Placement:
             return Delegate(reason, two_choices(ready).id)
         if self._is_addressed(claim):
             return Delegate(reason, "")
-        delay_ms = 1000 * reoffer_delay(1 + claim.attempt // ATTEMPTS_PER_ROUND)
+        return RetryLater(reason, self._delay_ms(claim, claim.attempt))
+
+    def _delay_ms(self, claim: TaskClaim, offers: int) -> int:
+        delay_ms = 1000 * reoffer_delay(1 + offers // ATTEMPTS_PER_ROUND)
         if claim.deadline is not None:
             # An agent that returns shortly before the deadline must still get the task.
             delay_ms = min(delay_ms, max(100, (claim.deadline - self.clock.now()) / 4))
-        return RetryLater(reason, int(delay_ms))
+        return int(delay_ms)

@@ -2,7 +2,7 @@
 
 A refused task goes to a healthy agent that offers the capability and has not refused it, chosen as the less loaded of
 two random candidates. After the second refusal, it returns to the capability's queue. Each move is one script, so the
-task always has one owner, and no failure is counted.
+task always has one owner, and no failure is counted. A task for named agents moves only among them.
 
 The task becomes a dead letter (`no_capable_agent`) if no live agent offers the capability and none is overdue, or if
 its deadline would pass before it is offered again.
@@ -39,6 +39,8 @@ from streammesh.wire.text_checks import truncated
 
 #: After this many refusals, a task returns to the queue instead of going to a chosen agent.
 MAX_REFUSALS = 2
+#: A task that all agents have refused goes to one of them again once in this many attempts, and is otherwise deferred.
+ATTEMPTS_PER_ROUND = 3
 #: The cap on the backoff, starting at 0.5 s, before a task that every agent refused is offered again.
 MAX_REOFFER_DELAY_S = 30.0
 #: Applies if the capability has no timeout.
@@ -150,13 +152,18 @@ class RefusedTasks:
             agents, overdue = await self._read_agents()
             if not overdue and not any(claim.capability in queues_of(peer) for peer in agents):
                 return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
-        candidates = [peer for peer in offering if peer.willing and peer.id != self._me and peer.id not in before]
-        if candidates and len(before) + 1 < MAX_REFUSALS:
+        names = claim.required_names(self._mesh.keys)
+        offering = [peer for peer in offering if peer.name in names or not names]
+        others = [peer for peer in offering if peer.willing and peer.id != self._me]
+        candidates = [peer for peer in others if peer.id not in before]
+        if names and not candidates and claim.attempt % ATTEMPTS_PER_ROUND == 0:
+            candidates = others
+        if candidates and (names or len(before) + 1 < MAX_REFUSALS):
             to = self._choose(claim, candidates)
             _log.info("agent=%s task=%s was reassigned to %s: %s", self._me, claim.id, to.id, refuse.reason)
             return Delegate(reason, to.id)
-        if claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
-            # Any agent with a free slot claims it from the queue.
+        if claim.stream == self._mesh.keys.inbox(self._me, claim.shard) and not (names and offering):
+            # Any agent with a free slot claims it from the queue. One of another name would send it straight back.
             return Delegate(reason, "")
         wait = refuse.retry_after
         return self._defer(claim, reoffer_delay(claim.attempt) if wait is None else wait, reason)
@@ -174,6 +181,8 @@ class RefusedTasks:
         known = {peer.id: _parameter_hash(peer, claim.capability) for peer in agents}
         mine = known.get(self._me)
         others = [peer for peer in agents if peer.id not in (self._me, *before) and known[peer.id]]
+        if names := claim.required_names(self._mesh.keys):
+            others = [peer for peer in others if peer.name in names]
         qualified = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
         candidates = [peer for peer in qualified if peer.willing]
         if not candidates:

@@ -53,9 +53,8 @@ def auction_command() -> None:
 @click.option(
     "--fallback",
     type=click.Choice(["queue", "wait", "none"]),
-    default="queue",
-    help="If no agent wins: enqueue the task normally (queue, the default), keep it for the invited bidders (wait) or "
-    "exit with 1 (none).",
+    help="If no agent wins: keep the task for the invited bidders (wait, the default with --bidder), enqueue it "
+    "normally (queue, the default otherwise) or exit with 1 (none).",
 )
 @click.option("--deadline", type=DURATION, metavar="DURATION", help="Expire the task after this long.")
 @click.option("--wait", "waits", is_flag=True, help="Wait for the task and print its result.")
@@ -72,7 +71,7 @@ async def open_(
     confirm: float,
     weights: tuple[str, ...],
     min_score: float | None,
-    fallback: str,
+    fallback: str | None,
     deadline: float | None,
     waits: bool,
     timeout: float | None,

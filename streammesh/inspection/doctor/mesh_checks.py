@@ -13,6 +13,7 @@ from streammesh.inspection.absent_roles import absent_roles
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.archive_check import examine_archive
 from streammesh.inspection.doctor.encryption_check import examine_encryption
+from streammesh.inspection.doctor.named_agents_check import examine_named_agents
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
 from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
@@ -126,6 +127,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *incidents,
         *_work(overview),
         *roles,
+        *await examine_named_agents(store, keys, overview),
         *runs,
         *storage,
         *archive,

@@ -5,7 +5,7 @@
 local LETTERS = {}
 
 -- The options of a task that its dead letter stores under the same names.
-local LETTER_OPTIONS = {'key', 'cost', 'priority', '~attempt_timeout', '~retry_limit', '~keywords'}
+local LETTER_OPTIONS = {'key', 'cost', 'priority', '~attempt_timeout', '~retry_limit', '~keywords', 'named'}
 
 -- Returns '<capability>:<key>' if the `waiters` of a task name a unique key.
 local function unique_key_of(waiters) return string.match(waiters or '', 'unique=([^~%s]%S*:%S+)') end

@@ -83,12 +83,14 @@ end
 -- Merges the call `id` into the waiting task `first`, and returns the status. Returns nil if the lists cannot be
 -- joined, and makes `first` due immediately.
 local function merge_call(first, task, id, payload, extra, due, collect, now)
-  local key, deadline = TAG .. 'task:' .. first, nil
+  local key, deadline, named = TAG .. 'task:' .. first, nil, nil
   for j = 1, #extra, 2 do
     if extra[j] == 'deadline' then deadline = earliest(extra[j + 1], now) end
+    if extra[j] == 'named' then named = extra[j + 1] end
   end
   if deadline and due >= tonumber(deadline) then return 'refused due ' .. text(due - tonumber(deadline)) end
-  if collect then payload = joined_lists(task.payload, payload) end
+  -- Items for one agent name must not reach another.
+  if collect then payload = (named == task.named or not requires_name(task)) and joined_lists(task.payload, payload) end
   local fits, ids = payload and #payload <= MAX_PAYLOAD_BYTES, (task.joined or '') .. ' ' .. id
   if not fits or collect and #ids > MAX_JOINED_IDS_BYTES then due = now end
   if not soft('ZADD', TAG .. 'due', text(due), 'task:' .. first) then return 'unusable ' .. TAG .. 'due' end

@@ -71,7 +71,10 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       local late = due and due - tonumber(deadline)
       if late and late >= 0 then return 'refused due ' .. text(late), kind end
     end
-    if limits and extra[j] == 'named' then return 'refused limits', kind end
+    -- The original of a proxy was accepted before its capability had limits.
+    if limits and extra[j] == 'named' and not string.find(fields(extra).waiters or '', 'forwarded=') then
+      return 'refused limits', kind
+    end
     if extra[j] == 'bounds' then flow = fields(extra) end
   end
   if flow then
@@ -90,9 +93,9 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       record[#record + 1] = value
     end
     if name == 'to' or name == 'identity' then name, value = 'capability', capability end
-    if name == 'named' and string.find(stream, '^tasks:', #TAG + 1) then name = '~named' end
+    if name == 'named' then name = '~named' end
     if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
-      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' and name ~= 'named' then
+      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name
       entry[#entry + 1] = value
