@@ -19,7 +19,8 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
 
 The registry, membership, control, broadcast and limits are in shard 0. Scripts receive a shard's prefix (``{mesh}:``)
 and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for new keys
-(see `inspection/acl_roles.py`).
+(see `inspection/acl_roles.py`). In a task record, `~keywords` lists the options that were given among keyword fields,
+and `absences` counts the waits for an agent's name.
 
     {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, persistence, epoch (the latest)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`

@@ -93,20 +93,25 @@ async def test_withdrawal_finishes_running_tasks_and_starts_no_new_tasks(mesh: M
     later = [await mesh.enqueue("read", book=str(n)) for n in range(3)]
     here = await mesh.enqueue("read", book="mine", to="ann")
 
+    async def refused() -> bool:
+        return "is withdrawing" in (await here.record()).error
+
     async def handed_on() -> bool:
         return "to" not in (await here.record()).fields
 
-    await eventually(handed_on, what="what is addressed to it waits for others")
+    await eventually(refused)
     assert (began, withdrawing.done()) == (["Dune"], False)
     assert len(await mesh.peers("read", fresh=True)) == 1, "listed until it is through"
     go.set()
     await withdrawing
     assert await first.result(timeout=10) == "ann read Dune"
     assert await mesh.peers("read", fresh=True) == []
+    await eventually(handed_on, what="what is addressed to it waits for a replica")
     assert began == ["Dune"]
     await serve(reading("bob", go, began))
     assert {await task.result(timeout=10) for task in later} == {f"bob read {n}" for n in range(3)}
-    assert await here.result(timeout=10) == "bob read mine"
+    await serve(reading("ann", go, began))
+    assert await here.result(timeout=30) == "ann read mine"
 
 
 async def test_agent_keeps_serving_a_capability_if_its_withdraw_call_is_cancelled(mesh: Mesh, serve: Serve) -> None:

@@ -8,8 +8,9 @@ from typing import Any, Literal
 
 import pytest
 
-from streammesh import Agent, Defer, Load, Mesh, Refuse
+from streammesh import Agent, Defer, Load, Mesh, Refuse, Task
 from streammesh.errors import ConfigError, TaskDead
+from streammesh.tasks.chosen_agent import Chosen
 from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
@@ -36,6 +37,11 @@ def translator(name: str, verdict: object, did: list[str], asked: list[str], **o
     return agent
 
 
+async def routed(mesh: Mesh, name: str, capability: str, **payload: str) -> Task[Any]:
+    """Enqueue a task as a strategy does that selects the agent ``name``. With to=, it would stay with that name."""
+    return await mesh.queue.enqueue(capability, payload, to=Chosen((await mesh.registry.resolve(name)).id))
+
+
 async def everybody_knows(mesh: Mesh, count: int) -> None:
     async def ready() -> bool:
         return len([one for one in await mesh.peers(fresh=True) if one.willing]) == count
@@ -49,7 +55,7 @@ async def test_refused_task_goes_to_another_agent(mesh: Mesh, serve: Serve) -> N
     tired = await serve(translator("tired", Refuse("tired"), did, asked))
     await serve(translator("willing", True, did, asked))
     await everybody_knows(mesh, 2)
-    task = await mesh.enqueue("translate", text="hi", to="tired")
+    task = await routed(mesh, "tired", "translate", text="hi")
     assert await task.result(timeout=10) == "HI"
     record = await task.record()
     assert (asked, did) == (["tired", "willing"], ["willing"])
@@ -66,7 +72,7 @@ async def test_task_that_two_agents_refused_runs_on_another_agent_with_a_free_sl
 
     ids = [await serve(translator(name, twice, did, asked)) for name in ("one", "two")]
     await everybody_knows(mesh, 2)
-    task = await mesh.enqueue("translate", text="hi", to="one")
+    task = await routed(mesh, "one", "translate", text="hi")
     await eventually(lambda: len(asked) >= 5)
     assert asked[:2] == ["one", "two"], "never back to the one that refused"
     open_again.set()
@@ -80,7 +86,7 @@ async def test_two_refusing_agents_do_not_bounce_a_task_forever(mesh: Mesh, serv
     for name in ("one", "two"):
         await serve(translator(name, Refuse("no", retry_after=60), [], asked))
     await everybody_knows(mesh, 2)
-    task = await mesh.enqueue("translate", text="hi", to="one")
+    task = await routed(mesh, "one", "translate", text="hi")
 
     async def waits() -> bool:
         return (await task.record()).state == "delayed"
@@ -102,7 +108,7 @@ async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mes
     await serve(other)
     await serve(translator("willing", None, did, []))
     await everybody_knows(mesh, 2)
-    assert await (await mesh.enqueue("translate", text="hi", to="other")).result(timeout=10) == "HI"
+    assert await (await routed(mesh, "other", "translate", text="hi")).result(timeout=10) == "HI"
 
 
 @pytest.mark.parametrize("isolation", ["inline", "process"])
@@ -189,7 +195,7 @@ async def test_handler_can_refuse_its_task(mesh: Mesh, serve: Serve) -> None:
 
     await asyncio.gather(serve(tired), serve(fresh))
     await everybody_knows(mesh, 2)
-    assert await (await mesh.enqueue("dig", to="tired")).result(timeout=10) == "dug"
+    assert await (await routed(mesh, "tired", "dig")).result(timeout=10) == "dug"
 
 
 @pytest.mark.parametrize("mode", ["async", "thread"])

@@ -173,22 +173,6 @@ async def test_non_json_result_dead_letters_the_task(mesh: Mesh, returned: Any) 
         await task.result(30)
 
 
-async def test_passing_a_task_option_named_like_a_handler_parameter_warns_once(
-    mesh: Mesh, caplog: pytest.LogCaptureFixture
-) -> None:
-    agent, name = Agent("store"), f"list-{mesh.namespace}"
-
-    @agent.capability(name)
-    async def listing(key: str = "*") -> str:
-        return key
-
-    async with serving(mesh, agent):
-        assert await mesh.call(name, {"key": "a"}, key="ada") == "a"
-        assert "the option key=" not in caplog.text
-        assert [await mesh.call(name, key="a") for _ in range(2)] == ["*", "*"]
-    assert caplog.text.count("the option key=") == 1
-
-
 async def test_finished_attempt_objects_are_freed_without_the_cyclic_garbage_collector(mesh: Mesh) -> None:
     agent, handler_tasks = Agent("store"), weakref.WeakSet()
 

@@ -69,7 +69,7 @@ async def test_a_task_waits_through_a_restart_of_the_bidder_that_was_invited_by_
         task = mesh.task((await auction.record()).task)
 
         async def waits():
-            return (await task.record()).error == "it waits for an invited bidder: local"
+            return (await task.record()).error == "it waits for an agent named local that offers summarize"
 
         await eventually(waits)
         gate.set()

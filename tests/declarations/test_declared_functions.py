@@ -149,7 +149,7 @@ async def test_undeclared_function_raises_config_error(mesh: Mesh) -> None:
 
 async def test_payload_field_named_like_a_call_option_raises_with_a_hint(mesh: Mesh) -> None:
     with pytest.raises(InvalidName, match=r"expected an agent's ID or name.*; to send a payload field"):
-        await mesh.call("issue", to="bob@example.org")
+        await mesh.call("elsewhere", to="bob@example.org")
     with pytest.raises(InvalidName, match="id= is an option of the call"):
         await mesh.call("issue", id=17)
     with pytest.raises(TaskDead, match="has unknown fields: region"):

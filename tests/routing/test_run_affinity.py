@@ -43,7 +43,7 @@ async def test_affinity_is_an_option_except_among_keyword_fields(mesh):
     async with working(mesh, server(), server(), server()), working(mesh, flows()):
         await mesh.peers(fresh=True)
         for chat in "abc":
-            home = await mesh.call("generate", affinity=chat)
+            home = await mesh.call("generate", {}, affinity=chat)
             assert await (await mesh.start("chat", chat=chat)).result(30) == [home] * 4 + ["field"] * 2
 
 

@@ -76,21 +76,6 @@ async def _open_tasks(mesh, count):
     return len(await mesh.tasks("open")) == count
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
-async def test_the_tasks_of_a_stopped_agent_go_to_another_name_only_if_it_has_no_replica(mesh, replicas):
-    gate = asyncio.Event()
-    async with working(mesh, server("large", gate)):
-        tasks = [await mesh.enqueue("generate", to="large") for _ in range(3)]
-    async with working(mesh, *(server("large", gate) for _ in range(replicas))), working(mesh, server("small")):
-
-        async def claimed():
-            return all([(await task.record()).attempt for task in tasks])
-
-        await eventually(claimed)
-        gate.set()
-        assert await results(tasks) == {"large" if replicas else "small"}
-
-
 async def test_a_run_waits_for_a_name_but_not_for_an_id(mesh):
     async with working(mesh, server("small"), replay_every_step=True):
         with pytest.raises(RunFailed, match="UnknownAgent"):

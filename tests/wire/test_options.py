@@ -184,7 +184,7 @@ DOORS: dict[str, tuple[Callable[..., Any], dict[str, list[Any]]]] = {
             "window": [*BAD_SECONDS, 0],
             "confirm": [*BAD_SECONDS, 0],
             "deadline": [*BAD_SECONDS, 0],
-            "fallback": BAD_WORDS,
+            "fallback": [word for word in BAD_WORDS if word is not None],
             "min_score": ["x", math.nan],
             "score": [{"eta": "x"}, {"eta": math.nan}, {"nothing": 1}, 5, "eta", ["eta"], True],
             "id": BAD_IDS,

@@ -148,11 +148,12 @@ class RefusedTasks:
         if all(peer.id == self._me for peer in offering):
             # Before giving up, check for agents that have just joined.
             offering = await self._mesh.peers(claim.capability, fresh=True)
-        if not offering:
+        names = claim.required_names(self._mesh.keys)
+        # A task for this name that was deferred during a withdrawal waits, like those in the queue.
+        if not offering and not (names and claim.attempt > 1):
             agents, overdue = await self._read_agents()
             if not overdue and not any(claim.capability in queues_of(peer) for peer in agents):
                 return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
-        names = claim.required_names(self._mesh.keys)
         offering = [peer for peer in offering if peer.name in names or not names]
         others = [peer for peer in offering if peer.willing and peer.id != self._me]
         candidates = [peer for peer in others if peer.id not in before]
