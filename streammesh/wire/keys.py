@@ -19,8 +19,7 @@ Keys cannot collide. The key's kind, such as ``journal``, always precedes the ID
 
 The registry, membership, control, broadcast and limits are in shard 0. Scripts receive a shard's prefix (``{mesh}:``)
 and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by-agent:`` are reserved for new keys
-(see `inspection/acl_roles.py`). In a task record, `~keywords` lists the options that were given among keyword fields,
-and `absences` counts the waits for an agent's name.
+(see `inspection/acl_roles.py`).
 
     {mesh}:meta                    HASH    layout, shards, tags, created_at, packing, persistence, epoch (the latest)
     {mesh}:tasks:<capability>      STREAM  group `agents`: unfinished tasks; priority suffixes `:high` and `:low`
@@ -30,7 +29,7 @@ and `absences` counts the waits for an agent's name.
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
     {mesh}:mail:<agent>            STREAM  group `agents`: messages for one agent; read even if all its slots are busy
-    {mesh}:task:<id>               HASH    the task record; TTL once the task has finished
+    {mesh}:task:<id>               HASH    the task record, optionally with `~keywords`, `absences`; TTL once finished
     {mesh}:ended:<state>:<capability>  LIST  IDs of at least the last 200 tasks that ended in this state
     {mesh}:chunks:<id>             STREAM  streamed chunks of a task or of `run <id>`, bounded; TTL
     {mesh}:attached:<call>         HASH    a gateway call's message history and push configurations; TTL as its record

@@ -1,4 +1,4 @@
-"""What 0.7 wrote with options that are now errors still finishes, and 0.7 keeps today's tasks with their names."""
+"""Work that 0.7 accepted with options that are now errors still finishes, and 0.7 can run today's tasks."""
 
 import asyncio
 import subprocess

@@ -21,8 +21,7 @@ pytestmark = [
 
 
 def model(name, does="answer", limits=()):
-    # A task that its agent has deferred leaves the inbox one lease after the agent has gone.
-    agent = Agent(name, slots=20, grace=0, gossip=False, lease=2 if does == "refuse" else 10)
+    agent = Agent(name, slots=20, grace=0, gossip=False)
     agent.limit("gpus", concurrency=2)
     agent.seen = set()
 
@@ -43,7 +42,7 @@ def model(name, does="answer", limits=()):
 
 
 async def send_in_every_way(mesh, local, runs=True):
-    id, auction = local.serving.id, {"bidders": ["local"], "window": 30, "confirm": 30}
+    id, auction = local.serving.id, {"bidders": ["local"], "window": 60, "confirm": 60}
     handles = [await mesh.enqueue("summarize", to=to) for to in ("local", id)]
     handles += await mesh.enqueue_many("summarize", [{}], to="local")
     for more in ({}, {"fallback": "none"}, {"bidders": [id]}):
@@ -67,10 +66,13 @@ async def answers(handles):
 
 
 @pytest.mark.parametrize("does", ["hang", "refuse"])
-async def test_work_waits_for_its_name_after_a_refusal_and_when_its_agent_is_gone(mesh, does):
+async def test_work_waits_for_its_name_after_a_refusal_and_when_its_agent_is_gone(mesh, mesh_clock, does):
     async with working(mesh, cloud := model("cloud")):
         async with working(mesh, local := model("local", does)):
             handles = await send_in_every_way(mesh, local)
+        # A deferred task returns to the inbox of its agent, and leaves it one lease later.
+        for _ in range(2 if does == "refuse" else 0):
+            await mesh_clock.jump(seconds=11)
         await have_waited(mesh, local.seen)
         async with working(mesh, model("local")):
             assert await answers(handles) == {"local"}
