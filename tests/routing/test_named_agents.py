@@ -53,8 +53,10 @@ async def send_in_every_way(mesh, local, runs=True):
     return handles
 
 
-async def have_waited(mesh, ids, times=1):
+async def have_waited(mesh, ids, times=1, backdated=""):
     async def counted():
+        for shard in range(mesh.keys.shards if backdated else 0):
+            await mesh.store.command("ZADD", f"{mesh.keys.prefix(shard)}inboxes", "XX", 0, backdated)
         counts = [await mesh.store.command("HGET", mesh.keys.task(id), "absences") for id in ids]
         return all(int(count or 0) >= times for count in counts)
 
@@ -66,14 +68,13 @@ async def answers(handles):
 
 
 @pytest.mark.parametrize("does", ["hang", "refuse"])
-async def test_work_waits_for_its_name_after_a_refusal_and_when_its_agent_is_gone(mesh, mesh_clock, does):
+async def test_work_waits_for_its_name_after_a_refusal_and_when_its_agent_is_gone(mesh, does):
     async with working(mesh, cloud := model("cloud")):
         async with working(mesh, local := model("local", does)):
             handles = await send_in_every_way(mesh, local)
-        # A deferred task returns to the inbox of its agent, and leaves it one lease later.
-        for _ in range(2 if does == "refuse" else 0):
-            await mesh_clock.jump(seconds=11)
-        await have_waited(mesh, local.seen)
+            gone = local.serving.id
+        # A deferred task returns to the inbox of its agent, which a sweep drains only when it is one lease old.
+        await have_waited(mesh, local.seen, backdated=gone)
         async with working(mesh, model("local")):
             assert await answers(handles) == {"local"}
     assert not cloud.seen
