@@ -40,7 +40,10 @@ BY_CLIENT: dict[str, tuple[Rule, Callable[[Mesh, str], Awaitable[Any]]]] = {
     "map": (table.CALL, _map),
     "request": (table.CALL, lambda mesh, way: mesh.request("message", way, to="probe", timeout=LONG)),
     "auction": (table.CALL, lambda mesh, way: mesh.auction("task", {"way": way}, window=30)),
-    "auction without bids": (table.CALL, lambda mesh, way: mesh.auction("task", {"way": way}, bidders=[])),
+    "auction without bids": (
+        table.CALL,
+        lambda mesh, way: mesh.auction("task", {"way": way}, bidders=[], fallback="queue"),
+    ),
     "vote of roles": (table.CALL, lambda mesh, way: mesh.vote(way, OPTIONS, roles=["probe"])),
     "vote of processes": (table.CALL, lambda mesh, way: mesh.vote(way, OPTIONS, deadline=LONG)),
     "collect of roles": (table.CALL, lambda mesh, way: mesh.collect("message", way, roles=["probe"])),

@@ -99,7 +99,7 @@ async def test_votes_and_auctions_outside_runs(mesh, serve, joined):
 
     @agent.capability("order")
     async def order(context: TaskContext) -> None:
-        await context.mesh.auction("unserved", {}, id="freight", bidders=[])
+        await context.mesh.auction("unserved", {}, id="freight", bidders=[], fallback="queue")
 
     await serve(agent)
     voting = []

@@ -33,7 +33,7 @@ async def on_forward(message: Message) -> dict:
 
 @old.workflow("case")
 async def case(run: Run) -> list:
-    return await asyncio.gather(run.auction("later", {}, bidders=[]), answers(run))
+    return await asyncio.gather(run.auction("later", {}, bidders=[], fallback="queue"), answers(run))
 
 
 async def answers(run: Run) -> list:

@@ -98,7 +98,7 @@ async def test_every_loop_stops_at_the_hop_limit(mesh, through, asker):
     async def ask(api) -> None:
         try:
             if through == "auctions":
-                auction = await api.auction("turn", {}, bidders=[])
+                auction = await api.auction("turn", {}, bidders=[], fallback="queue")
                 await auction.result() if api is mesh else None
             else:
                 await api.collect("turn", roles=["panel"] if through == "roles" else None)
@@ -180,7 +180,7 @@ async def test_each_execution_of_a_step_has_its_own_budget(mesh, step):
             await {
                 "local": lambda: run.step(check_here),
                 "task": lambda: run.call("check"),
-                "auction": lambda: run.auction("check", {}, bidders=[]),
+                "auction": lambda: run.auction("check", {}, bidders=[], fallback="queue"),
                 "role": lambda: run.collect("check", roles=["monitor"]),
                 "process": lambda: run.collect("check"),
             }[step]()
