@@ -13,7 +13,7 @@ from streammesh.integrations.pydantic_ai import MeshDurability
 
 URL, NAMESPACE, PROMPT, LOG = sys.argv[1:]
 OPTIONS = ["pay", "deny"]
-agent, expert, rules, adjuster = Agent("claims", lease=2), Agent("expert"), Agent("rules"), Agent("adjuster")
+agent, expert, rules, adjuster = Agent("claims"), Agent("expert"), Agent("rules"), Agent("adjuster")
 
 
 def note(line):

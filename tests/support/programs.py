@@ -36,7 +36,7 @@ PR_SET_CHILD_SUBREAPER = 36
 _fork_lock = threading.Lock()
 #: Libraries that take seconds to import get a separate fork server. A program uses the first matching pattern.
 PRELOADED = {
-    r"pydantic.ai|demo_agents|team_app|insurance_app": "pydantic_ai pydantic_ai.models.function pydantic_ai.models.test",
+    r"pydantic.ai|demo_agents|(team|insurance)_app": "pydantic_ai.models.function pydantic_ai.models.test",
     r"openai.(agents|support)": "agents",
     r"langgraph": "langgraph.graph",
     r"tests\.sql\.shop": "psycopg_pool sqlalchemy.ext.asyncio sqlalchemy.orm sqlalchemy.dialects.postgresql asyncpg",
