@@ -91,13 +91,14 @@ class Erasure:
         await self._check_storage()
         await self.schedules.find()
         await self._outboxes.find(int(await self._now_ms(0)))
-        await self._messages.find()
         for shard in self._shards:
             notes = await self._store.command("HGETALL", self._keys.erasure(self._selection.digest, shard))
             for name, lease in fields_of(notes).items():
                 self._take_note(shard, name, number(lease))
                 self._stopped_work = True
-        return await self._search()
+        items = await self._search()
+        await self._messages.find()
+        return items
 
     async def carry_out(self, items: list[Item]) -> Erased:
         """Delete ``items`` and whatever else is found to belong to the erasure. Raises Unconfirmed at its end."""
@@ -151,7 +152,7 @@ class Erasure:
         if self._shared:
             found.append(
                 f"{', '.join(self._shared[:10])}{', …' if len(self._shared) > 10 else ''} and the work that they "
-                "started were kept, because callers with another value of the header have used the same ID; erase "
+                "started were kept, because callers with another value of the header have joined them; erase "
                 "runs and tasks by their IDs if no other customer needs them"
             )
         # The generations that wait for the archive are part of their run.
@@ -232,7 +233,8 @@ class Erasure:
         # A run leaves Redis only after it is archived, so this order misses none.
         if self._archive:
             found |= await self._archive.run(lambda: self.on_progress("searching", 1))
-        items = self._erased.choose(spare_shared(found))
+        candidates, self._messages.spared = spare_shared(found)
+        items = self._erased.choose(candidates)
         self._shared = sorted({f"{'run' if item.life else item.kind} {item.id}" for item in found if item.shared})
         self._unidentified_letters = len({letter for search in searches for letter in search.unidentified} - {*items})
         return items + (self._archive.identify_damaged() if self._archive else [])

@@ -1,4 +1,4 @@
-"""Spares the work that callers with different values of a header have started under the same ID.
+"""Spares the work that callers with different values of a header have joined, by its ID or key.
 
 Such work has the header of its first caller, and passes it on. So whatever it has started is spared too.
 """
@@ -21,8 +21,8 @@ def marked(item: Item, selection: Selection, fields: Mapping[str, str | None]) -
     return replace(item, shared=joined and bool(item.verdict), causes=causes)
 
 
-def spare_shared(items: Collection[Item]) -> list[Item]:
-    """Return ``items``, in which shared work and its descendants do not match any more."""
+def spare_shared(items: Collection[Item]) -> tuple[list[Item], set[str]]:
+    """Return ``items``, in which shared work and its descendants do not match any more, and the IDs of that work."""
     spared = {item for item in items if item.shared}
     found = spared
     #: ID -> the lives of the spared runs with that ID. Other work has the life ''.
@@ -32,7 +32,7 @@ def spare_shared(items: Collection[Item]) -> list[Item]:
             lives.setdefault(item.id, set()).add(item.life)
         found = {item for item in items if item not in spared and _descends(item, lives)}
         spared |= found
-    return [replace(item, verdict=False) if item in spared else item for item in items]
+    return [replace(item, verdict=False) if item in spared else item for item in items], {*lives}
 
 
 def _descends(item: Item, lives: Mapping[str, set[str]]) -> bool:

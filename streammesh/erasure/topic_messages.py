@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Container, Mapping
+
 from streammesh.erasure.selection import Selection
 from streammesh.erasure.shard_reads import PAGE, ShardReads, batches
 from streammesh.store.long_change import LongChange
@@ -18,6 +20,8 @@ class TopicMessages:
         self._reads = ShardReads(store, keys, 0)
         self._wanted = {header_field(name.removeprefix("header.")): value for name, value in selection.header.items()}
         self._found: set[tuple[str, str]] = set()
+        #: The IDs of the work that customers share. Its messages have only the first customer's headers.
+        self.spared: Container[str] = ()
 
     @property
     def count(self) -> int:
@@ -32,11 +36,13 @@ class TopicMessages:
         entries: dict[str, list[str]] = {}
         for topic in {name for names in listed for name in names or () if name != "*" and " " not in name}:
             async for page in self._reads.entries(f"topic:{topic}"):
-                entries.setdefault(topic, []).extend(
-                    entry for entry, fields in page if self._wanted.items() <= fields.items()
-                )
+                entries.setdefault(topic, []).extend(entry for entry, fields in page if self._matches(fields))
         self._found.update((topic, entry) for topic, some in entries.items() for entry in some)
         return entries
+
+    def _matches(self, fields: Mapping[str, str]) -> bool:
+        is_shared = any(fields.get(name, "") in self.spared for name in ("correlation", "causation"))
+        return self._wanted.items() <= fields.items() and not is_shared
 
     async def delete(self) -> None:
         """Delete the messages that match now. Subscribers do not report them as a gap."""

@@ -21,7 +21,7 @@ from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.engine.journal_records import Record, read_record
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
-from streammesh.runs.run_tree import heads_of, roots_of, with_descendants
+from streammesh.runs.run_tree import cases_of, heads_of, with_descendants
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
@@ -123,7 +123,8 @@ class Inbox:
         """Return the number of open questions. The filters are those of `questions`."""
         to, wanted, shards = _label(to), header_fields(header), range(self._keys.shards)
         if to is not None or wanted:
-            return sum([len(page) for shard in shards async for page in self._pages(shard, to, wanted)])
+            pages = [page for shard in shards async for page in self._pages(shard, to, wanted)]
+            return sum([len(await self._with_cases(page, wanted) if wanted else page) for page in pages if page])
         sizes = await self._store.commands([("ZCARD", self._keys.asks(shard)) for shard in shards])
         return sum(size for size in sizes if isinstance(size, int))
 
@@ -181,13 +182,12 @@ class Inbox:
     async def _with_cases(self, questions: Sequence[Question], wanted: Mapping[str, str]) -> list[Question]:
         """Add the headers and roots from the runs' records. Omit runs that were deleted or replaced meanwhile."""
         heads = await heads_of(self._store, self._keys, (question.run for question in questions))
-        matching = [head for head in heads.values() if head.fields and wanted.items() <= head.fields.items()]
-        roots = await roots_of(self._store, self._keys, matching)
-        headers = {head.id: _headers(head) for head in matching}
+        cases = await cases_of(self._store, self._keys, [head for head in heads.values() if head.fields])
         return [
-            replace(question, headers={**headers[question.run]}, root=roots[question.run])
+            replace(question, headers=_shown(case.headers), root=case.root)
             for question in questions
-            if question.run in roots
+            if (case := cases.get(question.run))
+            and all(case.headers.get(name.removeprefix("header.")) == value for name, value in wanted.items())
         ]
 
     async def question(self, id: str) -> Question:
@@ -320,8 +320,8 @@ def _label(to: str | None) -> str | None:
     return to if to is None else check_text(to, "to")
 
 
-def _headers(head: RunRecord) -> dict[str, str]:
-    return {name: value for name, value in sorted(head.headers.items()) if name not in UNINHERITED_HEADERS}
+def _shown(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in sorted(headers.items()) if name not in UNINHERITED_HEADERS}
 
 
 def _question_ids(head: RunRecord) -> list[str]:

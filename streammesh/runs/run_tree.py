@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Sequence
+from typing import NamedTuple
 
 from streammesh.runs.record import RunRecord
-from streammesh.store.lenient_replies import fields_of
+from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
@@ -36,19 +37,35 @@ async def with_descendants(
         level = [*(await heads_of(store, keys, children)).values()]
 
 
-async def roots_of(store: Store, keys: Keys, heads: Sequence[RunRecord]) -> dict[str, str]:
-    """Return each run's top-level run by ID. If an ancestor has left Redis, that ancestor is the last one known."""
-    parents = {head.id: head.fields.get("parent", "") for head in heads}
-    while unread := [*{parent for parent in parents.values() if parent and parent not in parents}]:
-        parents |= zip(unread, await _field(store, map(keys.run, unread), "parent"), strict=True)
+class Case(NamedTuple):
+    """A run's top-level run, and the headers that say whose the run is."""
 
-    def root(id: str) -> str:
-        seen = {id}
-        while parents[id] and parents[id] not in seen:
-            seen.add(id := parents[id])
-        return id
+    root: str
+    headers: dict[str, str]
 
-    return {head.id: root(head.id) for head in heads}
+
+async def cases_of(store: Store, keys: Keys, heads: Sequence[RunRecord]) -> dict[str, Case]:
+    """Return each run's case by ID. If an ancestor has left Redis, that ancestor is the last one known.
+
+    A run that several customers have joined has the first one's headers, and passes them on. Those are left out.
+    """
+    links = {head.id: (head.fields.get("parent"), head.fields.get("shared_by")) for head in heads}
+    while unread := [*{parent for parent, _ in links.values() if parent and parent not in links}]:
+        replies = await store.commands(("HMGET", keys.run(id), "parent", "shared_by") for id in unread)
+        links |= {id: (*(list_of(reply) or (None, None)),) for id, reply in zip(unread, replies, strict=True)}
+    joined = await heads_of(store, keys, shared) if (shared := [id for id in links if links[id][1]]) else {}
+
+    def case(head: RunRecord) -> Case:
+        chain, headers = [head.id], head.headers
+        while (parent := links[chain[-1]][0]) and parent not in chain:
+            chain.append(parent)
+        for run in (joined[id] for id in chain if id in joined):
+            for name in run.fields.get("shared_by", "").split():
+                if headers.get(name) == run.headers.get(name):
+                    headers.pop(name, None)
+        return Case(chain[-1], headers)
+
+    return {head.id: case(head) for head in heads}
 
 
 async def _role_runs(store: Store, keys: Keys, votes: Sequence[str]) -> list[str]:

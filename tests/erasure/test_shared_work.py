@@ -8,6 +8,7 @@ from streammesh import Agent, Ballot, Mesh, Run, TaskContext, injected
 from streammesh.erasure.erasure import Erasure
 from streammesh.erasure.selection import Selection
 from streammesh.errors import AuctionNotFound, VoteNotFound
+from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 
 pytestmark = [
@@ -72,10 +73,74 @@ async def test_joined_work_stays_with_all_that_it_started(mesh, serve, signals):
 
 async def test_work_that_only_the_same_customer_has_joined_is_erased(mesh, serve):
     await serve(shop())
-    for headers in (ADA, ADA | {"region": "us"}, {}):
+    for headers in (ADA, ADA | {"region": "us"}):
         await order(mesh, headers)
     erased = await mesh.erase(header={"customer": "ada"})
     assert (erased.runs, erased.tasks, erased.warnings) == (2, 6, ())
+
+
+async def test_a_caller_without_the_header_protects_only_work_that_has_inherited_it(mesh, serve):
+    await serve(shop())
+    for headers in (ADA, {}):
+        await order(mesh, headers)
+        await mesh.enqueue("unserved-too", {}, id="invoice", headers=headers)
+    erased = await mesh.erase(header=ADA)
+    assert (erased.runs, erased.tasks) == (0, 2)
+    assert erased.warnings[0].startswith("run monday, task van and")
+
+
+@pytest.mark.parametrize("option", ["unique", "debounce"])
+@pytest.mark.parametrize("first", [ADA, BOB], ids=["first", "last"])
+async def test_a_task_that_the_runs_of_two_customers_share_still_serves_the_other(mesh, serve, option, first):
+    agent, pricing = Agent("shop"), Agent("pricing")
+    pricing.capability("rates")(lambda day: day)
+
+    @agent.workflow("claim")
+    async def claim(run: Run) -> str:
+        return await run.call("rates", {"day": "monday"}, key="eu", **{option: "eu" if option == "unique" else 3600})
+
+    await serve(agent)
+    for headers in (first, BOB if first is ADA else ADA):
+        run = await mesh.start("claim", id=f"eu:{headers['customer']}", headers=headers)
+        await eventually(lambda run=run: is_parked(run))
+    assert (await mesh.erase(header=ADA)).runs == 1
+    await run_until_idle(mesh, pricing)
+    assert await mesh.run("eu:bob").result(30) == "monday"
+
+
+async def is_parked(run):
+    return (await run.head()).state == "parked"
+
+
+async def test_a_joined_run_keeps_its_messages_and_is_in_no_customers_inbox(mesh):
+    agent = Agent("shop")
+
+    @agent.capability("announce")
+    async def announce(context: TaskContext) -> None:
+        await context.mesh.publish("payouts", {})
+
+    async def tell(mesh: Mesh = injected) -> None:
+        await mesh.publish("payouts", {})
+
+    @agent.workflow("approval")
+    async def approval(run: Run) -> None:
+        await run.ask("Release?")
+
+    @agent.workflow("payout")
+    async def payout(run: Run) -> None:
+        await run.call("announce")
+        await run.step(tell)
+        await asyncio.gather(run.ask("Release?"), run.child("approval"), run.child("approval", {}, headers=BOB))
+
+    for headers in (ADA, BOB):
+        await mesh.start("payout", {}, id="monday", headers=headers)
+    await mesh.publish("payouts", {}, headers=ADA)
+    await run_until_idle(mesh, agent)
+    for header, count in ((ADA, 0), (BOB, 1), ({"region": "eu"}, 3)):
+        assert len(await mesh.inbox.questions(header=header)) == await mesh.inbox.count(header=header) == count
+    assert sorted(len(question.headers) for question in await mesh.inbox.questions()) == [1, 1, 2]
+    assert (await mesh.erase(header=ADA)).messages == 1
+    assert await mesh.store.command("XLEN", mesh.keys.topic("payouts")) == 2
 
 
 async def test_a_join_after_the_search_saves_the_work(mesh):

@@ -1,6 +1,6 @@
 -- Unique and debounced tasks.
 -- Uses large_values
--- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index
+-- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index, inheritance
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
 -- enqueue checks that task's record, and a finished or missing task blocks nothing. No crash can leave a key locked.
@@ -38,7 +38,10 @@ local function enqueue_unique(stream, kind, capability, id, payload, when, extra
   local name = TAG .. 'unique:' .. unique_key
   -- An existing ID gets the same reply as for any other task.
   local holder = redis.call('EXISTS', TAG .. 'task:' .. id) == 0 and holder_of(name, held_until, now)
-  if holder and policy ~= 'replace' then return 'unique ' .. holder, kind end
+  if holder and policy ~= 'replace' then
+    note_join(TAG .. 'task:' .. holder, fields(extra))
+    return 'unique ' .. holder, kind
+  end
   local options, verdict = with_waiter(extra, 'unique=' .. unique_key), nil
   -- Inherit the wait queue position. Otherwise a task that is replaced often would never start.
   local place = holder and soft('HGET', TAG .. 'task:' .. holder, 'place')
@@ -102,6 +105,7 @@ local function merge_call(first, task, id, payload, extra, due, collect, now)
     redis.call('HSET', key, 'identity', first .. ' ' .. id)
   end
   hold_value('task', first, payload)
+  note_join(key, fields(extra))
   replace_call(key, task, extra)
   reindex_task(first, now)
   if collect then redis.call('HSET', key, 'joined', ids) end

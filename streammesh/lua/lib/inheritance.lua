@@ -1,4 +1,5 @@
 -- Applies the table of wire/inheritance.py. The linker replaces each `INHERITS.<NAME>` with that rule.
+-- Uses record_index
 
 -- Returns the hop count of work that is started under `rule` by work with `hops`, which may be missing.
 local function hops_after(rule, hops) return text((finite(hops) or 0) + rule.hops) end
@@ -24,14 +25,26 @@ local function with_fields(flat, map)
   return flat
 end
 
--- Notes that a call with the record fields `call` has joined the existing work at `key` by its ID. The record's
--- `shared_by` lists the headers for which callers have different values. An erasure by such a header spares the work.
+-- Returns whether the record at `key` may have inherited headers. The index spares reading a long run's whole record.
+local function may_have_inherited(key)
+  if not redis.call('HGET', key, 'causation') then return false end
+  local kind, id = string.match(string.sub(key, #TAG + 1), '^(%a+):(.*)$')
+  if kind ~= 'run' then return true end
+  local entry = (soft('ZRANGE', index_key(kind, 'ids'), '[' .. id .. ' ', '(' .. id .. '!', 'BYLEX') or {})[1]
+  return not entry or #split_words(entry) > 3
+end
+
+-- Notes that a call with the record fields `call` has joined the existing work at `key`. The record's `shared_by` lists
+-- the headers for which callers have different values. An erasure by such a header spares the work. If a handler has
+-- started the work, nobody may have chosen its headers, so a caller without one of them counts as another customer.
 local function note_join(key, call)
-  for name, value in pairs(call) do
+  local compared = may_have_inherited(key) and fields(redis.call('HGETALL', key)) or call
+  for name in pairs(compared) do
     if string.sub(name, 1, 7) == 'header.' then
       local stored, listed = unpack(redis.call('HMGET', key, name, 'shared_by'))
       local word = string.sub(name, 8)
-      if stored and stored ~= value and not string.find(' ' .. (listed or '') .. ' ', ' ' .. word .. ' ', 1, true) then
+      local is_listed = string.find(' ' .. (listed or '') .. ' ', ' ' .. word .. ' ', 1, true)
+      if stored and stored ~= call[name] and not is_listed then
         redis.call('HSET', key, 'shared_by', listed and listed .. ' ' .. word or word)
       end
     end
