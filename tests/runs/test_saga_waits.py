@@ -34,6 +34,7 @@ def reserve(run):
 
 
 async def after_backoff(run):
+    await run.step(len, "first try")
     await run.sleep(0.2)
     await charge(run)
 
@@ -173,7 +174,7 @@ async def test_a_saga_records_no_wait_for_detached_children_signals_questions_or
             saga.undo("refund", order="order")
             await run.start_child("part", block="signal", close="cancel")
             idle = asyncio.create_task(run.sleep(60))
-            await asyncio.gather(run.signal("go"), run.ask("Sure?"), run.sleep(3600), run.call("fail"))
+            await asyncio.gather(run.signal("go"), run.ask("Sure?"), run.sleep(60), run.call("fail"))
         await asyncio.gather(older, idle)
 
     run = await mesh.start("order")

@@ -208,6 +208,8 @@ class Commands:
         """Note work for sagas and update handlers. During continue-as-new, stop a handler before its first work."""
         if what != "ask" and (self.lifecycle.sagas or self.cursor.start.in_saga):
             self.lifecycle.work[path] = self.loop.scope.path
+            if what != "timer":
+                self.lifecycle.working_tasks.add(self.loop.scope.path)
         for name, start in self.updating.items():
             if name not in self.working_updates and start.covers(self.loop.scope.path):
                 if self.signals.kept and self.mark_from_here("updates start no work"):
@@ -665,11 +667,16 @@ class Commands:
         fields: Record = {"due": due, "wait": "timeout" if kind == "timeout" else "sleep"}
         timeout = (self.loop.scope.children,) if kind == "timeout" or _is_raced_sleep(asyncio.current_task()) else ()
         if kind != "timeout" and self.lifecycle.sagas and getattr(asyncio.current_task(), "is_gathered", False):
-            # A sibling may be between two steps, as in a backoff.
-            self.lifecycle.work[path] = self.loop.scope.path
+            self._note_sibling_sleep(path)
         if kind != "timeout" and self.signals.idle:
             self.signals.note_sleep()
         self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)
+
+    def _note_sibling_sleep(self, path: str) -> None:
+        """A saga waits for a sibling that is between two steps, as in a backoff, but not for one that has not begun."""
+        scope = self.loop.scope
+        if scope.children or scope.path in self.lifecycle.working_tasks:
+            self.lifecycle.work[path] = scope.path
 
     def _cancel_timer(self, handle: asyncio.TimerHandle) -> None:
         path = self._timer_paths.pop(id(handle), None)

@@ -94,6 +94,8 @@ class Lifecycle:
         self.given_up: set[str] = set()
         #: By path: the task that issued each command for which a saga may wait.
         self.work: dict[str, str] = {}
+        #: The tasks that have issued such a command.
+        self.working_tasks: set[str] = set()
         #: By path: the stopped work that has not ended, with the sagas that wait for it.
         self.stopping: dict[str, Sequence[OpenSaga]] = {}
         #: By path: the targets whose wait was cancelled after the workflow had ended.
