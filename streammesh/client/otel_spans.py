@@ -60,7 +60,8 @@ class Spans:
             if work.kind == "step":
                 yield
                 return
-            tracestate, baggage = work.tracestate, work.baggage
+            # A plain read of the baggage would split batches, as it does in the user's hooks.
+            tracestate, baggage = work.tracestate, object.__getattribute__(work, "baggage")
             if work.kind == "run":
                 tracestate, baggage = await cast(TracedJournal, journal).trace_headers(work.id)
             with self._receiving(work, tracestate, baggage):

@@ -9,8 +9,7 @@ from __future__ import annotations
 import decimal
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
-from dataclasses import replace
-from typing import cast
+from typing import Any, cast
 
 from streammesh.handlers.around import Around, Work
 from streammesh.handlers.context import TaskContext
@@ -24,12 +23,25 @@ from streammesh.wire.error_text import error_text
 MAX_FREE_ATTEMPTS = 3
 
 
+class _WatchedWork(Work):
+    """``baggage`` is also a header, and may name the tenant."""
+
+    __slots__ = ()
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "baggage":
+            self.headers.get(name)
+        return super().__getattribute__(name)
+
+
 class MiddlewarePass:
     """Runs a task inside its middleware. The reads of its headers go to ``reads``, if given."""
 
     def __init__(self, work: Work, reads: HeaderReads | None) -> None:
         self.headers = WatchedHeaders(work.headers, reads)
-        self._work = replace(work, headers=self.headers)
+        self._work = _WatchedWork(
+            work.kind, work.name, work.id, work.attempt, work.traceparent, work.tracestate, work.baggage, self.headers
+        )
         #: Whether the middleware has set a context variable.
         self.has_state = False
         #: Set if other tasks wait for this pass to commit their call. Receives the pass's error, or None.

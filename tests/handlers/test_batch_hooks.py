@@ -84,6 +84,21 @@ async def test_a_call_has_one_tenant_and_many_requests(mesh, kind):
     assert (max(sizes) > 3, set(attempts)) == (True, {1})
 
 
+async def test_a_tenant_in_the_baggage_splits_calls(mesh):
+    agent = Agent("importer")
+    agent.batch("insert", size=20, at_once=1, wait=0.3)(as_seen)
+
+    @agent.around
+    async def from_baggage(work: Work):
+        tenant.set(work.baggage)
+        yield
+
+    owners = ["tenant=acme", "tenant=bolt"] * 5
+    tasks = [await mesh.enqueue("insert", {}, headers={"baggage": owner}) for owner in owners]
+    await run_until_idle(mesh, agent)
+    assert [seen for seen, *_ in await mesh.results(tasks, timeout=60)] == owners
+
+
 @pytest.mark.parametrize("by", [None, "key"])
 async def test_unread_headers_and_an_explicit_key_keep_batches_whole(mesh, by):
     agent = Agent("importer")
