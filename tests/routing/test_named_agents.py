@@ -135,6 +135,17 @@ async def test_a_waiting_task_is_reported_holds_no_unique_key_and_counts_no_atte
             assert await run.result(60) == {"by": "local", "attempt": 1, "texts": None}
 
 
+async def test_a_task_for_a_gone_agent_holds_no_unique_key_while_no_agent_is_running(mesh):
+    async with working(mesh, local := model("local", "hang")):
+        task = await mesh.enqueue("summarize", to="local", unique="acme")
+        await eventually(lambda: local.seen)
+        assert (await mesh.enqueue("summarize", unique="acme")).id == task.id
+    other = await mesh.enqueue("summarize", unique="acme")
+    async with working(mesh, model("cloud")):
+        assert (await other.result(30))["by"] == "cloud"
+    await task.cancel()
+
+
 async def test_a_task_waits_only_until_its_deadline(mesh):
     async with working(mesh, model("local", "hang")):
         task = await mesh.enqueue("summarize", to="local", deadline=1)

@@ -32,12 +32,20 @@ local function holder_of(name, held_until, now)
   return (open and not started or tonumber(kept) > now) and id or nil
 end
 
+-- Returns whether the task `id` waits for an agent name that no agent may have, and that the call `extra` does not need.
+local function waits_for_other_name(id, extra)
+  local task = soft('HMGET', TAG .. 'task:' .. id, 'named', 'to', 'state') or {}
+  local is_waiting = not task[2] and (task[3] == 'queued' or task[3] == 'delayed')
+  return is_waiting and requires_name({named = task[1]}) and task[1] ~= fields(extra).named
+end
+
 local function enqueue_unique(stream, kind, capability, id, payload, when, extra, now, at)
   local unique_key = capability .. ':' .. string.match(extra[2], '%S+$')
   local held_until, within, policy = string.match(extra[2], '^(%a+) (%d+) (%a+) ')
   local name = TAG .. 'unique:' .. unique_key
   -- An existing ID gets the same reply as for any other task.
   local holder = redis.call('EXISTS', TAG .. 'task:' .. id) == 0 and holder_of(name, held_until, now)
+  if holder and policy ~= 'replace' and waits_for_other_name(holder, extra) then holder = nil end
   if holder and policy ~= 'replace' then
     note_join(TAG .. 'task:' .. holder, fields(extra))
     return 'unique ' .. holder, kind
