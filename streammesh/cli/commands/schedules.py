@@ -104,7 +104,7 @@ def _row(out: Output, record: ScheduleRecord, now: int, unserved: bool, undeclar
         record.state,
         f"{record.kind} {record.target}",
         _when(record),
-        out.moment(record.fields.get("next_at"), now) or "-",
+        "-" if record.state == "stopped" else out.moment(record.fields.get("next_at"), now) or "-",
         out.moment(record.fields.get("last_at"), now) or "-",
         str(record.fired),
         detail,

@@ -125,9 +125,8 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *examine_encryption(overview.agents),
         *sweep,
         *incidents,
-        *_work(overview),
+        *_work(overview, await examine_named_agents(store, keys, overview)),
         *roles,
-        *await examine_named_agents(store, keys, overview),
         *runs,
         *storage,
         *archive,
@@ -248,8 +247,8 @@ async def _incidents(store: Store, keys: Keys, now_ms: int, pages: int) -> list[
     return found
 
 
-def _work(overview: Overview) -> list[Finding]:
-    found = []
+def _work(overview: Overview, absent_agents: list[Finding]) -> list[Finding]:
+    found = [*absent_agents]
     if overview.known > len(overview.capabilities):
         found.append(
             Finding(
