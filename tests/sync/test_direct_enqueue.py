@@ -110,6 +110,8 @@ async def test_simple_options_stay_on_the_calling_thread_and_store_the_same_task
         for options in SIMPLE_OPTIONS:
             usual = await stored(await mesh.enqueue("pair", n=1, **options))
             assert await stored(await asyncio.to_thread(client.enqueue, "pair", n=1, **options)) == usual
+            # No keyword of a typed call is ambiguous.
+            usual[1].pop("~keywords", None)
             assert await stored(await asyncio.to_thread(client.enqueue, pair.with_options(**options), 1)) == usual
     lineage.reset(token)
 
