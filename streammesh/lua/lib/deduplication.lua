@@ -32,7 +32,7 @@ local function holder_of(name, held_until, now)
   return (open and not started or tonumber(kept) > now) and id or nil
 end
 
--- Returns whether the task `id` waits for an agent name that no agent may have, and that the call `extra` does not need.
+-- Returns whether the task `id` waits for an agent name that may be absent, and that the call `extra` does not need.
 local function waits_for_other_name(id, extra)
   local task = soft('HMGET', TAG .. 'task:' .. id, 'named', 'to', 'state') or {}
   local is_waiting = not task[2] and (task[3] == 'queued' or task[3] == 'delayed')
