@@ -73,7 +73,12 @@ async def test_every_option_of_every_call_fails_the_work_unless_there_is_a_paylo
             other = {"id": "b", "unique": "v", "debounce": None}.get(name, value)
             right.append(await call(f"{kind}.{name}", {}, **{name: other}))
     in_runs = {name: TASK[name] for name in ("deadline", "priority", "headers", "key", "cost")}
-    for method, kind, options in (("call", "task", in_runs), ("child", "run", CHILD), ("auction", "task", AUCTION)):
+    for method, kind, options in (
+        ("call", "task", in_runs),
+        ("child", "run", CHILD),
+        ("auction", "task", AUCTION),
+        ("auction", "task", {"window": 2.0}),  # the option's default
+    ):
         for name, value in options.items():
             input = {"method": method, "target": f"{kind}.{name}", "options": {name: value}}
             wrong.append((name, await mesh.start("caller", input)))
