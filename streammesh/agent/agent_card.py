@@ -111,7 +111,8 @@ class AgentCard:
         """
         known = self._described_handlers
         if known is None or list(map(id, handlers)) != list(map(id, known)):
-            fields = {"takes": "".join(f"{crc32(one.takes.usage().encode()) & 0xFFFF:04x}" for one in handlers)}
+            usages = (handler.takes.usage().encode() for handler in handlers)
+            fields = {"takes": "".join(f"{crc32(usage) & 0xFFFF:04x}" for usage in usages)}
             # A heartbeat deletes no field, so it has to overwrite one that has become empty.
             if (words := card_words(handlers, self._workflows)) or CARD_FIELD in self._description:
                 fields[CARD_FIELD] = words

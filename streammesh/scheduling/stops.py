@@ -27,7 +27,8 @@ def is_owner(record: ScheduleRecord, name: str, capabilities: Collection[str], w
     """
     if record.fields.get("declared") != name:
         return False
-    return record.target in (capabilities if record.kind == "task" else (one.partition("@")[0] for one in workflows))
+    workflow_names = (versioned.partition("@")[0] for versioned in workflows)
+    return record.target in (capabilities if record.kind == "task" else workflow_names)
 
 
 def is_stale(record: ScheduleRecord, agents: Collection[AgentInfo]) -> bool:

@@ -70,7 +70,7 @@ class Collection:
         return Collection(type, payload, expected, at_least, float(timeout), stall, has_deadline, has_minimum)
 
     def needed_of(self, roles: int) -> int:
-        """Return how many of the roles must answer: all, unless the caller has said that fewer are enough."""
+        """Return how many of the roles must answer: all, unless an option makes fewer enough."""
         if self.has_minimum or self.stall is not None:
             return self.at_least
         return min(roles, self.expected or roles)

@@ -36,7 +36,7 @@ end
 
 -- Notes that a call with the record fields `call` has joined the existing work at `key`. The record's `shared_by` lists
 -- the headers for which callers have different values. An erasure by such a header spares the work. If a handler has
--- started the work, nobody may have chosen its headers, so a caller without one of them counts as another customer.
+-- started the work, its headers may be inherited, so a caller without one of them counts as another customer.
 local function note_join(key, call)
   local compared = may_have_inherited(key) and fields(redis.call('HGETALL', key)) or call
   for name in pairs(compared) do
