@@ -18,7 +18,7 @@ from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.schedules import ErasedSchedules
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.shard_reads import batches
-from streammesh.erasure.shared_work import spare_shared
+from streammesh.erasure.shared_work import SharedWork
 from streammesh.erasure.topic_messages import TopicMessages
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
@@ -72,7 +72,8 @@ class Erasure:
         self._expired_events = expired_events
         self._erased = ErasedWork(selection, keys)
         self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
-        self._outboxes = OutboxRows(store, keys, selection)
+        self._shared = SharedWork(store, keys, selection)
+        self._outboxes = OutboxRows(store, keys, selection, self._shared)
         self._messages = TopicMessages(store, keys, selection, self._change)
         self.schedules = ErasedSchedules(store, keys, selection)
         #: Shard -> the fields of its notes that this erasure has taken into account.
@@ -81,8 +82,6 @@ class Erasure:
         self._leases: dict[int, float] = {}
         self._stopped_work = False
         self._unidentified_letters = 0
-        #: The kinds and IDs of the matches that other customers have joined.
-        self._shared: list[str] = []
         #: Receives the name of the current phase, and the number of items that were just processed.
         self.on_progress: Callable[[str, int], object] = lambda phase, count: None
 
@@ -149,12 +148,7 @@ class Erasure:
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
                 "records have expired; review them with `streammesh dead ls`"
             )
-        if self._shared:
-            found.append(
-                f"{', '.join(self._shared[:10])}{', …' if len(self._shared) > 10 else ''} and the work that they "
-                "started were kept, because callers with another value of the header have joined them; erase "
-                "runs and tasks by their IDs if no other customer needs them"
-            )
+        found += self._shared.warnings
         # The generations that wait for the archive are part of their run.
         runs = len({(item.id, item.life) for item in records if item.kind in ("run", "replaced")})
         tasks = counts["task"] + counts["entry"]
@@ -233,9 +227,9 @@ class Erasure:
         # A run leaves Redis only after it is archived, so this order misses none.
         if self._archive:
             found |= await self._archive.run(lambda: self.on_progress("searching", 1))
-        candidates, self._messages.spared = spare_shared(found)
-        items = self._erased.choose(candidates)
-        self._shared = sorted({f"{'run' if item.life else item.kind} {item.id}" for item in found if item.shared})
+        await self._shared.read_joins()
+        items = self._erased.choose(self._shared.spare(found))
+        self._messages.spared = self._shared.spared
         self._unidentified_letters = len({letter for search in searches for letter in search.unidentified} - {*items})
         return items + (self._archive.identify_damaged() if self._archive else [])
 

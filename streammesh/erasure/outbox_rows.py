@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Collection, Mapping
 
 from streammesh.erasure.selection import Selection
+from streammesh.erasure.shared_work import SharedWork
 from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
 from streammesh.inspection.outbox_requests import ask
 from streammesh.store.store import Store
@@ -20,8 +21,8 @@ ANSWER_S, NO_AGENT_S = 15.0, 2.0
 class OutboxRows:
     """The part of one erasure that concerns SQL outboxes."""
 
-    def __init__(self, store: Store, keys: Keys, selection: Selection) -> None:
-        self._store, self._keys, self._selection = store, keys, selection
+    def __init__(self, store: Store, keys: Keys, selection: Selection, shared: SharedWork) -> None:
+        self._store, self._keys, self._selection, self._shared = store, keys, selection, shared
         self._outboxes: list[OutboxStatus] = []
         self.deleted = 0
         #: By outbox, why its rows may remain.
@@ -47,6 +48,9 @@ class OutboxRows:
             + [target_digest("task", id) for id in selection.tasks],
             "runs": [target_digest("run", id) for id, exists in zip(ids, exist, strict=True) if not exists],
         }
+        if self._shared.was_joined:
+            request["own"] = [target_digest("task", id) for id in self._shared.own]
+            request["spared"] = [target_digest(kind, id) for id in self._shared.spared for kind in ("task", "run")]
         wait_s = ANSWER_S if await self._store.command("ZCARD", self._keys.agents) else NO_AGENT_S
         await asyncio.gather(*(self._ask(outbox, request, wait_s) for outbox in self._outboxes))
 

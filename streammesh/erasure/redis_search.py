@@ -157,7 +157,7 @@ class RedisSearch:
 
     async def _records(self, records: list[str]) -> None:
         prefix, header = self._reads.prefix, self._selection.header
-        runs, read = [name[4:] for name in records if name.startswith("run:")], (*header, *_DETAILS, "state")
+        runs, read = [name[4:] for name in records if name.startswith("run:")], (*header, *_DETAILS)
         replies = await self._reads.replies(("HMGET", prefix + name, *read) for name in records)
         lives = dict(zip(runs, await self._lives(runs), strict=True))
         for name, reply in zip(records, replies, strict=True):

@@ -78,7 +78,7 @@ class Item:
     - ``owner``: the ID and, if known, the life of the run that started the object.
     - ``origin``: the task whose work a proxy task does.
     - ``started_at``: when a run started.
-    - ``shared``, ``causes``: see `shared_work`.
+    - ``shared``, ``causes``, ``from_root``, ``unfinished``: see `shared_work`.
     """
 
     kind: Kind
@@ -93,6 +93,8 @@ class Item:
     started_at: str = field(default="", compare=False)
     shared: bool = field(default=False, compare=False)
     causes: tuple[str, ...] = field(default=(), compare=False)
+    from_root: bool = field(default=False, compare=False)
+    unfinished: bool = field(default=False, compare=False)
 
 
 def root_of(id: str) -> str:

@@ -21,10 +21,25 @@ async def sweep_indexes(
 ) -> None:
     """Remove the entries of expired records, index the records that earlier releases wrote, and pack journals."""
     while True:
-        urgent, packable = await store.run("index_sweep", [keys.prefix(shard)], [BATCH, int(interval * 1000)])
+        urgent, packable, joined = await store.run("index_sweep", [keys.prefix(shard)], [BATCH, int(interval * 1000)])
+        if joined:
+            await _forget_unused(store, keys, shard, joined)
         if packable and packer:
             await packer.pack(shard, packable)
         if not urgent:
             return
         interval = 0
         await asyncio.sleep(PAUSE_S)
+
+
+async def _forget_unused(store: Store, keys: Keys, shard: int, joined: list[str]) -> None:
+    """Forget that header values have labelled shared work, if no record in any shard has them any more."""
+    indexes = [keys.index(kind, "headers", other) for other in range(keys.shards) for kind in ("run", "task")]
+    firsts = await store.commands(
+        ("ZRANGE", index, f"[{member[:16]}", f"({member[:16]}!", "BYLEX", "LIMIT", 0, 1)
+        for member in joined
+        for index in indexes
+    )
+    used = {joined[n // len(indexes)] for n, first in enumerate(firsts) if first}
+    if unused := set(joined) - used:
+        await store.command("ZREM", keys.index("joined", "headers", shard), *unused)

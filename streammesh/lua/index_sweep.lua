@@ -4,12 +4,13 @@
 -- Uses record_index, newest_entries, index_backfill, packing
 -- KEYS 1 prefix of the shard
 -- ARGV 1 approximate number of records for each job  2 minimum ms since any agent's last sweep
--- Returns {1 if urgent work remains and otherwise 0, the IDs of runs whose journals are old enough to be packed}
+-- Returns {1 if urgent work remains and otherwise 0, the IDs of runs whose journals are old enough to be packed,
+--      the members of `started:~joined:headers` that are due for a check}
 -- Called by inspection.index_sweep.sweep_indexes
 local now = clock()
 local progress_key = TAG .. 'tally:~index'
 local progress = fields(redis.call('HGETALL', progress_key))
-if math.abs(now - (finite(progress.swept) or 0)) < tonumber(ARGV[2]) then return {0, {}} end
+if math.abs(now - (finite(progress.swept) or 0)) < tonumber(ARGV[2]) then return {0, {}, {}} end
 local batch = tonumber(ARGV[1])
 local urgent, packable = backfill_indexes(progress_key, progress, batch, now), {}
 
@@ -44,4 +45,7 @@ end
 remove_expired('run')
 remove_expired('task')
 remove_deleted_runs()
-return {urgent and 1 or 0, packable}
+local joins = index_key('joined', 'headers')
+local joined = see('ZRANGE', joins, '-inf', text(now), 'BYSCORE', 'LIMIT', 0, batch) or {}
+for _, member in ipairs(joined) do redis.call('ZADD', joins, text(now + 3600000), member) end
+return {(urgent or #joined == batch) and 1 or 0, packable, joined}

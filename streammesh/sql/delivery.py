@@ -116,7 +116,9 @@ async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str, 
         continue_trace(message.trace)
     if message.verb == "enqueue":
         options = {"id": message.id, "origin": message.origin, "link": link, **message.options}
-        await mesh.queue.enqueue(message.name, message.payload, keywords=message.keywords, **options)
+        # The budget shows the task's descendants that no client has started their flow.
+        cause = ("causation", message.cause, "via", "~0") if message.cause else ()
+        await mesh.queue.enqueue(message.name, message.payload, keywords=message.keywords, cause=cause, **options)
     elif message.verb == "start":
         if await _start(mesh, message, link) and batch.lost and message.target in batch.lost:
             batch.lost.remove(message.target)
@@ -131,6 +133,8 @@ async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
     version = options.pop("version", 1)
     pairs = start_pairs(**options) | {"cause": message.origin} | ({"link": link} if link else {})
     pairs["call_ids"] = str(message.by_arguments)
+    if message.cause:
+        pairs["causation"] = message.cause
     if message.keywords:
         pairs[KEYWORDS_FIELD] = message.keywords
     id = mesh.journal.id_for_key(message.id, pairs.get("key"))

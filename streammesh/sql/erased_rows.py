@@ -6,12 +6,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from streammesh.erasure.selection import ancestors
 from streammesh.errors import MeshError
 from streammesh.sql.chain import Chain
 from streammesh.sql.messages import OutboxMessage
 from streammesh.sql.relay_connection import Transaction
 from streammesh.sql.sent_statements import REPLACED, SIGNAL_VALUES
 from streammesh.sql.statements import Statements
+from streammesh.wire.sent_rows import target_digest
 
 
 async def erase_rows(
@@ -25,7 +27,11 @@ async def erase_rows(
     if chain is None:
         return await _erase_waiting(tx, sql, request, until)
     sent, selected = sql.sent, "created_at <= :until"
-    matches = f"(({sent.with_headers(request['headers'])}) OR {sent.with_target(request['targets'])})"
+    by_header = sent.with_headers(request["headers"])
+    if request.get("spared"):
+        # Redis may still lose the work that stays.
+        by_header = f"({by_header}) AND ({sent.is_signal} OR NOT {sent.with_target(request['spared'])})"
+    matches = f"(({by_header}) OR {sent.with_target(request['targets'])})"
     # The run of a kept start may have expired or be lost, so the erasure does not know its ID.
     starts = f"SELECT target FROM streammesh_sent WHERE {matches} AND NOT {sent.is_signal}"
     lost = (await tx.query(f"{starts} AND lost <> '{REPLACED}'", **SIGNAL_VALUES)).rows
@@ -39,6 +45,8 @@ async def _erase_waiting(
     tx: Transaction, sql: Statements, request: Mapping[str, Any], until: int, lost_runs: Iterable[str] = ()
 ) -> int:
     headers, targets, runs = set(request["headers"]), set(request["targets"]), {*request["runs"], *lost_runs}
+    #: Whether a handler's rows are erased, by the digest of its ID. None if the headers have labelled no shared work.
+    causes = dict.fromkeys(request["own"], True) | dict.fromkeys(request["spared"], False) if "own" in request else None
     deleted = after = 0
     while rows := (await tx.query(sql.read_page, after=after)).rows:
         after, chosen = rows[-1][0], []
@@ -48,7 +56,8 @@ async def _erase_waiting(
                 # A row that a relay of 0.5 has restored has a new `created_at`.
                 if min(created_at, message.first_sent or created_at) > until:
                     continue
-                matches = bool(headers and headers <= {*message.header_digests}) or message.target in targets
+                matches = bool(headers and headers <= {*message.header_digests}) and _is_own(message.cause, causes)
+                matches |= message.target in targets
                 if matches or (message.verb == "signal" and message.target in runs):
                     chosen.append(seq)
                 if message.verb == "start":
@@ -57,3 +66,11 @@ async def _erase_waiting(
         if chosen:
             deleted += (await tx.query(sql.delete_messages(chosen))).changed
     return deleted
+
+
+def _is_own(cause: str, causes: Mapping[str, bool] | None) -> bool:
+    """Return whether the work ``cause`` is known to serve only the erased customer. See `erasure.shared_work`."""
+    if not cause or causes is None:
+        return True
+    digests = (target_digest("task", id) for id in (cause, *(id for id, _ in ancestors(cause))))
+    return next((causes[digest] for digest in digests if digest in causes), False)

@@ -15,7 +15,7 @@ from streammesh.runtime.trace_context import export_trace
 from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
 from streammesh.wire.inheritance import OUTBOX
-from streammesh.wire.lineage import inherited_headers
+from streammesh.wire.lineage import inherited_headers, lineage, starter_of
 from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
 from streammesh.wire.passed_headers import with_inherited
@@ -50,6 +50,8 @@ class OutboxMessage:
     by_arguments: int = 0
     #: See `wire.keyword_options`. It is not among the ``options``, because a relay rejects unknown ones.
     keywords: str = ""
+    #: The task, run or message whose code has written a row with headers. See `erasure.shared_work`.
+    cause: str = ""
 
     @property
     def run(self) -> str:
@@ -81,7 +83,8 @@ class OutboxMessage:
         # No span can be open unless the application has imported OpenTelemetry.
         trace = export_trace() if "opentelemetry.trace" in sys.modules else {}
         ids, keywords = 0 if is_task else CALL_IDS_VERSION, options.get("keywords", "")
-        return OutboxMessage(id or new_id(), verb, name, payload, checked, trace, by_arguments=ids, keywords=keywords)
+        id, cause = id or new_id(), _cause(checked)
+        return OutboxMessage(id, verb, name, payload, checked, trace, by_arguments=ids, keywords=keywords, cause=cause)
 
     @staticmethod
     def for_signal(run: str, name: str, payload: Any, id: str) -> OutboxMessage:
@@ -90,12 +93,12 @@ class OutboxMessage:
         name = check_text(name, "the name of a signal")
         # The run does not receive these headers. They only let `erase` find the row.
         options = {"run": known_id(run, "run id"), **_with_inherited({})}
-        return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), options)
+        return OutboxMessage(id, "signal", name, _as_json(payload, "payload"), options, cause=_cause(options))
 
     def encode(self) -> str:
         """Return the JSON for the ``message`` column. `prefixes_of` relies on the order of the fields."""
         fields = {"v": FORMAT, **vars(self)}
-        for optional in ("trace", "first_sent", "by_arguments", "keywords"):
+        for optional in ("trace", "first_sent", "by_arguments", "keywords", "cause"):
             if not fields[optional]:
                 del fields[optional]
         return codec.encode(fields, what="outbox message", limit=_MAX_BYTES, depth=codec.MAX_DEPTH + 1).decode()
@@ -120,10 +123,9 @@ class OutboxMessage:
                 sent_headers(dict(options.get("headers", {})))
             id, trace, origin = check_id(stored["id"]), stored.get("trace", {}), check_id(stored["origin"])
             first_sent, by_arguments = int(stored.get("first_sent", 0)), int(stored.get("by_arguments", 0))
-            keywords = check_text(stored["keywords"], "keywords") if "keywords" in stored else ""
-            return OutboxMessage(
-                id, verb, stored["name"], stored["payload"], options, trace, origin, first_sent, by_arguments, keywords
-            )
+            keywords, cause = (check_text(stored[key], key) if key in stored else "" for key in ("keywords", "cause"))
+            call = (id, verb, stored["name"], stored["payload"], options)
+            return OutboxMessage(*call, trace, origin, first_sent, by_arguments, keywords, cause)
         except (KeyError, TypeError, ValueError) as error:
             raise InvalidPayload(f"the outbox message is malformed ({error!r:.100}); correct or delete it") from None
 
@@ -144,6 +146,10 @@ def _with_inherited(own: Mapping[str, str]) -> dict[str, Any]:
     """Return the option ``headers`` with those of the running handler or step, or no option."""
     headers = with_inherited(inherited_headers(OUTBOX), own)
     return {"headers": headers} if headers else {}
+
+
+def _cause(options: Mapping[str, Any]) -> str:
+    return starter_of(line.correlation, line.causation) if "headers" in options and (line := lineage.get()) else ""
 
 
 def _as_json(value: Any, what: str) -> Any:

@@ -54,6 +54,7 @@ RULES: dict[str, tuple[Confirmation, OnFullServer]] = {
     "due_correct": ("none", "runs"),
     "due_fire": ("none", "throttled"),
     "erase_index_check": ("none", "reads"),
+    "erase_joins": ("none", "reads"),
     "erase_records": ("raise", "runs"),
     "erase_traces": ("none", "runs"),
     "failure_hook_put": ("none", "runs"),

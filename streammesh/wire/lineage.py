@@ -107,6 +107,11 @@ class Lineage(NamedTuple):
         return Lineage.of(fields, id, agent, headers)
 
 
+def starter_of(correlation: str, causation: str) -> str:
+    """Return the ID of the task, message or run that ``causation`` names. A local step is ``<run>:<path>``."""
+    return correlation if causation.startswith(f"{correlation}:") else causation
+
+
 def trace_of(flow: str) -> str:
     """Derive a W3C traceparent from a flow's ID, so that every process computes the same one."""
     parts = []

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from streammesh import Run
+from streammesh import Agent, Run, TaskContext
 from streammesh.erasure import outbox_rows
 from streammesh.store.lenient_replies import fields_of
 from streammesh.testing import run_until_idle, working
@@ -157,3 +157,46 @@ async def test_an_erasure_that_the_database_refuses_is_reported_and_blocks_no_ro
         await sql.send(task("later"))
         await drained(mesh)
     assert await task_ids(mesh) == ["later"]
+
+
+@pytest.mark.leaves_work
+@pytest.mark.parametrize("mesh", [1, 4], indirect=True)
+@pytest.mark.parametrize("rows", ["waiting", "sent", "expired"])
+async def test_the_rows_of_shared_work_stay_with_what_they_start(sql, mesh, rows, monkeypatch):
+    monkeypatch.setattr(outbox_rows, "NO_AGENT_S", 0)
+    agent = Agent("shop")
+
+    @sql.transaction
+    async def send(tx, name: str) -> None:
+        await resolved(sql.db.outbox(tx).enqueue("forward", {"name": name}, id=f"{name}-row"))
+
+    @agent.workflow("plan")
+    async def plan(run: Run, name: str) -> None:
+        await run.step(send, name)
+
+    @agent.capability("forward")
+    async def forward(context: TaskContext, name: str) -> None:
+        await context.mesh.enqueue("work", {}, id=name)
+
+    agent.capability("send")(send)
+    await run_until_idle(mesh, sql.agent())
+    for owner, headers in (("shared", ADA), ("shared", BOB), ("own", ADA)):
+        await mesh.start("plan", {"name": f"{owner}-step"}, id=f"{owner}-run", headers=headers)
+    await mesh.enqueue("send", {"name": "own-task"}, headers=ADA)
+
+    @agent.capability("order")
+    async def order(context: TaskContext) -> None:
+        await context.mesh.enqueue("send", {"name": "shared-task"}, id="monday")
+
+    for headers in (ADA, BOB):
+        await mesh.enqueue("order", {}, headers=headers)
+        await run_until_idle(mesh, agent)
+    if rows != "waiting":
+        await run_until_idle(mesh, sql.agent(), agent)
+    if rows == "expired":
+        await mesh.store.command("DEL", *map(mesh.keys.task, ("monday", "shared-task-row", "shared-step-row")))
+    await mesh.erase(header=ADA)
+    await run_until_idle(mesh, sql.agent(), agent)
+    assert {task.id for task in await mesh.tasks(capability="work")} == {"shared-step", "shared-task"}
+    if rows != "expired":
+        assert stored(sql) == ["enqueue shared-step-row", "enqueue shared-task-row"]

@@ -34,6 +34,16 @@ local function may_have_inherited(key)
   return not entry or #split_words(entry) > 3
 end
 
+-- Remembers that a header's value labels shared work, because what that work starts can outlive its record. The sweep
+-- forgets the value when no record has it any more. See erasure/shared_work.py.
+local function note_shared_value(key, name, value)
+  local joins, digest, check_at = index_key('joined', 'headers'), header_digest(name, value), text(clock() + 600000)
+  soft('ZADD', joins, check_at, digest)
+  local is_root = string.find(key, 'task:', #TAG + 1, true) == #TAG + 1 and not redis.call('HGET', key, 'causation')
+    and not string.find(key, '~', #TAG + 1, true)
+  if is_root then soft('ZADD', joins, check_at, digest .. ' root') end
+end
+
 -- Notes that a call with the record fields `call` has joined the existing work at `key`. The record's `shared_by` lists
 -- the headers for which callers have different values. An erasure by such a header spares the work. If a handler has
 -- started the work, its headers may be inherited, so a caller without one of them counts as another customer.
@@ -41,11 +51,16 @@ local function note_join(key, call)
   local compared = may_have_inherited(key) and fields(redis.call('HGETALL', key)) or call
   for name in pairs(compared) do
     if string.sub(name, 1, 7) == 'header.' then
-      local stored, listed = unpack(redis.call('HMGET', key, name, 'shared_by'))
+      local stored, listed, debounce = unpack(redis.call('HMGET', key, name, 'shared_by', 'debounce'))
       local word = string.sub(name, 8)
       local is_listed = string.find(' ' .. (listed or '') .. ' ', ' ' .. word .. ' ', 1, true)
-      if stored and stored ~= call[name] and not is_listed then
-        redis.call('HSET', key, 'shared_by', listed and listed .. ' ' .. word or word)
+      if stored and stored ~= call[name] then
+        if not is_listed then
+          redis.call('HSET', key, 'shared_by', listed and listed .. ' ' .. word or word)
+          note_shared_value(key, name, stored)
+        end
+        -- A debounced task takes the headers of its last call.
+        if debounce and call[name] then note_shared_value(key, name, call[name]) end
       end
     end
   end
