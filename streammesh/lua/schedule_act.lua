@@ -38,14 +38,11 @@ elseif action == 'remove' then
   redis.call('DEL', key)
   redis.call('SREM', TAG .. 'schedules', name)
 elseif action == 'run' then
-  if not stream_kind(schedule.task and TAG .. 'tasks:' .. schedule.task
-    or runs_of(schedule.workflow or '', schedule.version)) then
-    return 'unusable'
-  end
+  if not stream_kind(stream_of_schedule(schedule)) then return 'unusable' end
   -- A retry after a lost reply.
   if schedule.last == ARGV[5] then return 'ok' end
   local previous, earlier = schedule.last, overlapped(schedule, '')
-  if not start_occurrence(name, schedule, ARGV[5], ARGV[6], now) then return 'unusable' end
+  if not start_occurrence(name, schedule, ARGV[5], ARGV[6], now, now) then return 'unusable' end
   -- They may outlast this one. The bound keeps the scripts short if nothing ever finishes.
   if earlier[1] and schedule.last ~= previous then
     redis.call('HSET', key, 'earlier', table.concat(earlier, ' ', 1, math.min(#earlier, 100)))

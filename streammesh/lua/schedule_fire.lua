@@ -4,7 +4,7 @@
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 revision and 3 next occurrence (epoch ms) as the caller read them  4 the new next occurrence in ms, or
 --      ''  5 its due time in ms  6 default retention ms of a replaced task  7 number of missed occurrences
---      then per occurrence to start: its ID, its time (ISO 8601)
+--      then per occurrence to start: its ID, its time (ISO 8601). With a deadline, ' <due time in ms>' follows the time.
 --      optionally last: the IDs of earlier occurrences that no agent can execute, which do not count as an overlap
 -- Returns 'ok' | 'stale' (nothing changed: the schedule has fired or changed since it was read) | 'missing' |
 --      'unusable' (nothing started: the stream key has the wrong type) | 'waiting <ms until the next check>' (missed
@@ -22,10 +22,7 @@ if not schedule.state then
 end
 if schedule.state ~= 'active' or schedule.revision ~= ARGV[2] or schedule.next ~= ARGV[3] then return 'stale' end
 if is_stopped(schedule) then return 'stale' end
-if not stream_kind(schedule.task and TAG .. 'tasks:' .. schedule.task
-  or runs_of(schedule.workflow or '', schedule.version)) then
-  return 'unusable'
-end
+if not stream_kind(stream_of_schedule(schedule)) then return 'unusable' end
 local ON_TIME_MS, MISSED_AFTER_MS = 5000, 60000
 local stranded, newest = #ARGV % 2 == 0 and ARGV[#ARGV] or '', #ARGV - 2 + #ARGV % 2
 
@@ -47,28 +44,33 @@ local function catch_up_end()
   return newest > 8 and time_of(newest - 2) > (epoch_ms(schedule.last_at) or now) and time_of(newest) or math.huge
 end
 
-local waits_until, waiting = catch_up_end(), nil
+local function count_missed(count, why)
+  redis.call('HINCRBY', key, 'missed_count', count)
+  event('schedule.missed', 'schedule', name, 'count', count, 'msg', why, 'at', iso(now))
+end
+
+local waits_until, waiting, overdue = catch_up_end(), nil, 0
 for i = 8, newest, 2 do
   local open = overlapped(schedule, stranded)
-  if open[1] and waits_until and time_of(i) <= waits_until then
+  local occurrence, due = string.match(ARGV[i + 1], '^(%S+) ?(%d*)$')
+  if is_overdue(schedule, tonumber(due), now) then
+    overdue = overdue + 1
+  elseif open[1] and waits_until and time_of(i) <= waits_until then
     waiting = time_of(i)
     break
   elseif open[1] and schedule.overlap == 'skip' then
     redis.call('HINCRBY', key, 'skipped', 1)
-    event('schedule.skipped', 'schedule', name, 'occurrence', ARGV[i + 1], 'msg', open[#open] .. ' has not ended',
+    event('schedule.skipped', 'schedule', name, 'occurrence', occurrence, 'msg', open[#open] .. ' has not ended',
       'at', iso(now))
   else
     for _, old in ipairs(open) do cancel_occurrence(schedule, old, ARGV[i], ARGV[6], now) end
-    if not start_occurrence(name, schedule, ARGV[i], ARGV[i + 1], now) then return 'unusable' end
+    if not start_occurrence(name, schedule, ARGV[i], occurrence, tonumber(due), now) then return 'unusable' end
     if schedule.earlier then redis.call('HDEL', key, 'earlier') end
     schedule.earlier = nil
   end
 end
-if ARGV[7] ~= '0' then
-  redis.call('HINCRBY', key, 'missed_count', ARGV[7])
-  event('schedule.missed', 'schedule', name, 'count', ARGV[7], 'msg', 'no agent fired the schedule in time',
-    'at', iso(now))
-end
+if ARGV[7] ~= '0' then count_missed(ARGV[7], 'no agent fired the schedule in time') end
+if overdue > 0 then count_missed(text(overdue), 'the deadline left no time to start') end
 if waiting then
   -- Nothing reports the end of an occurrence to its schedule, so poll, less often the longer it takes.
   local wait = math.min(300000, math.max(250, math.floor((now - (epoch_ms(schedule.last_at) or now)) / 10)))

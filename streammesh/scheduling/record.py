@@ -10,7 +10,7 @@ from typing import Any
 from streammesh.errors import InvalidSchedule
 from streammesh.scheduling.recurrence import Recurrence
 from streammesh.serialization import codec
-from streammesh.store.lenient_replies import whole
+from streammesh.store.lenient_replies import number, whole
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +57,16 @@ class ScheduleRecord:
     def input(self) -> Any:
         """The task payload or workflow input."""
         return codec.decode(self.fields.get("input", "{}"))
+
+    @property
+    def priority(self) -> str:
+        """The priority of each task: ``"high"``, ``"normal"`` or ``"low"``."""
+        return self.fields.get("priority", "normal") if self.kind == "task" else "normal"
+
+    @property
+    def deadline(self) -> float | None:
+        """The seconds that each occurrence has from its due time, or None if it has no deadline."""
+        return number(self.fields["deadline"]) if "deadline" in self.fields else None
 
     @property
     def next_at(self) -> datetime | None:

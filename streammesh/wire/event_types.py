@@ -58,7 +58,7 @@ EVENTS = {
     "schedule.changed": "a schedule's definition changed",
     "schedule.fired": "an occurrence was started",
     "schedule.skipped": "an occurrence was skipped because the previous one had not ended",
-    "schedule.missed": "occurrences were missed because no agent was running in time",
+    "schedule.missed": "occurrences were missed because no agent was running in time, or they were overdue",
     "schedule.stopped": "a schedule stopped, because it was deleted from its agent's code",
     "schedule.revived": "a stopped schedule was declared again",
     "schedule.pause": "an operator paused a schedule",

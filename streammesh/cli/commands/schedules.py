@@ -60,6 +60,15 @@ def schedule_command() -> None:
 @click.option("--start", type=MOMENT, metavar="ISO", help="Do not fire before this time.")
 @click.option("--end", type=MOMENT, metavar="ISO", help="Do not fire after this time.")
 @click.option("--jitter", type=DURATION, default=0.0, metavar="DURATION", help="Maximum random delay per occurrence.")
+@click.option(
+    "--deadline", type=DURATION, metavar="DURATION", help="Expire or cancel an occurrence this long after it is due."
+)
+@click.option(
+    "--priority",
+    type=click.Choice(["high", "normal", "low"]),
+    default="normal",
+    help="Priority level of each task (default: normal).",
+)
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header of each occurrence. Repeatable.")
 @task_options
 async def add(mesh: Mesh, out: Output, name: str, fields: tuple[str, ...], payload: str | None, **options: Any) -> None:
@@ -141,6 +150,8 @@ async def show(mesh: Mesh, out: Output, name: str) -> None:
             ("jitter", f"up to {fields['jitter']} s" if "jitter" in fields else ""),
             ("overlap", fields.get("overlap")),
             ("missed", fields.get("missed")),
+            ("priority", "" if record.priority == "normal" else record.priority),
+            ("deadline", f"{fields['deadline']} s" if "deadline" in fields else ""),
             ("headers", fields.get("headers")),
             ("key", fields.get("key")),
             ("cost", fields.get("cost")),
@@ -280,6 +291,8 @@ def _json(record: ScheduleRecord) -> dict[str, Any]:
         "tz": fields.get("tz", "UTC"),
         "overlap": fields.get("overlap"),
         "missed": fields.get("missed"),
+        "priority": record.priority,
+        "deadline_seconds": record.deadline,
         "headers": decoded(fields.get("headers", "{}")),
         "key": fields.get("key"),
         "cost": number(fields["cost"]) if "cost" in fields else None,

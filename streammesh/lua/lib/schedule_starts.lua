@@ -31,15 +31,33 @@ local function headers_of_schedule(schedule)
   return found
 end
 
+local function stream_of_schedule(schedule)
+  return schedule.task and lane_of({capability = schedule.task, priority = schedule.priority})
+    or runs_of(schedule.workflow or '', schedule.version)
+end
+
+-- Returns the deadline in epoch ms of the occurrence that is due at `due`, or nil.
+local function occurrence_deadline(schedule, due)
+  local seconds = finite(schedule.deadline)
+  return seconds and due + math.floor(1000 * seconds + 0.5)
+end
+
+-- Returns whether that occurrence would reach its deadline before it could start.
+local function is_overdue(schedule, due, now)
+  local delay = tonumber(string.match(schedule.debounce or '0', '^%d+')) or 0
+  return (occurrence_deadline(schedule, due) or math.huge) <= now + delay
+end
+
 -- Starts one occurrence of a schedule as a run or task with the ID `id`. An existing ID is left unchanged. Returns
 -- false and changes nothing if the target stream cannot be written.
-local function start_occurrence(name, schedule, id, occurrence, now)
-  local at, headers = iso(now), headers_of_schedule(schedule)
+local function start_occurrence(name, schedule, id, occurrence, due, now)
+  local at, given, deadline = iso(now), headers_of_schedule(schedule), occurrence_deadline(schedule, due)
+  given.deadline = deadline and text(deadline) or nil
   if schedule.workflow then
     -- `start_run` reads its pairs from ARGV.
-    local pairs_at = next(headers) and #ARGV + 1 or 0
+    local pairs_at = next(given) and #ARGV + 1 or 0
     if pairs_at > 0 then ARGV[pairs_at] = 0 end
-    for field, value in pairs(headers) do
+    for field, value in pairs(given) do
       ARGV[pairs_at] = ARGV[pairs_at] + 1
       table.insert(ARGV, field)
       table.insert(ARGV, value)
@@ -52,12 +70,12 @@ local function start_occurrence(name, schedule, id, occurrence, now)
       redis.call('HSET', TAG .. 'run:' .. id, 'schedule', name, 'occurrence', occurrence)
     end
   else
-    local stream = TAG .. 'tasks:' .. schedule.task
+    local stream = stream_of_schedule(schedule)
     local deduplication = schedule.unique and 'unique' or schedule.debounce and 'debounce'
     local extra = deduplication and {deduplication, schedule[deduplication]} or {}
     local options = {}
-    headers['header.schedule'], headers['header.occurrence'] = name, occurrence
-    for field, value in pairs(headers) do options[#options + 1] = {field, value} end
+    given['header.schedule'], given['header.occurrence'], given.priority = name, occurrence, schedule.priority
+    for field, value in pairs(given) do options[#options + 1] = {field, value} end
     for _, option in ipairs(RECORD_OPTIONS) do options[#options + 1] = {option, schedule[option]} end
     for _, pair in ipairs(options) do
       if pair[2] then
