@@ -1,43 +1,54 @@
-"""Implements `Task.watch`.
+"""Implements `Task.watch` and `RunHandle.watch`.
 
-Scripts that change a task notify the clients that watch it. Unwatched tasks cause no notifications.
+Scripts that change a task or run notify the clients that watch it. Unwatched work causes no notifications.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TypeVar
 
+from streammesh.runs.record import RunRecord
 from streammesh.store.reply_listener import Replies
 from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import POLL_INTERVAL_S
 from streammesh.tasks.results import Results
 
+Record = TypeVar("Record", TaskRecord, RunRecord)
+
 
 async def changes(
-    id: str, read: Callable[[str], Awaitable[TaskRecord]], results: Results, replies: Replies
-) -> AsyncIterator[TaskRecord]:
-    """Yield the task record now and after each change, until the task finishes. Raises TaskNotFound."""
+    id: str, read: Callable[[], Awaitable[Record]], results: Results, replies: Replies
+) -> AsyncIterator[Record]:
+    """Yield the record of a task or of 'run <id>' now and after each change, until it finishes."""
     changed = asyncio.Event()
 
     def on_change(_: object) -> None:
         changed.set()
 
+    # See lua/lib/progress_watchers.lua.
+    channel = f"{id}/~changes" if id.startswith("run ") else id
     ended = replies.expect(id)
     ended.add_done_callback(on_change)
-    replies.watch(id, on_change)
+    replies.watch(channel, on_change)
     seen: tuple[str | None, ...] = ()
     try:
         await results.watch(id)
         while True:
             changed.clear()
-            record = await read(id)
-            current = tuple(record.fields.get(name) for name in ("state", "attempt", "progress"))
-            if current != seen:
+            had_ended, record = ended.done(), await read()
+            if (current := _reported(record)) != seen:
                 seen = current
                 yield record
             if record.state.final:
                 return
+            if had_ended:
+                # New work has taken the ID, and its record lists no watchers.
+                ended = replies.expect(id)
+                ended.add_done_callback(on_change)
+                await results.watch(id)
+                continue
             try:
                 async with asyncio.timeout(POLL_INTERVAL_S):
                     await changed.wait()
@@ -46,4 +57,14 @@ async def changes(
                 await results.watch(id)
     finally:
         replies.forget(id, ended)
-        replies.unwatch(id, on_change)
+        replies.unwatch(channel, on_change)
+
+
+def _reported(record: TaskRecord | RunRecord) -> tuple[str | None, ...]:
+    """Return the values whose change is reported."""
+    fields = record.fields
+    if isinstance(record, TaskRecord):
+        return tuple(fields.get(name) for name in ("state", "attempt", "progress"))
+    # A run that has begun passes through these states at each wait.
+    cycles = record.state in ("queued", "running", "parked") and fields.get("attempt", "0") != "0"
+    return "running" if cycles else record.state, fields.get("status")

@@ -104,7 +104,7 @@ class Results:
         return Answer(id, state, result if state in (TaskState.SUCCEEDED, "done") or id.startswith("vote ") else error)
 
     async def watch(self, id: str) -> None:
-        """Subscribe this client to every change of the task, until the task finishes."""
+        """Subscribe this client to every change of a task or run, until it finishes."""
         prefix = self._keys.prefix(self._keys.shard_of(id))
         await self._store.run("task_wait", [prefix], [f"watched {self._replies.client}", id], durability=PRIMARY)
 

@@ -49,12 +49,10 @@ local function end_marked(id, mark, now)
   if retention_ms then end_call(id, retention_ms, now) end
 end
 
--- If the run `id` is a call, records the time of a change and notifies its watchers. The notification has a separate
--- ID, because 'run <id>' addresses the agent that executes the run.
+-- Notifies the watchers of the run `id`. If the run is a call, also records the time of the change.
 local function note_call_change(id, waiters, now)
-  if not is_gateway_call(waiters) then return end
-  redis.call('HSET', TAG .. 'run:' .. id, 'changed_at', iso(now))
-  tell_watchers('run ' .. id .. '/~changes', waiters, 'changed')
+  if is_gateway_call(waiters) then redis.call('HSET', TAG .. 'run:' .. id, 'changed_at', iso(now)) end
+  tell_run_watchers(id, waiters)
 end
 
 -- Notes that the run `id`, which may be a call or its descendant, has opened a question to the caller or has closed any

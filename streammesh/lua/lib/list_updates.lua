@@ -1,6 +1,6 @@
 -- Maintains the indexes and counters behind task and run listings, so that readers never scan keys. The script that
 -- changes a state also updates its index.
--- Uses record_index
+-- Uses record_index, progress_watchers
 
 -- Appends IDs to a capped list, which keeps at least the newest `min_length`.
 local function remember_last(key, min_length, ...)
@@ -43,6 +43,9 @@ local function count_run(id, stream, from, to, now)
     soft('ZADD', TAG .. 'halted-runs', text(now), id)
   elseif halted then
     soft('ZREM', TAG .. 'halted-runs', id)
+  end
+  if halted or to == 'paused' or to == 'stuck' then
+    tell_run_watchers(id, soft('HGET', TAG .. 'run:' .. id, 'waiters'))
   end
   -- A finished run has been reopened.
   if from and index_group(from) ~= 'open' then index_run(id, now) end

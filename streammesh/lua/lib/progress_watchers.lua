@@ -1,4 +1,4 @@
--- Notifications about unfinished tasks.
+-- Notifications about unfinished tasks and runs.
 
 -- Notifies the waiting clients of a new state or progress, if any of them watches the task. The waiters 'auction' and
 -- 'watched', and those that contain '=', are not clients.
@@ -10,3 +10,6 @@ local function tell_watchers(id, waiters, what)
     end
   end
 end
+
+-- The notification has a separate ID, because 'run <id>' addresses the agent that executes the run.
+local function tell_run_watchers(id, waiters) tell_watchers('run ' .. id .. '/~changes', waiters, 'changed') end
