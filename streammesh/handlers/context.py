@@ -131,8 +131,11 @@ class TaskContext:
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """The time (UTC) at which a scheduled task was due, even if it started late. None for other tasks."""
-        return scheduled_time(self.id)
+        """The time (UTC) at which a scheduled task was due, even if it started late. None for other tasks.
+
+        If ``debounce`` has merged several occurrences, this is the time of the last one.
+        """
+        return scheduled_time(self.id, self.headers.get("occurrence", ""))
 
     @staticmethod
     def fake(

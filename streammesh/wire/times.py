@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
@@ -37,10 +38,16 @@ def moment(value: object, what: str) -> str:
     return _from_now(seconds_left(value, what, error=InvalidPayload))
 
 
-def scheduled_time(id: str) -> datetime | None:
-    """Return the scheduled start time in a task or run ID, or None if no schedule generated the ID."""
-    found = _OCCURRENCE.search(id)
-    return datetime.strptime(found[1], "%Y%m%dT%H%M%S%z") if found else None
+def scheduled_time(id: str, occurrence: str = "") -> datetime | None:
+    """Return the scheduled start time of a task or run, or None if no schedule generated its ID.
+
+    A task's header ``occurrence`` wins, because a debounced task has the first call's ID and the last call's headers.
+    """
+    if not (found := _OCCURRENCE.search(id)):
+        return None
+    with suppress(ValueError):
+        return datetime.strptime(occurrence, "%Y-%m-%dT%H:%M:%SZ").replace(tzinfo=UTC)
+    return datetime.strptime(found[1], "%Y%m%dT%H%M%S%z")
 
 
 def _from_now(span: float) -> str:
