@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from streammesh.errors import MeshMismatch, UnknownAgent
+from streammesh.errors import ConfigError, MeshMismatch, UnknownAgent
 from streammesh.registry.a2a_card import agent_card
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.store.lenient_replies import fields_of, list_of, number
@@ -232,7 +232,22 @@ class Registry:
         """Stop agents from claiming a capability's tasks. Running tasks finish. Return False if already paused."""
         capability = check_name(capability, "capability")
         check_text(by, "by")
+        if problem := await self.why_not_pausable(capability):
+            raise ConfigError(problem)
         return bool(await self._store.run("capability_pause", self._shard0, [capability, "pause", by]))
+
+    async def why_not_pausable(self, name: str) -> str:
+        """Return an error message if ``name`` is only a workflow, or ''. An unknown name may be deployed later."""
+        shards = range(self._keys.shards)
+        if 1 in await self._store.commands([("SISMEMBER", self._keys.caps(shard), name) for shard in shards]):
+            return ""
+        replies = await self._store.commands([("SMEMBERS", self._keys.workflows(shard)) for shard in shards])
+        if not any(known.partition("@")[0] == name for reply in replies for known in list_of(reply)):
+            return ""
+        return (
+            f"{name} is a workflow, but only a capability can be paused by name; pause its open runs with `streammesh "
+            f"run pause --workflow {name}` or RunHandle.pause, and a schedule with `streammesh schedule pause`"
+        )
 
     async def resume(self, capability: str, *, by: str = "client") -> bool:
         """Let agents claim a capability's tasks again. Return False if it was not paused."""

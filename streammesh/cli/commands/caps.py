@@ -109,7 +109,7 @@ async def _require_known(mesh: Mesh, names: tuple[str, ...]) -> None:
         if name not in known:
             close = difflib.get_close_matches(name, known, n=1)
             hint = f"did you mean {close[0]}?" if close else f"known: {', '.join(known) or 'none'}"
-            raise Missing(f"this mesh has no capability {name}; {hint}")
+            raise Missing(await mesh.registry.why_not_pausable(name) or f"this mesh has no capability {name}; {hint}")
 
 
 async def _set_paused(mesh: Mesh, out: Output, names: tuple[str, ...], paused: bool, by: str) -> None:
