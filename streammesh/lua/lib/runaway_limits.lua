@@ -50,6 +50,13 @@ local function refuse_publish(guard, limit, values, what, now)
   return 'refused ' .. guard .. ' ' .. limit
 end
 
+-- Returns whether work with the fields `values` is beyond the hop `limit`. A failure task may exceed it slightly, to
+-- report a loop. Resetting its hops instead would let it restart the loop forever.
+local function is_beyond_hops(values, limit)
+  local spare = string.find(values.causation or '', '~failure%-%x+$') and 2 or 0
+  return (finite(values.hops) or 0) > tonumber(limit) + spare
+end
+
 -- Counts `what` ('message <type>' | 'task <capability>') against the limits of its flow. `values.bounds` is 'hops count
 -- fan_out', where a fan-out of 0 is unlimited. A flow's first message is not counted, because most flows have no other.
 -- A fourth word, 'published', means that `count` is the limit of tasks, applied separately to topic messages.
@@ -58,7 +65,7 @@ local function check_flow(values, what, now)
   local hops, count, fan_out, counter = string.match(values.bounds or '', '^(%d+) ?(%d*) ?(%d*) ?(%a*)$')
   if not hops or not values.correlation then return end
   local published = counter == 'published'
-  if (finite(values.hops) or 0) > tonumber(hops) then return refuse_publish('hops', hops, values, what, now) end
+  if is_beyond_hops(values, hops) then return refuse_publish('hops', hops, values, what, now) end
   if values.deadline and (tonumber(earliest(values.deadline, now)) or now + 1) <= now then
     return refuse_publish('deadline', values.deadline, values, what, now)
   end
