@@ -44,6 +44,22 @@ def test_ls_show_and_next_display_a_schedule(cli: Cli) -> None:
     assert upcoming["id"] == "morning~" + upcoming["utc"].replace("-", "").replace(":", "")
 
 
+def test_priority_and_deadline_are_set_and_shown(cli: Cli) -> None:
+    words = ["schedule", "add", "often", "-t", "tidy", "--every", "1h", "--json"]
+    added = cli.ok(*words, "--priority", "high", "--deadline", "5m").json
+    assert (added["priority"], added["deadline_seconds"]) == ("high", 300)
+    assert "priority high deadline 300 s" in " ".join(cli.ok("schedule", "show", "often").out.split())
+    changed = cli.ok(*words).json
+    assert (changed["priority"], changed["deadline_seconds"]) == ("normal", None)
+
+
+def test_pausing_a_workflow_by_name_shows_the_right_commands(cli: Cli) -> None:
+    cli.ok("run", "start", "digest")
+    refused = cli("caps", "pause", "digest")
+    assert (refused.code, "streammesh run pause --workflow digest" in refused.err) == (4, True)
+    cli.ok("run", "pause", "--workflow", "digest", "--yes")
+
+
 def test_schedule_can_be_paused_resumed_triggered_and_removed(cli: Cli) -> None:
     cli.ok("schedule", "add", "morning", "-w", "digest", "--every", "1h")
     assert cli.ok("schedule", "pause", "morning", "--by", "ada").out == "morning\n"

@@ -225,6 +225,18 @@ async def test_capabilities_and_schedules_can_be_paused_and_resumed(mesh: Mesh, 
     assert "schedule.run schedule morning by ada via web" in (await browser.get("/events?kind=acts")).words
 
 
+async def test_schedule_shows_its_priority_and_deadline(mesh: Mesh, browser: Browser) -> None:
+    await mesh.schedule("morning", task="read", cron="0 7 * * *", priority="high", deadline=600)
+    assert "Priority high Deadline 600 s" in (await browser.get("/schedules/morning")).words
+
+
+async def test_workflow_cannot_be_paused_as_a_capability(mesh: Mesh, browser: Browser) -> None:
+    await mesh.start("digest")
+    await browser.get("/runs")
+    refused = await browser.submit("/capabilities/digest", act="pause")
+    assert (refused.status, "digest is a workflow" in refused.words) == (400, True)
+
+
 async def test_stopped_schedule_shows_its_cause(mesh: Mesh, browser: Browser) -> None:
     await mesh.schedules.put("morning", task="read", cron="0 7 * * *", declared="reader")
     await mesh.store.run("schedule_stop", [mesh.keys.prefix(mesh.keys.shard_of("morning"))], ["morning", "stop", 1])
