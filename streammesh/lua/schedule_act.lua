@@ -1,6 +1,6 @@
 #!lua
 -- Pauses, resumes, removes or triggers a schedule for an operator.
--- Uses streams, journal, schedule_starts, schedule_stops
+-- Uses streams, schedule_starts, schedule_stops
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 pause | resume | remove | run  3 operator name  4 the revision that the caller read, or ''
 --      resume: 5 next occurrence in epoch ms, or ''  6 its due time in ms

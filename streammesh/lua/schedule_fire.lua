@@ -1,10 +1,10 @@
 #!lua
 -- Atomically starts the due occurrences of a schedule and sets its next occurrence.
--- Uses streams, journal, schedule_starts, schedule_stops, run_statistics
+-- Uses streams, schedule_starts, schedule_stops, run_statistics
 -- KEYS 1 prefix of the shard
 -- ARGV 1 name  2 revision and 3 next occurrence (epoch ms) as the caller read them  4 the new next occurrence in ms, or
 --      ''  5 its due time in ms  6 default retention ms of a replaced task  7 number of missed occurrences
---      then per occurrence to start: its ID, its time (ISO 8601). With a deadline, ' <due time in ms>' follows the time.
+--      then per occurrence to start: its ID, its time (ISO 8601). With a deadline, ' <due time in ms>' follows.
 --      optionally last: the IDs of earlier occurrences that no agent can execute, which do not count as an overlap
 -- Returns 'ok' | 'stale' (nothing changed: the schedule has fired or changed since it was read) | 'missing' |
 --      'unusable' (nothing started: the stream key has the wrong type) | 'waiting <ms until the next check>' (missed

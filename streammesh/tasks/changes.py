@@ -7,21 +7,30 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import TypeVar
+from typing import Any, Protocol, TypeVar
 
-from streammesh.runs.record import RunRecord
 from streammesh.store.reply_listener import Replies
 from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import POLL_INTERVAL_S
 from streammesh.tasks.results import Results
 
-Record = TypeVar("Record", TaskRecord, RunRecord)
+
+class _Stateful(Protocol):
+    @property
+    def state(self) -> Any: ...
+
+
+Record = TypeVar("Record", bound=_Stateful)
 
 
 async def changes(
-    id: str, read: Callable[[], Awaitable[Record]], results: Results, replies: Replies
+    id: str,
+    read: Callable[[], Awaitable[Record]],
+    reported: Callable[[Record], object],
+    results: Results,
+    replies: Replies,
 ) -> AsyncIterator[Record]:
-    """Yield the record of a task or of 'run <id>' now and after each change, until it finishes."""
+    """Yield the record of a task or of 'run <id>' now and after each change of ``reported``, until it ends."""
     changed = asyncio.Event()
 
     def on_change(_: object) -> None:
@@ -32,13 +41,13 @@ async def changes(
     ended = replies.expect(id)
     ended.add_done_callback(on_change)
     replies.watch(channel, on_change)
-    seen: tuple[str | None, ...] = ()
+    seen: object = None
     try:
         await results.watch(id)
         while True:
             changed.clear()
             had_ended, record = ended.done(), await read()
-            if (current := _reported(record)) != seen:
+            if (current := reported(record)) != seen:
                 seen = current
                 yield record
             if record.state.final:
@@ -60,11 +69,6 @@ async def changes(
         replies.unwatch(channel, on_change)
 
 
-def _reported(record: TaskRecord | RunRecord) -> tuple[str | None, ...]:
-    """Return the values whose change is reported."""
-    fields = record.fields
-    if isinstance(record, TaskRecord):
-        return tuple(fields.get(name) for name in ("state", "attempt", "progress"))
-    # A run that has begun passes through these states at each wait.
-    cycles = record.state in ("queued", "running", "parked") and fields.get("attempt", "0") != "0"
-    return "running" if cycles else record.state, fields.get("status")
+def task_progress(record: TaskRecord) -> object:
+    """Return the values whose change `Task.watch` reports."""
+    return [record.fields.get(name) for name in ("state", "attempt", "progress")]

@@ -142,7 +142,7 @@ async def test_invalid_schedule_raises_and_is_not_stored(mesh: Mesh) -> None:
         ({"every": 1, "task": "double"}, "one of workflow= and task="),
         ({"every": 1, "start": datetime(2027, 1, 1)}, "time zone"),  # noqa: DTZ001 (that is the flaw)
         ({"every": 1, "jitter": -1}, "jitter"),
-        ({"every": 1, "priority": "high"}, "schedule takes no option priority=; it takes "),
+        ({"every": 1, "delay": 5}, "schedule takes no option delay=; it takes "),
         ({"every": 1, "overlapp": "skip"}, r"did you mean overlap=\?"),
         ({}, "one of cron= and every="),
     ):

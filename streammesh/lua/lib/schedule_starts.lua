@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, tasks, deduplication, runs, run_limits, withheld_questions
+-- Uses streams, journal, tasks, deduplication, runs, run_limits, withheld_questions
 
 -- Returns whether the schedule's task or run `id` is unfinished.
 local function occurrence_is_open(schedule, id)
