@@ -1,7 +1,7 @@
 #!lua
 -- Delivers a signal or a cancellation request to a run, and wakes the run.
 -- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
--- Uses journal, runs, outbox_links, held_timeouts
+-- Uses journal, runs, outbox_links, held_timeouts, update_records
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
 --      6 journal length at which signals are rejected  7 update ID, if the signal carries an update
@@ -21,7 +21,12 @@ local update = (ARGV[7] or '') ~= '' and key_of('update ' .. ARGV[1] .. '/' .. A
 local life = update and current_life(ARGV[1]) or ''
 local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
 if update then
-  local existing = redis.call('HMGET', update, 'state', 'life', 'unanswered', 'asked')
+  local existing = redis.call('HMGET', update, 'state', 'life', 'unanswered', 'asked', 'error')
+  if existing[3] and not final and existing[2] == life and string.find(existing[5], ' has ended without an answer$') then
+    -- Release 0.7 has retried the run, and left the record closed.
+    open_update(ARGV[1], ARGV[7], life, existing[4])
+    existing[1], existing[3] = 'open', false
+  end
   -- Treat the update as new if it was sent to an earlier run with this ID, or was dropped by continue-as-new.
   if existing[1] and (existing[2] or life) == life and (final or not existing[3]) then
     if existing[4] and existing[4] ~= ARGV[8] then return 'conflict' end
@@ -50,13 +55,7 @@ if ARGV[2] == 'signal' then
   redis.call('HSET', key, 'signals_bytes', text(bytes))
 end
 if ARGV[5] ~= '' and redis.call('HSETNX', key, 'signal ' .. ARGV[5], '1') == 0 then return 'duplicate' end
-if update then
-  redis.call('DEL', update)
-  redis.call('HSET', update, 'state', 'open', 'life', life)
-  if ARGV[8] then redis.call('HSET', update, 'asked', ARGV[8]) end
-  redis.call('PEXPIRE', update, 604800000)
-  redis.call('HSET', key, 'update ' .. ARGV[7], '1')
-end
+if update then open_update(ARGV[1], ARGV[7], life, ARGV[8]) end
 if ARGV[2] == 'signal' then
   local written, at, sent = math.min(now, tonumber(ARGV[10]) or now), iso(now), ''
   if written < now - 1000 then

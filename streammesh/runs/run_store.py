@@ -25,7 +25,8 @@ from streammesh.limits.run_limits import RunLimits
 from streammesh.registry.registry import Registry
 from streammesh.runs.archive.file_format import RunCopy, StreamedRun, generation_key, life_of, open_run
 from streammesh.runs.child_ids import with_ancestors
-from streammesh.runs.engine.journal_records import Record, only, read_record, untyped
+from streammesh.runs.continued_updates import continued_updates, update_digest
+from streammesh.runs.engine.journal_records import Record, of_kind, only, read_record, untyped, update_id
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.large_records import record_text
 from streammesh.runs.packing.stored_form import packed_length, read_packed
@@ -238,7 +239,7 @@ class Journal:
         """
         name = check_text(name, "the name of a signal" if what == "signal" else "by")
         signal_id = check_id(signal_id, "signal id") if signal_id != "" else ""
-        digest = codec.digest(codec.encode([name, payload], sort=True)) if again else ""
+        digest = update_digest(name, payload) if again else ""
         shard = self._keys.shard_of(known_id(id, "run id"))
         # Scripts read an update's ID from its record, so an update cannot be a large value.
         body = codec.encode(payload, limit=codec.MAX_BYTES if update else codec.MAX_VALUE_BYTES)
@@ -383,7 +384,8 @@ class Journal:
         if not texts:
             raise self._not_found(of)
         records = [read_record(text) for text in texts]
-        first, inherited = await self._fork_records(records, texts, of, path, input, self._keys.shard_of(id))
+        first, inherited, places = await self._fork_records(records, texts, of, path, input, self._keys.shard_of(id))
+        updates = await self._inherited_updates(of, [records[place] for place in places])
         start = records[0]
         fields = head.fields
         copied = (name for name in fields if name.startswith("header.") and name[7:] not in UNINHERITED_HEADERS)
@@ -396,6 +398,7 @@ class Journal:
             + inherited
             + ([] if input is None else ["input", _digest_of(input)])
             + headers
+            + (["~updates", json.dumps(updates)] if updates else [])
             + (["key", fields["key"]] if "key" in fields and self._same_shard(id, fields["key"]) else []),
         )
         if reply.startswith("conflict"):
@@ -404,6 +407,12 @@ class Journal:
         with suppress(MeshError):
             await self._store.run("run_note_fork", [self._keys.prefix(self._keys.shard_of(of))], [of, id])
         return reply == "ok"
+
+    async def _inherited_updates(self, of: str, records: list[Record]) -> dict[str, str]:
+        """Return the updates in a fork's ``records`` that are open, or whose IDs the run ``of`` still remembers."""
+        ids = [id for signal in of_kind("signal", records) if (id := update_id(signal["name"], signal["payload"]))]
+        named = await self._store.commands(("HEXISTS", self._keys.update(of, id), "asked") for id in ids)
+        return continued_updates(records, {id for id, is_named in zip(ids, named, strict=True) if is_named})
 
     async def _archived_for_fork(self, of: str, path: str, id: str) -> RunCopy:
         """Read an archived run with only the values that its fork ``id`` inherits. Large values become references."""
@@ -431,8 +440,8 @@ class Journal:
         path: str,
         input: Mapping[str, Any] | None,
         shard: int,
-    ) -> tuple[bytes, list[str | bytes]]:
-        """Return a fork's first record and its inherited records. Their large values are stored in ``shard``."""
+    ) -> tuple[bytes, list[str | bytes], list[int]]:
+        """Return a fork's first record, its inherited records and their indexes. Large values go to ``shard``."""
         # Imported late, because it loads parts of the engine that most clients never need.
         from streammesh.runs.engine.run_fork import opening, taken_over
 
@@ -454,7 +463,7 @@ class Journal:
                 inherited.append(await record_text(self.values, records[place], shard))
             else:
                 inherited.append(await self.values.moved(texts[place], shard))
-        return WithReference.of(upload, first) if upload else first, inherited
+        return WithReference.of(upload, first) if upload else first, inherited, places
 
     async def reopen(self, id: str, token: str, steps: Sequence[Mapping[str, Any]]) -> str:
         """Apply the steps of a retry, or only check them if ``token`` is ''. See `run_retry.lua`."""

@@ -11,7 +11,8 @@ from streammesh.declarations.declaration_checks import check_function
 from streammesh.declarations.signature import Arguments
 from streammesh.errors import ConfigError, PayloadError
 from streammesh.runs.engine.commands import Commands
-from streammesh.runs.engine.journal_records import update_signal
+from streammesh.runs.engine.journal_records import accepted_mark, update_id, update_signal
+from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runtime.guarded_call import Raised, on_loop, single_error
 from streammesh.runtime.task_control_exceptions import Reject
@@ -24,11 +25,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def unread_updates(commands: Commands) -> dict[str, str]:
     """Return the names, by ID, of the updates that no handler has read."""
-    return {
-        payload["id"]: name.removeprefix("update ")
-        for name, payload in commands.signals.unread()
-        if name.startswith("update ") and isinstance(payload, dict) and isinstance(payload.get("id"), str)
-    }
+    unread = commands.signals.unread()
+    return {id: name.removeprefix("update ") for name, payload in unread if (id := update_id(name, payload))}
+
+
+def was_accepted(commands: Commands, name: str, id: str) -> bool:
+    """Return whether the journal shows that a handler accepted an update, and this execution has not."""
+    mark = accepted_mark(update_signal(name), id)
+    return mark not in commands.cursor.marks and bool(commands.cursor.recorded_mark(mark))
 
 
 def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
@@ -58,8 +62,8 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
                         await commands.signals.released()
                         if answer[0] == "succeeded":
                             # The caller knows that the update was accepted, so changed code must not reject it.
-                            commands.mark(f"accepted update {name} {id}")
-                        commands.effect("answer", "answer", (id, *answer))
+                            commands.mark(accepted_mark(signal, id))
+                        _send(commands, id, answer)
                         if not commands.lifecycle.over:
                             del commands.updating[name]
                             commands.working_updates.discard(name)
@@ -72,6 +76,17 @@ def answered_by(commands: Commands, name: str) -> Callable[[F], F]:
         return function
 
     return declared
+
+
+def _send(commands: Commands, id: str, answer: tuple[str | bytes, ...]) -> None:
+    """Send an answer. A replay repeats an old answer only if a retry or fork has left the update's record open."""
+    cursor = commands.cursor
+    if id in cursor.open_updates:
+        cursor.open_updates[id] -= 1
+    if cursor.open_updates.get(id) == 0 and not commands.lifecycle.over:
+        commands.outbox.add_effect(Effect("answer", "answer", (id, *answer), cursor.consumed))
+    else:
+        commands.effect("answer", "answer", (id, *answer))
 
 
 async def until_answered(commands: Commands) -> None:

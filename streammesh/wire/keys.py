@@ -211,6 +211,9 @@ class Keys:
     def run(self, id: str) -> str:
         return f"{self.prefix(self.shard_of(id))}run:{id}"
 
+    def update(self, run: str, id: str) -> str:
+        return f"{self.prefix(self.shard_of(run))}update:{run}/{id}"
+
     def schedule(self, name: str) -> str:
         return f"{self.prefix(self.shard_of(name))}schedule:{name}"
 

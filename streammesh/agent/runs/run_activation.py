@@ -32,7 +32,7 @@ from streammesh.runs.engine.outbox import Effect, StepStart
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
 from streammesh.runs.run_store import Commit
-from streammesh.runs.updates import unread_updates
+from streammesh.runs.updates import unread_updates, was_accepted
 from streammesh.runtime.encryption_keys import MissingKey
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
@@ -131,6 +131,7 @@ class RunActivation:
         self._execution = execution
         execution.cursor.read, execution.cursor.idle_point = claim.read, IdlePoint.read(claim.idle_point)
         execution.cursor.headers = claim.fields or execution.cursor.headers
+        execution.cursor.open_updates = dict.fromkeys(claim.open_updates, 0)
         execution.cursor.compared = services.compared.position(self._id)
         # Handing over the run would restart its running steps, which an invalid value must not cause.
         execution.commands.defers_invalid_values = lambda: not claim.final and not self._steps.busy
@@ -238,7 +239,11 @@ class RunActivation:
     async def _check_updates(self) -> None:
         """Raise NonDeterminism if the code no longer reads an update that an earlier execution answered."""
         unread = {} if self._execution.cursor.fork else unread_updates(self._execution.commands)
-        for id in await self._mesh.journal.closed(self._id, "update", unread) if unread else ():
+        closed = await self._mesh.journal.closed(self._id, "update", unread) if unread else []
+        if closed and (await self._mesh.journal.head(self._id)).fields.keys() & {"retries", "forked_of"}:
+            # The run's failure, or an execution that the retry has undone, may have closed the update.
+            closed = [id for id in closed if was_accepted(self._execution.commands, unread[id], id)]
+        for id in closed:
             raise NonDeterminism(
                 f"the run has already answered the update {unread[id]!r} (ID {id}), but the current code has no "
                 f"handler for that update; keep @run.update({unread[id]!r}) for runs that have received it"

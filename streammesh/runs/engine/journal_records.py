@@ -452,3 +452,14 @@ def read_record(text: str) -> Record:
 def update_signal(name: str) -> str:
     """The name of the signals that bring updates called ``name``."""
     return f"update {check_text(name, 'the name of an update')}"
+
+
+def update_id(signal: str, payload: Any) -> str:
+    """Return the ID of the update that a signal brings, or '' for another signal."""
+    id = payload.get("id") if signal.startswith("update ") and isinstance(payload, dict) else None
+    return id if isinstance(id, str) else ""
+
+
+def accepted_mark(signal: str, id: str) -> str:
+    """The name of the mark that shows that a handler has accepted the update ``id``."""
+    return f"accepted {signal} {id}"

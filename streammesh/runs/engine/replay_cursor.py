@@ -24,6 +24,8 @@ from streammesh.runs.engine.journal_records import (
     is_told,
     is_user_patch,
     named,
+    of_kind,
+    update_id,
 )
 from streammesh.runs.engine.retry_history import RetryHistory
 from streammesh.runs.engine.run_fork import ForkHistory
@@ -84,6 +86,8 @@ class ReplayCursor:
         #: Set by the caller: how many records earlier executions may have read, and where they rested.
         self.read = 0
         self.idle_point = IdlePoint()
+        #: By ID: how many updates the replay has to answer until it reaches the open one. The caller sets the IDs.
+        self.open_updates: dict[str, int] = {}
         #: Set by the caller, or else taken from the first record.
         self.headers: Mapping[str, str] = {}
         #: False if the run's ID is unknown. Arguments may contain the ID, so they cannot be compared then.
@@ -142,6 +146,9 @@ class ReplayCursor:
         inherited = first["clock"][-1][0] - 1 if "fork" in first else -1
         self.delivered_before = max(inherited, sum(map(is_told, records[1 : self.read])) if self.read else -1)
         notifications = [record for record in records[1:] if is_told(record)]
+        for signal in of_kind("signal", notifications) if self.open_updates else ():
+            if (id := update_id(signal["name"], signal["payload"])) in self.open_updates:
+                self.open_updates[id] += 1
         self.ended_after = len(notifications) - 1 if records[-1]["what"] == "end" else -1
         return notifications
 
