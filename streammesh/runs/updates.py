@@ -15,9 +15,10 @@ from streammesh.runs.engine.journal_records import accepted_mark, update_id, upd
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import fitted
 from streammesh.runtime.guarded_call import Raised, on_loop, single_error
+from streammesh.runtime.root_causes import ErrorRecord, error_record
 from streammesh.runtime.task_control_exceptions import Reject
 from streammesh.serialization import codec
-from streammesh.wire.error_text import error_text, reason_text
+from streammesh.wire.error_text import error_text
 from streammesh.wire.text_checks import check_text
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -116,21 +117,18 @@ def check_no_update_works(commands: Commands) -> None:
         )
 
 
-async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str, str | bytes]:
-    """Run the handler, and return the state with the JSON result or the error message."""
+async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tuple[str | bytes, ...]:
+    """Run the handler, and return the state with the JSON result or the fields of an `ErrorRecord`."""
     try:
         return "succeeded", codec.encode(await on_loop(_called, commands, name, given), what="answer")
     except Raised as raised:
         error = single_error(raised.error)
-        if isinstance(error, Reject):
-            # A subclass may not have called its `__init__`.
-            return "failed", reason_text(getattr(error, "reason", error))
-        if not isinstance(error, PayloadError | GeneratorExit):
+        if not isinstance(error, Reject | PayloadError | GeneratorExit):
             context = {"message": f"the update {name!r} failed: {error_text(error)}", "exception": error}
             commands.loop.call_exception_handler(context)
-        return "failed", error_text(error)
+        return "failed", *error_record(error)
     except PayloadError as error:
-        return "failed", error_text(error)
+        return "failed", *error_record(error)
     except asyncio.CancelledError:
         if commands.lifecycle.winding_up:
             raise
@@ -138,7 +136,7 @@ async def _answer(commands: Commands, name: str, given: Mapping[str, Any]) -> tu
         task = asyncio.current_task()
         while task and task.cancelling():
             task.uncancel()
-        return "failed", "its code cancelled itself"
+        return "failed", *ErrorRecord("its code cancelled itself")
 
 
 async def _called(commands: Commands, name: str, given: Mapping[str, Any]) -> Any:

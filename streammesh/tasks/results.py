@@ -199,7 +199,7 @@ class Results:
                 raise self._timeout_error(id, asked or timeout or 0.0, explanation) from None
         finally:
             self._replies.forget(id, future)
-        if answer.state in _FAILURE_STATES and not id.startswith("update "):
+        if answer.state in _FAILURE_STATES:
             record = f"{id.removeprefix('auction ')}/work" if id.startswith("auction ") else id
             raise _failure(answer, await self._read_details(record))
         if answer.state in _STOP_ERRORS and " " not in id:
@@ -237,6 +237,9 @@ class Results:
     async def _read_details(self, id: str) -> dict[str, str]:
         """Return the failure details from the record, or an empty dict if the record cannot be read."""
         key = self._keys.run(id.removeprefix("run ")) if id.startswith("run ") else self._keys.task(id)
+        if id.startswith("update "):
+            run, _, update = id[7:].rpartition("/")
+            key = self._keys.update(run, update)
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_S):
                 fields = await self._records.put(key)
@@ -301,12 +304,17 @@ def archived_result(id: str, fields: dict[str, str]) -> Any:
 
 
 def _failure(answer: Answer, details: dict[str, str]) -> Exception:
-    """Build the error of a failed task, run or auction from the ``details`` in its record, or in that of its task."""
+    """Build the error of a failed task, run, update or auction from the ``details`` in its record, or its task's."""
     text = answer.value or ""
     detail, reason, data = (details.get(name, "") for name in ("error_detail", "reason", "cause_data"))
     if answer.id.startswith("run "):
         failed = RunFailed(text, id=answer.id[4:], error_type=error_type_of(text), detail=detail)
         return with_cause(failed, details.get("cause_type") or cause_type_in(text), data)
+    if answer.id.startswith("update "):
+        # An answer of release 0.7 has only its text.
+        cause = details.get("cause_type", "")
+        run, kind = answer.id[7:].rpartition("/")[0], reason or ("" if cause else error_type_of(text))
+        return with_cause(UpdateFailed(text, id=run, error_type=kind), cause, data)
     rejection = details.get("state") == TaskState.FAILED and (reason or "Reject")
     if answer.id.startswith("auction "):
         error = AuctionFailed(text, id=answer.id[8:], error_type=(rejection and reason) or error_type_of(text))
@@ -352,8 +360,6 @@ def _update_outcome(answer: Answer, text: str) -> Any:
     if answer.state == "succeeded":
         return codec.decode(text, what="answer")
     run = answer.id.removeprefix("update ").rpartition("/")[0]
-    if answer.state == "failed":
-        raise UpdateFailed(text, id=run, error_type=error_type_of(text))
     raise UpdateFailed(
         f"the reply to {answer.id} is no longer retained in Redis, so the update's outcome is unknown", id=run
     )

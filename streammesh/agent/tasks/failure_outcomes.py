@@ -34,6 +34,7 @@ from streammesh.runtime.guarded_call import single_error
 from streammesh.runtime.resource_use import NoTurn
 from streammesh.serialization.value_errors import caller_text
 from streammesh.wire.durability import PRIMARY
+from streammesh.runtime.root_causes import error_record
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.gateway_calls import CALL_HEADER, caller_line
 from streammesh.wire.retention import TASK_RETENTION
@@ -94,9 +95,8 @@ class FailureOutcomes:
                 # A bare `except` may have turned the cancellation into Reject.
                 return self.stopped()
             case control.Reject():
-                subclass = "" if type(inner) is control.Reject else type(inner).__name__
-                reason = reason_text(getattr(inner, "reason", inner))
-                return Rejection(reason, retention_ms(self.handler), subclass, inner._cause_json)
+                record = error_record(inner)
+                return Rejection(record.error, retention_ms(self.handler), record.reason, record.cause_data)
             case control.Refuse() | control.Defer():
                 return await refused.hand_on(claim, inner)
             case control.Retry() if inner.after <= MAX_RETRY_DELAY_S:
