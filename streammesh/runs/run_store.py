@@ -775,6 +775,11 @@ class Journal:
         """Record the start of a run that was lost in several agent crashes, so the next crash counts against it."""
         await self._store.run("run_try_alone", [self._keys.prefix(self._keys.shard_of(id))], [agent, id, attempt])
 
+    async def note_backoffs(self, agent: str, id: str, attempt: int, backoffs: str) -> None:
+        """Store the failed attempts of a run's local steps, unless the agent has lost the run."""
+        prefix = self._keys.prefix(self._keys.shard_of(id))
+        await self._store.run("run_note_backoffs", [prefix], [agent, id, attempt, backoffs])
+
     async def closed(self, id: str, kind: str, names: Iterable[str]) -> list[str]:
         """Return the updates (``kind`` 'update') or commands ('open') in ``names`` that were answered or cancelled."""
         listed = list(names)

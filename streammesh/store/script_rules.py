@@ -86,6 +86,7 @@ RULES: dict[str, tuple[Confirmation, OnFullServer]] = {
     "run_fork": ("raise", "new work"),
     "run_give_up": ("none", "runs"),
     "run_limit_put": ("raise", "runs"),
+    "run_note_backoffs": ("none", "runs"),
     "run_note_blocking": ("none", "runs"),
     "run_note_fork": ("none", "runs"),
     "run_pack": ("none", "runs"),

@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import RunClaim
+from streammesh.agent.runs.step_backoffs import StepBackoffs
 from streammesh.agent.runs.step_stream import StepStream
 from streammesh.agent.tasks.chunk_writer import ChunkWriter
 from streammesh.declarations.signature import written
@@ -46,7 +47,6 @@ from streammesh.wire.work_key import ENDED, WorkAttempt, current_work
 #: After SLOT_WAIT_S, a step starts even if all slots are taken, because the steps in them may be waiting for its run.
 THREADS, SLOT_WAIT_S = 256, 1.0
 MAX_ABANDONED_THREADS = 100_000
-MAX_RETRY_DELAY_S = 60.0
 #: How long the end of a failed run waits for its steps in threads.
 THREAD_GRACE_S = 5.0
 #: How long a compensation, or the next run under a limit, waits for a cancelled step that is still running.
@@ -226,7 +226,7 @@ class LocalSteps:
         #: With limits or a saga: the cancelled steps and their threads that are still running, each with its timeout.
         #: Only this activation knows of them, so the run must not end or leave the agent yet.
         self.stopping: dict[asyncio.Future[None], asyncio.TimerHandle] = {}
-        #: The steps that wait for a thread or a turn.
+        #: The steps that wait for a thread, a turn or their next attempt.
         self._queued: dict[str, StepStart] = {}
         self._in_threads: set[str] = set()
         #: The paths of all steps that this agent has started.
@@ -238,6 +238,21 @@ class LocalSteps:
         self._suspected_until = 0.0
         #: The paths of the library steps that a crashed agent may have started.
         self._interrupted: set[str] = set()
+        #: Whether the run is leaving this agent, for a pause or drain.
+        self.leaving = False
+
+    @cached_property
+    def _backoffs(self) -> StepBackoffs:
+        return StepBackoffs(self._cursor, self._claim.backoffs, self._now)
+
+    def unsaved_backoffs(self) -> str:
+        """Return the failed attempts that the run's next agent has to know, or '' if none are new."""
+        return self._backoffs.to_json(self._pending) if self.has_new_backoffs else ""
+
+    @property
+    def has_new_backoffs(self) -> bool:
+        """Whether the run is leaving with failed attempts that are not stored."""
+        return self.leaving and self._backoffs.changed
 
     @cached_property
     def _lineage(self) -> Lineage:
@@ -284,11 +299,24 @@ class LocalSteps:
                 self._commands.tracker.abandon(path)
 
     def take_back_queued(self) -> None:
-        """Leave the steps that wait for a thread to the next agent. At-most-once steps count as started, and stay."""
-        for path, start in self._queued.items():
-            if not start.once and path in self.tasks:
-                self._stop(self.tasks.pop(path))
-                self._outbox.starts.append(start)
+        """From now on, leave waiting steps to the next agent. At-most-once steps count as started, and stay."""
+        self.leaving = True
+        for start in self._queued.values():
+            self._take_back(start)
+
+    def _take_back(self, start: StepStart) -> None:
+        if not start.once and start.path in self.tasks:
+            self._stop(self.tasks.pop(start.path))
+            self._outbox.starts.append(start)
+
+    async def _back_off(self, start: StepStart) -> None:
+        """Wait for a step's next attempt."""
+        self._queued[start.path] = start
+        if self.leaving:
+            self._take_back(start)
+            self._on_outcome()
+        await asyncio.sleep(self._backoffs.seconds_left(start))
+        self._queued.pop(start.path, None)
 
     async def start_new(self) -> list[StepStart]:
         """Cancel abandoned steps, start new ones, and return those that must wait for the next commit.
@@ -422,7 +450,7 @@ class LocalSteps:
                 self._on_outcome()
 
     async def _attempts(self, start: StepStart, on_done: Callable[[asyncio.Task[None]], None]) -> None:
-        attempt, me = 0, asyncio.current_task()
+        attempt, me = self._backoffs.failures(start) if start.retries else 0, asyncio.current_task()
         assert me is not None
         run, path = self._id, start.path
         stream = StepStream(self._chunks, run, self._claim.attempt, start)
@@ -441,9 +469,9 @@ class LocalSteps:
                 current.is_cancelled = lambda: self.tasks.get(path) is not me
                 try:
                     if attempt > 1:
-                        await asyncio.sleep(min(MAX_RETRY_DELAY_S, 0.1 * 2 ** min(attempt - 1, 10)))
+                        await self._back_off(start)
                     if self._around:
-                        work = Work("step", start.name, run, attempt, headers=self._claim.headers)
+                        work = self._work(start, attempt)
                         result = await self._around.call(work, partial(self._call, start, attempt))
                     else:
                         result = await self._call(start, attempt)
@@ -470,6 +498,9 @@ class LocalSteps:
             self._queued.pop(path, None)
             self._in_threads.discard(path)
         self._on_outcome()
+
+    def _work(self, start: StepStart, attempt: int) -> Work:
+        return Work("step", start.name, self._id, attempt, self._claim.traceparent, headers=self._claim.headers)
 
     def _new_attempt(self, start: StepStart) -> WorkAttempt:
         run, step = self._cursor.start, identity_of(start.name, start.fields)
@@ -502,6 +533,8 @@ class LocalSteps:
             failure |= self._error_data(start, error) | rejection_of(error) | cause_fields(error)
             self._failed.add(start.path)
             self._outbox.step_done(start, None, failure, self._now())
+        else:
+            self._backoffs.add(start, attempt)
         return last
 
     def _error_data(self, start: StepStart, error: BaseException) -> Record:
@@ -559,8 +592,7 @@ class LocalSteps:
         if not (plain.is_async if plain else inspect.iscoroutinefunction(function)):
             work = partial(function, *args, **kwargs)
             if self._around.thread_hooks:
-                step = Work("step", start.name, self._id, attempt, headers=self._claim.headers)
-                work = partial(call_with_hooks, self._around.thread_hooks, step, work)
+                work = partial(call_with_hooks, self._around.thread_hooks, self._work(start, attempt), work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)
             return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, self._on_abandon)

@@ -278,6 +278,8 @@ class RunActivation:
         # The journal is as old as the claim: read it once more before waiting.
         peek = may_delay_peek = fully_committed = True
         while True:
+            if self._steps.leaving:
+                await self._save_backoffs()
             if fully_committed and not peek and outbox.starts and not await self._step_by_step():
                 return
             if fully_committed and self._must_release():
@@ -541,7 +543,12 @@ class RunActivation:
         # A queued at-most-once step is already recorded as started.
         busy = self._steps.uncommitted or self._claim.settling or self._loader.storing or bool(self._steps.stopping)
         self._steps.take_back_queued()
-        return busy
+        return busy or self._steps.has_new_backoffs
+
+    async def _save_backoffs(self) -> None:
+        """Store the steps' failed attempts now, because a drain may run out of time before the other steps finish."""
+        while backoffs := self._steps.unsaved_backoffs():
+            await self._mesh.journal.note_backoffs(self._services.me, self._id, self._claim.attempt, backoffs)
 
     async def _release(self) -> None:
         if await self._finish_steps():
@@ -559,7 +566,8 @@ class RunActivation:
     async def _finish_steps(self) -> bool:
         """Let the running steps finish, and commit their outcomes. Return False if the run was lost."""
         execution, reread = self._execution, list[Effect]()
-        while self._steps.tasks or self._steps.stopping or execution.outbox.records:
+        while self._steps.tasks or self._steps.stopping or execution.outbox.records or self._steps.has_new_backoffs:
+            await self._save_backoffs()
             await self._deliver_announced()
             self._steps.cancel_abandoned()
             reread = reread or self._reread()
