@@ -22,7 +22,8 @@ local life = update and current_life(ARGV[1]) or ''
 local final = state == 'succeeded' or state == 'failed' or state == 'cancelled'
 if update then
   local existing = redis.call('HMGET', update, 'state', 'life', 'unanswered', 'asked', 'error')
-  if existing[3] and not final and existing[2] == life and string.find(existing[5], ' has ended without an answer$') then
+  if existing[3] and not final and existing[2] == life and string.find(existing[5], ' has ended without an answer$')
+    and redis.call('HEXISTS', key, 'retries') == 1 then
     -- Release 0.7 has retried the run, and left the record closed.
     open_update(ARGV[1], ARGV[7], life, existing[4])
     existing[1], existing[3] = 'open', false

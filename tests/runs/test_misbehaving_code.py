@@ -329,7 +329,7 @@ async def test_workflow_cannot_run_stop_or_close_its_loop(mesh: Mesh, serve: Ser
 
 @pytest.mark.full
 async def test_step_survives_over_a_thousand_retries(mesh: Mesh, serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streammesh.agent.runs.local_steps.MAX_RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr("streammesh.agent.runs.step_backoffs.MAX_RETRY_DELAY_S", 0.0)
     agent = Agent("stubborn")
     tries: list[int] = []
 

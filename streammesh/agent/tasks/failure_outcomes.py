@@ -32,9 +32,9 @@ from streammesh.isolation.process_pool import NOT_LOADED
 from streammesh.runtime import task_control_exceptions as control
 from streammesh.runtime.guarded_call import single_error
 from streammesh.runtime.resource_use import NoTurn
+from streammesh.runtime.root_causes import error_record
 from streammesh.serialization.value_errors import caller_text
 from streammesh.wire.durability import PRIMARY
-from streammesh.runtime.root_causes import error_record
 from streammesh.wire.error_text import error_text, reason_text
 from streammesh.wire.gateway_calls import CALL_HEADER, caller_line
 from streammesh.wire.retention import TASK_RETENTION
