@@ -34,7 +34,8 @@ from streammesh.runtime.protected_tasks import background_task
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.pending_write import PendingWrite
-from streammesh.store.reply_listener import Answer, Replies
+from streammesh.store.reply_listener import Replies
+from streammesh.store.reply_waits import Answer
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
 from streammesh.text.printable import logger

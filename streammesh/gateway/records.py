@@ -25,7 +25,7 @@ from streammesh.runs.retry.reopen import retry_run
 from streammesh.serialization import codec
 from streammesh.store.confirmations import UnconfirmedReply
 from streammesh.store.lenient_replies import fields_of
-from streammesh.store.reply_listener import Answer
+from streammesh.store.reply_waits import Answer
 from streammesh.tasks.queue import unconfirmed
 from streammesh.tasks.record import TaskState
 from streammesh.tasks.result_stream import Chunk, Idle, Restarted

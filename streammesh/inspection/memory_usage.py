@@ -29,7 +29,7 @@ DEAD_HORIZON_S = 7 * DAY_S
 RECENT_S, SHORTEST_S = 600.0, 30.0
 #: Each name gets a few samples, and the largest users get many.
 FEW_SAMPLES, MANY_SAMPLES, LARGEST = 4, 64, 8
-#: How long chunks are kept. lua/lib/chunks.lua has the same times.
+#: How long chunks are kept at most after their work ends. lua/lib/chunks.lua has the same times.
 _CHUNK_RETENTION_S = {"tasks": 3600.0, "runs": DAY_S}
 #: Bytes for each entry of a hash table, by `ServerMemory.compact`.
 _ENTRY_BYTES = {False: 40, True: 8}
@@ -126,10 +126,10 @@ async def read_usage(store: Store, keys: Keys, servers: Sequence[ServerMemory]) 
 
 
 def _chunks(usage: Usage, size: float) -> Usage | None:
-    """Derive the usage of chunks, which have a fixed retention, from that of their tasks or runs."""
+    """Derive the usage of chunks, whose retention has an upper limit, from that of their tasks or runs."""
     if not size or usage.kind not in _CHUNK_RETENTION_S:
         return None
-    retention = _CHUNK_RETENTION_S[usage.kind]
+    retention = min(_CHUNK_RETENTION_S[usage.kind], usage.retention or DAY_S)
     steady = (usage.rate.per_second or 0) * retention
     count = steady if usage.expiring else min(usage.count, steady or usage.count)
     return replace(usage, kind="chunks", count=count, size=size, retention=retention, set_by="", saving=0, saved=0)

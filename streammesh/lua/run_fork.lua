@@ -25,7 +25,7 @@ end
 redis.call('HSET', key, 'state', 'queued', 'capability', ARGV[2], 'version', ARGV[3], 'started_at', at,
   'forked_of', ARGV[5], 'forked_from', ARGV[6])
 if ARGV[4] ~= '' then redis.call('HSET', key, 'generation', ARGV[4]) end
-redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id)
+redis.call('DEL', TAG .. 'journal:' .. id, TAG .. 'large:' .. id, TAG .. 'chunks:run ' .. id)
 local life = life_of(nil, now)
 append_journal(id, (string.gsub(ARGV[7], '^{"what":"start",', '{"what":"start","life":"' .. life .. '",', 1)) ..
   at .. '"]]}')

@@ -21,4 +21,5 @@ for n = 1, tonumber(ARGV[1]) do
     at)
   i = i + 6 + count
 end
+if ARGV[i] then verdicts[#verdicts + 1] = reply_position(TAG .. 'replies:' .. ARGV[#ARGV]) end
 return verdicts

@@ -12,21 +12,15 @@ for n = 1, tonumber(ARGV[2]) do
   local i = 3 + (n - 1) * 4
   local id, attempt, first, chunks = ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3]
   local task = redis.pcall('HMGET', TAG .. 'task:' .. id, 'state', 'agent', 'attempt', 'waiters', 'run', 'step',
-    'emit_to', 'started_at', 'cancel')
+    'emit_to', 'cancel')
   -- A run that has ended or continued as new gets no more chunks from its abandoned steps.
-  local abandoned = task[7] and task[9]
+  local abandoned = task[7] and task[8]
   if task.err or task[1] ~= 'running' or task[2] ~= ARGV[1] or task[3] ~= attempt or abandoned then
     statuses[n] = 'stale'
   elseif task[7] and task[5] then
     add_chunks_of_step(task[5], task[6], readers, 'attempt', attempt, 'from', first, 'chunks', chunks)
     statuses[n] = 'ok'
   else
-    if attempt == '1' and first == '0' then
-      -- Delete the chunks of an earlier task with this ID, which can outlive its record.
-      local last = redis.pcall('XREVRANGE', TAG .. 'chunks:' .. id, '+', '-', 'COUNT', 1)
-      local since = not last.err and last[1] and tonumber(string.match(last[1][1], '^%d+'))
-      if since and iso(since) < (task[8] or '') then redis.call('DEL', TAG .. 'chunks:' .. id) end
-    end
     add_chunks(id, task[4], readers, 'attempt', attempt, 'from', first, 'chunks', chunks)
     statuses[n] = 'ok'
   end

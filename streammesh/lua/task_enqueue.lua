@@ -6,6 +6,7 @@
 --      for now | '+ms' from now | epoch ms), number of pairs, then field/value pairs for the record (see `enqueue` in
 --      lib/enqueue.lua). The pair `bounds` ('hops count fan_out') gives the limits of the task's flow. A first
 --      pair `link` comes from an SQL outbox relay (see lib/outbox_links.lua).
+--      then, optionally, a client. The position of its reply stream then follows the statuses.
 -- Returns one status per item. Only 'ok' means that the task was enqueued. The others are 'duplicate <state>' |
 --      'conflict <state>' (the ID exists with another payload) | 'conflict unusable' (the record key has the wrong
 --      type) | 'conflict other <capability>' | 'refused due <ms>' (due that long after its deadline) | 'refused <guard>
@@ -37,4 +38,5 @@ for n = 1, tonumber(ARGV[1]) do
   end
   i = i + 6 + count
 end
+if ARGV[i] then verdicts[#verdicts + 1] = reply_position(TAG .. 'replies:' .. ARGV[#ARGV]) end
 return verdicts

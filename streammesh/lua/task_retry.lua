@@ -8,7 +8,8 @@
 -- Returns one status per task: 'ok <id>' | 'open <state>' | 'missing' | 'message' (the dead letter is a message, which
 --      cannot be run) | 'unwanted <run> <path>' (nothing changed: the run no longer waits for this step) |
 --      'gateway' (nothing changed: the task is a gateway call, whose end is final) | 'unchanged' (with 'unhandled') |
---      'unique <id>' (nothing changed: that task holds the unique key)
+--      'unique <id>' (nothing changed: that task holds the unique key) |
+--      'reused' (nothing changed: the ID belongs to another task than the dead letter)
 -- Called by tasks.dead_letters.DeadLetters.replay and tasks.queue.Tasks.retry
 -- Called by gateway.records.CallRecords.retry_unhandled
 local now = clock()

@@ -1,8 +1,9 @@
 #!lua flags=allow-oom
 -- Returns the outcome of finished tasks, and adds the client to the waiters of unfinished tasks.
--- KEYS 1 prefix of the shard
+-- KEYS 1 prefix of the shard  2 optionally, the client's reply stream
 -- ARGV 1 client, or 'watched <client>' to be notified of every change  2.. IDs
--- Returns three values per ID: state ('missing' if there is no readable record), result, error
+-- Returns three values per ID: state ('missing' if there is no readable record), result, error. Then the
+--      position of the reply stream, if that is given.
 -- Called by tasks.results.Results._new_state_batcher and tasks.results.Results.watch
 local replies, new_waiters = {}, {}
 for waiter in string.gmatch(ARGV[1], '%S+') do new_waiters[#new_waiters + 1] = waiter end
@@ -34,4 +35,5 @@ for n = 2, #ARGV do
   replies[#replies + 1] = record[2] or ''
   replies[#replies + 1] = record[3] or ''
 end
+if KEYS[2] then replies[#replies + 1] = reply_position(KEYS[2]) end
 return replies

@@ -34,7 +34,7 @@ class BulkAct:
     """A bulk operation on ``count`` items.
 
     ``verb`` is replay, remove or cancel. ``choice`` describes the selection. ``state`` is running, done or stopped.
-    ``refused`` counts the items that were skipped because they had finished or no longer existed.
+    ``refused`` counts the items that were skipped because they had finished, no longer existed or could not run again.
     """
 
     id: str

@@ -189,7 +189,8 @@ class DeadLetters:
 
         Returns ``"ok <id>"``, ``"open <state>"``, ``"missing"``, ``"message"``, or ``"unwanted <run> <path>"`` if the
         task is a workflow step that its run no longer needs, or ``"gateway"`` for a gateway call, whose end is final.
-        ``"unique <id>"`` means that the task ``id`` holds the unique key. The dead letter then stays.
+        ``"unique <id>"`` means that the task ``id`` holds the unique key, and ``"reused"`` that another task has the
+        dead letter's ID. The dead letter then stays.
         """
         replies: list[str] = await self._store.run(
             "task_retry", [self._keys.prefix(letter.shard)], [new_id(), letter.id, letter.capability, letter.entry]

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from datetime import timedelta
 from typing import Any, Generic, Protocol, TypeVar, overload
 
-from streammesh.store.reply_listener import Answer
+from streammesh.store.reply_waits import Answer
 from streammesh.tasks.record import TaskRecord
 from streammesh.tasks.result_stream import Chunk, Chunks, Idle, Restarted
 from streammesh.tasks.results import Results
@@ -95,7 +95,7 @@ class Task(Generic[R]):
         - `Idle`: Nothing has arrived for ``idle`` seconds. Yielded only if ``idle`` is set.
 
         To resume a stream, pass the ``cursor`` of the last `Chunk` or `Restarted` as ``after``. Redis retains about the
-        last 10,000 writes, until one hour after the last chunk.
+        last 10,000 writes, until an hour after the task ends or until its record expires.
 
         Raises `TaskNotFound` if the task does not exist, `StreamGap` if chunks are no longer retained, and
         `InvalidPayload` if ``after`` is not a cursor.

@@ -37,7 +37,8 @@ from streammesh.serialization.large_reference import LargeValue, reference_in
 from streammesh.store.batcher import Batch
 from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.pending_write import PendingWrite
-from streammesh.store.reply_listener import Answer, Replies
+from streammesh.store.reply_listener import Replies
+from streammesh.store.reply_waits import Answer
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
@@ -55,7 +56,7 @@ _OPEN = frozenset(
 
 _FAILURE_STATES = frozenset((TaskState.FAILED, TaskState.DEAD))
 _STOP_ERRORS = {"cancelled": TaskCancelled, "expired": TaskExpired}
-_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "retried", "state", "cause_type", "cause_data")
+_DETAIL_FIELDS = ("reason", "attempt", "error_detail", "state", "cause_type", "cause_data")
 #: Dead-letter reasons whose error text starts with an exception class name.
 _EXCEPTION_REASONS = frozenset(("failed", "attempts", "boundary", "unperformable"))
 _STILL_OPEN_HINT = "; it was not cancelled, so you can wait for it again by its ID"
@@ -84,18 +85,24 @@ class Results:
 
     def _new_state_batcher(self, shard: int) -> Batch[str, tuple[str, str, str]]:
         async def send(ids: list[str]) -> Sequence[tuple[str, str, str]]:
-            flat = await self._confirmed_states(shard, ids)
+            waits = self._replies.unplaced(ids)
+            flat = await self._confirmed_states(shard, ids, with_position=bool(waits))
+            position = flat.pop() if waits else ""
+            for wait in waits:
+                wait.begin(position)
             return [(flat[i], flat[i + 1], flat[i + 2]) for i in range(0, len(flat), 3)]
 
         return Batch(send, limit=1000)
 
-    async def _confirmed_states(self, shard: int, ids: list[str]) -> list[str]:
+    async def _confirmed_states(self, shard: int, ids: list[str], *, with_position: bool) -> list[str]:
         """Call `task_wait`. If work waits for replicas, only the caller's timeout limits the wait for an outcome."""
+        client = self._replies.client
+        keys = [self._keys.prefix(shard), *([self._keys.replies(client, shard)] if with_position else ())]
         while True:
             try:
-                return [*await self._store.run("task_wait", [self._keys.prefix(shard)], [self._replies.client, *ids])]
+                return [*await self._store.run("task_wait", keys, [client, *ids])]
             except PendingWrite as pending:
-                if not _has_outcome(pending.reply) or await pending.wait():
+                if not _has_outcome(pending.reply[: 3 * len(ids)]) or await pending.wait():
                     return [*pending.reply]
 
     async def ask(self, id: str) -> Answer:
@@ -105,6 +112,7 @@ class Results:
 
     async def watch(self, id: str) -> None:
         """Subscribe this client to every change of a task or run, until it finishes."""
+        self._replies.may_have_unread = True
         prefix = self._keys.prefix(self._keys.shard_of(id))
         await self._store.run("task_wait", [prefix], [f"watched {self._replies.client}", id], durability=PRIMARY)
 
@@ -178,19 +186,16 @@ class Results:
         if timeout is not None:
             # Allow a negative timeout, which can result from computing the remaining time.
             timeout = seconds(timeout, "timeout", least=-LONGEST_SPAN)
-        future, scope = pushed or self._replies.expect(id), asyncio.timeout(timeout)
+        future, scope = pushed or self._replies.expect_new(id), asyncio.timeout(timeout)
         answer: Answer | None = None
+        subscribed = True
         try:
             async with scope:
                 if pushed is None:
                     answer = await self.ask(id)
+                    subscribed = answer.state in _OPEN
                 if answer is None or answer.state in _OPEN:
                     answer = await future
-                    while await self.may_precede_retry(answer):
-                        future = self._replies.expect(id)
-                        if (answer := await self.ask(id)).state not in _OPEN:
-                            break
-                        answer = await future
                 if answer.value is None:
                     answer = await self.ask(id)
         except TimeoutError:
@@ -198,7 +203,7 @@ class Results:
             if answer is None:
                 raise self._timeout_error(id, asked or timeout or 0.0, explanation) from None
         finally:
-            self._replies.forget(id, future)
+            self._replies.forget(id, future, subscribed=subscribed)
         if answer.state in _FAILURE_STATES:
             record = f"{id.removeprefix('auction ')}/work" if id.startswith("auction ") else id
             raise _failure(answer, await self._read_details(record))
@@ -220,12 +225,6 @@ class Results:
                 f"from {(external or self._store).where} within the timeout; check that server, and wait again",
                 id=id,
             ) from None
-
-    async def may_precede_retry(self, pushed: Answer) -> bool:
-        """Return whether a pushed reply may be outdated. Replies stay unread while the client waits for nothing."""
-        if pushed.state not in ("failed", "cancelled") or not pushed.id.startswith("run "):
-            return False
-        return "retried" in await self._read_details(pushed.id)
 
     def _timeout_error(self, id: str, waited: float, explanation: str) -> ResultTimeout:
         if reason := self._store.confirmations.why_waiting(self._keys.prefix(self._keys.shard_of(id))):

@@ -78,6 +78,7 @@ DONE = {
     "replayed": "Queued again, with the retry count reset.",
     "reopened": "Retrying. Successful steps keep their results.",
     "resumed": "Resumed.",
+    "reused": "Nothing was changed: another task now has this ID. Try again when that task's record has expired.",
     "signalled": "Signal sent.",
     "skipped": "Skipped. The next task with that key can start.",
     "some": "Only some of the runs were changed. The others had ended or were already in that state.",

@@ -29,16 +29,16 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:sent:<message>          STRING  a message sent by a handler, or on a topic (topic/id); TTL a minute
     {mesh}:inbox:<agent>           STREAM  group `agents`: tasks for one agent
     {mesh}:mail:<agent>            STREAM  group `agents`: messages for one agent; read even if all its slots are busy
-    {mesh}:task:<id>               HASH    the task record, optionally with `~keywords`, `absences`; TTL once finished
+    {mesh}:task:<id>               HASH    the record; may have `~keywords`, `~within`, `absences`; TTL once finished
     {mesh}:ended:<state>:<capability>  LIST  IDs of at least the last 200 tasks that ended in this state
-    {mesh}:chunks:<id>             STREAM  streamed chunks of a task or of `run <id>`, bounded; TTL
+    {mesh}:chunks:<id>             STREAM  streamed chunks of a task or of `run <id>`, bounded; TTL, a year while open
     {mesh}:attached:<call>         HASH    a gateway call's message history and push configurations; TTL as its record
     {mesh}:attached:mcp-<digest>   HASH    the call, cancellation or form outcome of an MCP request; TTL up to 1 day
     {mesh}:inboxes                 ZSET    agent ID -> ms at which its inbox or mail stream in this shard was created
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
-    {mesh}:run:<id>                HASH    the metadata of a run; TTL once it has ended
+    {mesh}:run:<id>                HASH    the metadata of a run; like a task's, may have `chunks_from`; TTL once ended
     {mesh}:journal:<run>           LIST    the run's history, as JSON records or packed; TTL once it has ended
-    {mesh}:large:<run>             HASH    position -> a record over 16 KiB; large values; late outcomes; journal's TTL
+    {mesh}:large:<run>             HASH    records over 16 KiB; large values; late outcomes; attempts; journal's TTL
     {mesh}:large:~<value>          HASH    the tasks, runs, dead letters and auctions that hold a value over 1 MiB
     {mesh}:large:~<value>:pieces   HASH    number -> a piece of the compressed value, unless it is in external storage
     {mesh}:large:~                 ZSET    value -> ms at which an agent next checks whether it still has a holder

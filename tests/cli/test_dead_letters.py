@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+import redis
 from redis import Redis
 
 from streammesh.sync import Mesh
@@ -109,6 +110,21 @@ def test_dead_letter_of_a_message_cannot_be_replayed(cli: Cli) -> None:
     assert (refused.code, refused.out) == (6, "")
     assert "m1 (is a message, which only its sender can resend)" in refused.err
     assert cli.ok("dead", "rm", "m1").lines == ["m1"]
+
+
+@pytest.mark.parametrize("words", ["dead replay k:2", "dead replay --all --yes"])
+def test_replay_keeps_a_dead_letter_whose_id_was_reused(shop: Cli, words: str) -> None:
+    shop("dead", "rm", "--all", "--yes", "--free-records")
+    with Mesh.connect(shop.url, namespace=shop.namespace) as mesh, redis.Redis.from_url(shop.url) as raw:
+        mesh.enqueue("broken", text="one", id="k:2")
+        eventually_sync(lambda: shop.state("k:2") == "dead")
+        raw.delete(*raw.keys(f"*{shop.namespace}*:task:k:2"))
+        later = mesh.enqueue("broken", text="two", id="k:2", delay=3600)
+        refused = shop(*words.split())
+        later.cancel()
+        raw.delete(*raw.keys(f"*{shop.namespace}*:task:k:2"))
+    assert (refused.code, "its ID now belongs to another task" in refused.err) == (6, True)
+    assert shop.ok("dead", "rm", "k:2").lines == ["k:2"]
 
 
 @pytest.mark.parametrize("words", ["dead replay k:1", "dead replay --all --yes", "task retry k:1"])

@@ -20,16 +20,19 @@ def test_only_the_agent_running_a_task_can_emit_chunks_and_readers_get_one_notif
     (told,) = shard.replies("reader")
     assert told["state"] == "nudge chunks"
     assert sorted(told["value"].split(",")) == ["a", "b"]
-    assert 0 < shard.ttl("chunks:a") <= 3_600_000
+    assert shard.ttl("chunks:a") > 30 * 86_400_000
 
 
 def test_cancelled_step_cannot_emit_chunks_to_the_output_stream_of_its_run(shard: Shard) -> None:
     shard.running("a")
     shard.redis.hset(shard.key("task:a"), mapping={"run": "r", "step": "write.0", "emit_to": "run"})
+    assert shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["of no run"]') == ["ok"]
+    shard.redis.hset(shard.key("run:r"), "state", "parked")
     assert shard.run("task_emit", "ann.1", 1, "a", 1, 0, '["x"]') == ["ok"]
     shard.cancel("a")
     assert shard.run("task_emit", "ann.1", 1, "a", 1, 1, '["y"]') == ["stale"]
     assert [one["chunks"] for one in chunks(shard, "run r")] == ['["x"]']
+    shard.redis.delete(shard.key("run:r"))
 
 
 def test_task_taken_over_from_a_dead_agent_gets_a_restart_marker_in_its_output_stream(shard: Shard) -> None:

@@ -104,7 +104,7 @@ def test_replay_keeps_the_dead_letter_if_a_task_with_the_same_id_is_already_queu
     (place,) = shard.entries("dead:x")
     shard.redis.delete(shard.key("task:a"))
     shard.new("a")
-    assert shard.replay(place) == "open queued"
+    assert shard.replay(place) == "reused"
     assert len(shard.letters()) == 1
 
 

@@ -14,7 +14,7 @@ import pytest
 from streammesh import Agent, Idle, Mesh, Run, RunHandle, TaskContext
 from streammesh.errors import ResultTimeout, RunConflict, RunFailed, StepFailed
 from streammesh.inspection.runs.run_history import RunHistory
-from streammesh.store.reply_listener import Answer
+from streammesh.store.reply_waits import Answer
 from streammesh.testing import assert_replays
 from tests.support.eventually import eventually
 from tests.support.library import reaches
@@ -239,7 +239,9 @@ async def test_waiting_for_the_result_of_a_retried_run_ignores_its_earlier_failu
     await run.retry()
     await reaches(run, "parked")
     # Whether the real reply is still unread depends on timing, so deliver it here.
-    deliver = partial(asyncio.get_running_loop().call_soon, mesh.replies.resolve, Answer("run r", "failed", "old"))
+    old = Answer("run r", "failed", "old", "0-0")
+    deliver = partial(asyncio.get_running_loop().call_soon, mesh.replies.resolve, old)
+    mesh.replies.may_have_unread = True
     deliver()
     with pytest.raises(ResultTimeout):
         await run.result(0.2)

@@ -37,7 +37,7 @@ from streammesh.runtime.encryption_keys import MissingKey
 from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.serialization.ciphertext import Encryption
-from streammesh.store.reply_listener import Answer
+from streammesh.store.reply_waits import Answer
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.text_checks import truncated

@@ -74,13 +74,15 @@ class ForwardedTasks:
         marker = MARKER.format(id)
         if error != marker and not await self._mesh.queue.limited.has(claim.capability):
             return None
-        if claim.attempt == 1 and self._is_routed_call(claim):
+        # A step continues its attempt numbers after a retry of its run.
+        is_first = not (retried or error)
+        if is_first and self._is_routed_call(claim):
             # The proxy would run on any agent. In the first shard, `run_commit` fails the step in the same way.
             return Rejection(ROUTED, keep)
         # The proxy may be on another primary, which can fail over alone.
         flat = await self._mesh.store.read_outcome(self._keys.prefix(), ("HGETALL", self._keys.task(id)), has_ended)
         work = TaskRecord(id, fields_of(flat))
-        if flat and claim.attempt == 1 and work.state.final and work.state != TaskState.SUCCEEDED:
+        if flat and is_first and work.state.final and work.state != TaskState.SUCCEEDED:
             # This proxy belongs to an earlier task with the same ID, such as the step before its run was retried.
             await self._mesh.store.command("HSET", self._keys.task(claim.id), "retried", claim.entry)
             id, flat = self._keys.work_of(claim.id, claim.entry), []

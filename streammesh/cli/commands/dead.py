@@ -247,6 +247,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
                 "unwanted": unwanted(detail),
                 "unique": key_is_taken(detail),
                 "gateway": FINAL_CALL,
+                "reused": "its ID now belongs to another task; try again when that task's record has expired",
             }
             refused.append(f"{id} ({reasons.get(verdict, 'was removed in the meantime')})")
     if refused:

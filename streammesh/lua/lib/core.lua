@@ -112,6 +112,12 @@ local function tell_client(client, id, state, ...)
   last_notified = client
 end
 
+-- Returns the ID of the last entry in a client's reply stream. See store/reply_waits.py.
+local function reply_position(stream)
+  local last = redis.pcall('XREVRANGE', stream, '+', '-', 'COUNT', 1)[1]
+  return last and last[1] or '0-0'
+end
+
 -- Takes pairs of key suffix and expected type. Returns an error reply for the first mismatch, otherwise nil.
 local function check_types(...)
   local list = {...}

@@ -5,7 +5,8 @@
 local LETTERS = {}
 
 -- The options of a task that its dead letter stores under the same names.
-local LETTER_OPTIONS = {'key', 'cost', 'priority', '~attempt_timeout', '~retry_limit', '~keywords', 'named'}
+local LETTER_OPTIONS = {'key', 'cost', 'priority', '~attempt_timeout', '~retry_limit', '~keywords', 'named', '~within',
+  'correlation'}
 
 -- Returns '<capability>:<key>' if the `waiters` of a task name a unique key.
 local function unique_key_of(waiters) return string.match(waiters or '', 'unique=([^~%s]%S*:%S+)') end
@@ -29,10 +30,11 @@ local function fields_from_record(id, reason)
   return unpack(kept)
 end
 
--- Returns the headers and options that the dead letter `letter` has stored, as record fields.
+-- Returns the headers, options and attempt number that the dead letter `letter` has stored, as record fields.
 local function fields_from_letter(letter)
   local decoded, headers = pcall(cjson.decode, letter.headers or '{}')
   local found = {waiters = letter.unique and 'unique=' .. letter.unique}
+  if (finite(letter.attempts) or 0) > 0 then found.attempt = letter.attempts end
   for _, name in ipairs(LETTER_OPTIONS) do found[name] = letter[name] end
   for name, value in pairs(decoded and type(headers) == 'table' and headers or {}) do
     -- The new record is no gateway call.

@@ -34,6 +34,7 @@ end
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
 --   `named` is the agent name with which the task stays (see `hand_on`).
 --   `identity` replaces the task's default identity (see task_identity.lua).
+--   `attempt` is the last attempt of the ID's earlier life (see task_reset.lua).
 -- Returns a status and the stream's new kind. Only 'ok' means that the task was enqueued. The other statuses are:
 --   'duplicate <state>', 'conflict <state>' or 'conflict other <capability>': the ID exists
 --   'refused due <ms>': the task would be due that long after its deadline
@@ -94,7 +95,9 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     end
     if name == 'to' or name == 'identity' then name, value = 'capability', capability end
     if name == 'named' then name = '~named' end
-    if name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
+    if name == 'attempt' then
+      entry[6] = text(value + 1)
+    elseif name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
       and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name

@@ -10,8 +10,9 @@ if try('EXISTS', key) == 0 and try('HEXISTS', TAG .. 'gated', capability) == 0 t
     'at', at)
   if type(entry) == 'string' then
     redis.call('HSET', key, 'state', 'queued', 'capability', capability, 'payload', payload, 'enqueued_at', at,
-      'entry', entry, unpack(ARGV, 8))
+      'entry', entry, unpack(ARGV, 8, ARGV[7] == '0' and 7 or 9))
     hold_value('task', id, payload)
-    return {'ok'}
+    local client = ARGV[ARGV[7] == '0' and 8 or 10]
+    return {'ok', client and reply_position(TAG .. 'replies:' .. client)}
   end
 end

@@ -85,7 +85,8 @@ async def act(console: Console, request: Request) -> Response:
         for letter in [_letter(reference) for reference in references]:
             if action == "replay":
                 reply = (await mesh.dead.replay(letter)).partition(" ")[0]
-                changed, refused = reply == "ok", reply if reply in ("unwanted", "gateway", "unique") else refused
+                changed = reply == "ok"
+                refused = reply if reply in ("unwanted", "gateway", "unique", "reused") else refused
             else:
                 changed = await mesh.dead.remove(letter)
             done += [letter] * changed
