@@ -3,7 +3,7 @@
 -- its slots and notifies its waiters. Each run and task is noted in the erasure's hash, so that a repeated erasure
 -- still finds its remaining data.
 -- Uses streams, journal, replies, deadlines, limits, buckets, statistics, tasks, auction_endings, runs, record_index
--- Uses archive_queue, archive_attempts, debounce_order, run_limits, run_line_checks
+-- Uses archive_queue, archive_attempts, debounce_order, run_limits, run_line_checks, task_aliases, waiters
 -- KEYS 1 prefix of the shard
 -- ARGV 1 digest of the filter  2 number of headers in the filter, their fields, their values, then five values per
 --      item: kind, ID, life, place and stamp (see erasure.selection.Item). The stamp is '?' if there was no record.
@@ -127,13 +127,14 @@ local function erase_task(id)
     -- A dead task can hold a slot too, and a succeeded task its unique key.
     left_running(id, task, true, now)
     leave_buckets(id, task)
-    for name in string.gmatch(task.waiters or '', 'unique=([^~%s]%S*:%S+)') do ENDINGS.unique(id, name, '', '', now) end
+    if unique_key_of(task.waiters) then ENDINGS.unique(id, unique_key_of(task.waiters), '', '', now) end
+    expire_aliases(id, task.waiters, now, 0)
     if task.debounce then leave_debounce(id, now) end
     if (task.letter or '') ~= '' then soft('XDEL', TAG .. 'dead:' .. task.capability, task.letter) end
     redis.call('DEL', TAG .. 'attached:' .. id)
   end
   -- The end of a proxy would wake its original, which is erased first.
-  soft('ZREM', TAG .. 'due', 'forwarded ' .. (string.match(task.waiters or '', 'forwarded=(%S+)') or id))
+  soft('ZREM', TAG .. 'due', 'forwarded ' .. (is_proxy(task.waiters) or id))
   redis.call('DEL', key, TAG .. 'chunks:' .. id)
   forget_record('task', id)
 end

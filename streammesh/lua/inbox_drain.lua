@@ -2,7 +2,7 @@
 -- Drains the inbox and mailbox of a dead agent. Tasks return to the queues of their capabilities.
 -- Requests get the reply `died`, votes stop waiting for the agent, and other messages become dead letters of `inbox`.
 -- Also releases its stranded tasks in other streams.
--- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, stranded_tasks
+-- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, stranded_tasks, waiters
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 maximum number of entries  3 raw ID prefix of the inbox  4 number of agent deaths that marks a task
 --      as poison  5 number of shards
@@ -75,7 +75,7 @@ local function drain_task(values, entry, too_many_fields)
     buried = buried + 1
     return
   end
-  if string.find(' ' .. (record.waiters or '') .. ' ', ' auction ', 1, true) and move_work(id, record, agent, now) then
+  if has_waiter(record.waiters, 'auction') and move_work(id, record, agent, now) then
     moved = moved + 1
     return
   end

@@ -4,9 +4,11 @@
 -- KEYS 1 prefix of the shard  2.. streams that the items name
 -- ARGV as in task_enqueue. The first pair of each item is one of:
 --        unique    '<finished | started | forwarded> <ms from now for which a successful task keeps the key>
---          <keep | replace> <key>'. `forwarded` is `started` for tasks that a proxy runs (see tasks/proxies.py).
+--          <keep | replace | alias | realias> <key>'. `forwarded` is `started` for tasks that a proxy runs (see
+--          tasks/proxies.py). `alias` is `keep` for an explicit ID, and `realias` forgets what that ID has joined.
 --        debounce  '<wait ms> <maximum wait ms since the first call, or 0> <1 to join lists, else 0> <key>'
--- Returns one status per item: those of task_enqueue | 'unique <id>' (nothing changed: that task holds the key) |
+-- Returns one status per item: those of task_enqueue | 'unique <id>' (joined the task that holds the key) |
+--      'alias <id>' (nothing changed: an earlier call with this ID has joined that task) |
 --      'debounced <id>' (merged into that waiting task) | 'replaced <id> <agent>' (enqueued; that agent must stop the
 --      previous task)
 -- Called by tasks.queue.Tasks.enqueue

@@ -1,5 +1,6 @@
 #!lua flags=allow-oom
 -- Returns the outcome of finished tasks, and adds the client to the waiters of unfinished tasks.
+-- Uses waiters
 -- KEYS 1 prefix of the shard  2 optionally, the client's reply stream
 -- ARGV 1 client, or 'watched <client>' to be notified of every change  2.. IDs
 -- Returns three values per ID: state ('missing' if there is no readable record), result, error. Then the
@@ -15,17 +16,16 @@ for n = 2, #ARGV do
   if open_states[record[1]] then
     local waiters = record[4]
     for _, waiter in ipairs(new_waiters) do
-      if not string.find(' ' .. (waiters or '') .. ' ', ' ' .. waiter .. ' ', 1, true) then
-        waiters = waiters and waiters .. ' ' .. waiter or waiter
-      end
+      if not has_waiter(waiters, waiter) then waiters = waiters and waiters .. ' ' .. waiter or waiter end
     end
     if waiters ~= record[4] then
       -- Keep about the newest thousand clients. Older clients have given up, or will find the outcome by polling.
       if #waiters > 32768 then
-        local kept = string.find(' ' .. waiters .. ' ', ' auction ', 1, true) and 'auction ' or ''
-        local latest = string.match(string.sub(waiters, -16384), '^%S*%s(.+)$')
+        local kept, latest = '', string.match(string.sub(waiters, -16384), '^%S*%s(.+)$')
         -- Waiters that are not clients never poll, so keep them all.
-        for waiter in string.gmatch(string.sub(waiters, 1, -#latest - 1), '%S+=%S+') do kept = kept .. waiter .. ' ' end
+        for waiter in string.gmatch(string.sub(waiters, 1, -#latest - 1), '%S+') do
+          if not is_client(waiter) then kept = kept .. waiter .. ' ' end
+        end
         waiters = kept .. latest
       end
       redis.call('HSET', key, 'waiters', waiters)

@@ -97,5 +97,5 @@ class Timers:
         due = await self._store.commands(
             [("ZRANGE", self._keys.due(shard), 0, -1) for shard in range(self._keys.shards)]
         )
-        ignored = ("schedule ", "deadline ", "end ", *(() if of_runs else ("run ",)))
+        ignored = ("schedule ", "deadline ", "end ", "wait ", *(() if of_runs else ("run ",)))
         return sum(not member.startswith(ignored) for members in due for member in members)

@@ -46,7 +46,7 @@ class Debounce:
     the previous task with the same debounce key has ended.
 
     ``key`` is as in `Unique`. With ``collect``, each payload has one field, a list, and the task receives the
-    concatenated lists of up to about a thousand calls or 1 MiB. Such calls need no key.
+    concatenated lists of up to about a thousand calls or 1 MiB, and their latest deadline. Such calls need no key.
     """
 
     wait: float | timedelta
@@ -74,10 +74,9 @@ class Deduplication:
     #: Whether the call has no key, payload or headers. Its task serves all callers, so it inherits no headers.
     for_everyone: bool = False
 
-    @property
-    def pair(self) -> tuple[str, str]:
-        """The name and value that `task_deduplicate` expects."""
-        return self.verb, f"{self.words} {self.key}"
+    def pair(self, explicit_id: bool = False) -> tuple[str, str]:
+        """Return what `task_deduplicate` expects. An explicit ID becomes an alias of the task that the call joins."""
+        return self.verb, f"{self.words.replace('keep', 'alias') if explicit_id else self.words} {self.key}"
 
 
 def default_key(capability: str, headers: Mapping[str, str]) -> str:

@@ -102,6 +102,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:weights:<capability>    HASH    key -> its weight in fair ordering
     {mesh}:arrivals                STRING  the last position assigned in a wait queue
     {mesh}:unique:<capability>:<key>   STRING  the unique task that holds the key, and until when
+    {mesh}:unique:~alias:<id>      STRING  the unique task that the call with this ID has joined; TTL
     {mesh}:debounce:<capability>:<key> STRING  the newest unfinished debounced task, and its first call's time; TTL
     {mesh}:dead:<capability>       STREAM  dead letters
     {mesh}:bulk:<act>              HASH    a bulk operation on tasks or dead letters; TTL once it has ended

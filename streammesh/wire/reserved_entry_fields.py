@@ -32,12 +32,14 @@ ENTRY_FIELDS = _COMMON | {"request", "source"}
 NAMED = "~named"
 #: The task options that replace the handler's ``timeout`` and ``retries``. No header can have these names either.
 ATTEMPT_TIMEOUT, RETRY_LIMIT = "~attempt_timeout", "~retry_limit"
+#: The claim script adds this field if further callers can lift the task's deadline.
+SHARED = "~shared"
 #: The header with the agent names that may run an auctioned task, unless it has ``fallback="queue"``.
 BIDDERS = "auction.bidders"
 #: Reserved fields of a task.
 HEADERS_TAKEN = _COMMON | {"bounds"}
 #: The fields of a task's entry that its handler does not receive as headers.
-NOT_HEADERS = HEADERS_TAKEN | {NAMED, ATTEMPT_TIMEOUT, RETRY_LIMIT}
+NOT_HEADERS = HEADERS_TAKEN | {NAMED, ATTEMPT_TIMEOUT, RETRY_LIMIT, SHARED}
 
 
 def header_field(name: str) -> str:

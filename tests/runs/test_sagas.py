@@ -387,7 +387,7 @@ async def test_a_loop_of_sagas_can_be_cancelled(mesh: Mesh, serve: Serve) -> Non
         await run.result(20)
 
 
-@pytest.mark.parametrize("end", ["stops", "succeeds all the same", "waits in the queue", "has others that wait"])
+@pytest.mark.parametrize("end", ["stops", "succeeds all the same", "waits in the queue", "is unique"])
 async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, serve: Serve, end: str) -> None:
     agent, done = Agent("shop"), list[str]()
     charging = asyncio.Event()
@@ -396,7 +396,7 @@ async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, s
     async def charge() -> str:
         charging.set()
         try:
-            await asyncio.sleep(30 if end != "has others that wait" else 0.5)
+            await asyncio.sleep(30)
         except asyncio.CancelledError:
             await asyncio.sleep(0.2)
             if end == "stops":
@@ -411,7 +411,7 @@ async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, s
 
     @agent.workflow("buy")
     async def buy(run: Run, capability: str) -> None:
-        unique: dict[str, Any] = {"unique": run.id} if end == "has others that wait" else {}
+        unique: dict[str, Any] = {"unique": run.id} if end == "is unique" else {}
 
         async def fail() -> None:
             if end != "waits in the queue":
@@ -429,8 +429,7 @@ async def test_compensations_wait_until_cancelled_calls_have_ended(mesh: Mesh, s
     with pytest.raises(RunFailed, match="no pens left"):
         await run.result(20)
     await eventually(lambda: end == "waits in the queue" or "charged" in done)
-    expected = {"waits in the queue": ["refunded"], "has others that wait": ["refunded", "charged"]}
-    assert done == expected.get(end, ["charged", "refunded"])
+    assert done == (["refunded"] if end == "waits in the queue" else ["charged", "refunded"])
 
 
 @pytest.mark.parametrize("way", ["cancels and raises", "map"])

@@ -1,5 +1,5 @@
 -- Dead letters.
--- Uses large_values, task_identity
+-- Uses large_values, task_identity, waiters
 
 -- {id, capability, attempts, reason, why} for each dead letter that this call wrote. The calling agent logs them.
 local LETTERS = {}
@@ -7,9 +7,6 @@ local LETTERS = {}
 -- The options of a task that its dead letter stores under the same names.
 local LETTER_OPTIONS = {'key', 'cost', 'priority', '~attempt_timeout', '~retry_limit', '~keywords', 'named', '~within',
   'correlation'}
-
--- Returns '<capability>:<key>' if the `waiters` of a task name a unique key.
-local function unique_key_of(waiters) return string.match(waiters or '', 'unique=([^~%s]%S*:%S+)') end
 
 -- Returns the fields and values that must outlive the task record, or nothing if there is no record. An erasure finds
 -- the dead letter by its `headers` (JSON), and a replay restores the task's `identity`, options and `unique` key.

@@ -1,6 +1,6 @@
 -- Unique and debounced tasks.
--- Uses large_values
--- Uses streams, journal, deadlines, runaway_limits, tasks, enqueue, debounce_order, record_index, inheritance
+-- Uses large_values, streams, runaway_limits, tasks, enqueue, debounce_order, record_index, inheritance, shared_tasks
+-- Uses task_aliases
 
 -- `unique:<capability>:<key>` holds a task ID and the time until which a successful task keeps the key. The next
 -- enqueue checks that task's record, and a finished or missing task blocks nothing. No crash can leave a key locked.
@@ -14,9 +14,7 @@ local function with_waiter(extra, waiter)
       return options
     end
   end
-  options[#options + 1] = 'waiters'
-  options[#options + 1] = waiter
-  return options
+  return with_fields(options, {waiters = waiter})
 end
 
 -- Returns the ID of the task that holds the unique key `name`, if it blocks a new task. `held_until` is as in
@@ -44,19 +42,20 @@ local function enqueue_unique(stream, kind, capability, id, payload, when, extra
   local held_until, within, policy = string.match(extra[2], '^(%a+) (%d+) (%a+) ')
   local name = TAG .. 'unique:' .. unique_key
   -- An existing ID gets the same reply as for any other task.
-  local holder = redis.call('EXISTS', TAG .. 'task:' .. id) == 0 and holder_of(name, held_until, now)
+  local is_new = redis.call('EXISTS', TAG .. 'task:' .. id) == 0
+  if policy == 'realias' then redis.call('DEL', alias_key(id)) end
+  local repeated = is_new and policy == 'alias' and alias_status(id, capability)
+  if repeated then return repeated, kind end
+  local holder = is_new and holder_of(name, held_until, now)
   if holder and policy ~= 'replace' and waits_for_other_name(holder, extra) then holder = nil end
   if holder and policy ~= 'replace' then
-    note_join(TAG .. 'task:' .. holder, fields(extra))
+    join_task(holder, fields(extra), now)
+    if policy ~= 'keep' then add_alias(id, holder, now) end
     return 'unique ' .. holder, kind
   end
   local options, verdict = with_waiter(extra, 'unique=' .. unique_key), nil
   -- Inherit the wait queue position. Otherwise a task that is replaced often would never start.
-  local place = holder and soft('HGET', TAG .. 'task:' .. holder, 'place')
-  if place then
-    options[#options + 1] = 'place'
-    options[#options + 1] = place
-  end
+  with_fields(options, {place = holder and soft('HGET', TAG .. 'task:' .. holder, 'place') or nil})
   verdict, kind = enqueue(stream, kind, capability, id, payload, when, options, now, at)
   if verdict ~= 'ok' then return verdict, kind end
   redis.call('SET', name, id .. ' ' .. (within == '0' and within or text(now + tonumber(within))))
@@ -95,11 +94,8 @@ end
 -- Merges the call `id` into the waiting task `first`, and returns the status. Returns nil if the lists cannot be
 -- joined, and makes `first` due immediately.
 local function merge_call(first, task, id, payload, extra, due, collect, now)
-  local key, deadline, named = TAG .. 'task:' .. first, nil, nil
-  for j = 1, #extra, 2 do
-    if extra[j] == 'deadline' then deadline = earliest(extra[j + 1], now) end
-    if extra[j] == 'named' then named = extra[j + 1] end
-  end
+  local key, call = TAG .. 'task:' .. first, fields(extra)
+  local deadline, named = call.deadline and earliest(call.deadline, now), call.named
   if deadline and due >= tonumber(deadline) then return 'refused due ' .. text(due - tonumber(deadline)) end
   -- Items for one agent name must not reach another.
   if collect then payload = (named == task.named or not requires_name(task)) and joined_lists(task.payload, payload) end
@@ -114,13 +110,10 @@ local function merge_call(first, task, id, payload, extra, due, collect, now)
     redis.call('HSET', key, 'identity', first .. ' ' .. id)
   end
   hold_value('task', first, payload)
-  note_join(key, fields(extra))
+  join_task(first, call, now, not collect)
   replace_call(key, task, extra)
   reindex_task(first, now)
   if collect then redis.call('HSET', key, 'joined', ids) end
-  unwatch_deadline(first, task.deadline)
-  if deadline then redis.call('HSET', key, 'deadline', deadline) else redis.call('HDEL', key, 'deadline') end
-  watch_deadline(first, deadline)
   return 'debounced ' .. first
 end
 
@@ -152,22 +145,10 @@ end
 
 -- Like `enqueue`, but also handles a first pair of `unique` or `debounce`. task_deduplicate lists the extra statuses.
 local function deduplicate(stream, kind, capability, id, payload, when, extra, now, at)
-  if extra[1] == 'unique' then
-    return enqueue_unique(stream, kind, capability, id, payload, when, extra, now, at)
-  end
+  -- Only runs and schedules have such IDs, and only they cancel a task without naming it.
+  local may_share = extra[1] == 'unique' or extra[1] == 'debounce'
+  if may_share and string.find(id, '~', 1, true) then with_fields(extra, {unjoined = '1'}) end
+  if extra[1] == 'unique' then return enqueue_unique(stream, kind, capability, id, payload, when, extra, now, at) end
   if extra[1] == 'debounce' then return enqueue_debounced(stream, kind, capability, id, payload, extra, now, at) end
   return enqueue(stream, kind, capability, id, payload, when, extra, now, at)
-end
-
--- Makes the command `path` of a run wait for the existing task `id`.
-local function wait_for_task(run, path, id, now)
-  local key = TAG .. 'task:' .. id
-  redis.call('HSET', TAG .. 'run:' .. run, 'open ' .. path, 'task ' .. id)
-  local task = soft('HMGET', key, 'state', 'result', 'error', 'waiters') or {}
-  if task[1] == 'queued' or task[1] == 'delayed' or task[1] == 'running' then
-    redis.call('HSET', key, 'waiters', (task[4] and task[4] .. ' ' or '') .. 'run=' .. run .. '=' .. path)
-  else
-    tell_run(run, path, outcome(path, task[1] or 'dead', task[1] == 'succeeded' and task[2] or task[3] or
-      'task ' .. id .. ' holds the unique key, but its record has expired', iso(now)), now)
-  end
 end

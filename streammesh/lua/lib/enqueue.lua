@@ -1,5 +1,5 @@
 -- Enqueues new tasks.
--- Uses large_values, streams, deadlines, runaway_limits, limits, record_index, inheritance
+-- Uses large_values, streams, deadlines, runaway_limits, limits, record_index, inheritance, waiters
 
 -- Stream -> whether it has older tasks that have not moved to the wait queue yet.
 local BACKLOGS = {}
@@ -29,8 +29,8 @@ end
 
 -- Enqueues one task: writes its record, plus a stream entry or a due time. `kind` is the result of `stream_kind`.
 -- `extra` is a flat list of record fields and values:
---   `waiters`, `priority`, `to`, `chosen`, `emit_to`, `inherited_deadline` and `~keywords` are not copied to the entry,
---   and `header.x` is copied as `x`.
+--   `waiters`, `priority`, `to`, `chosen`, `emit_to`, `inherited_deadline`, `unjoined` and `~keywords` are not copied
+--   to the entry, and `header.x` is copied as `x`.
 --   `deadline` may be '+ms', optionally followed by a second deadline. `bounds` is only passed to `check_flow`.
 --   `named` is the agent name with which the task stays (see `hand_on`).
 --   `identity` replaces the task's default identity (see task_identity.lua).
@@ -73,7 +73,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
       if late and late >= 0 then return 'refused due ' .. text(late), kind end
     end
     -- The original of a proxy was accepted before its capability had limits.
-    if limits and extra[j] == 'named' and not string.find(fields(extra).waiters or '', 'forwarded=') then
+    if limits and extra[j] == 'named' and not is_proxy(fields(extra).waiters) then
       return 'refused limits', kind
     end
     if extra[j] == 'bounds' then flow = fields(extra) end
@@ -98,7 +98,7 @@ local function enqueue(stream, kind, capability, id, payload, when, extra, now, 
     if name == 'attempt' then
       entry[6] = text(value + 1)
     elseif name ~= 'waiters' and name ~= 'priority' and name ~= 'bounds' and name ~= 'chosen' and name ~= 'emit_to'
-      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' then
+      and name ~= 'place' and name ~= 'inherited_deadline' and name ~= '~keywords' and name ~= 'unjoined' then
       if string.sub(name, 1, 7) == 'header.' then name, headers = string.sub(name, 8), true end
       entry[#entry + 1] = name
       entry[#entry + 1] = value

@@ -1,5 +1,5 @@
 -- Tasks and runs that a gateway started for an outside caller.
--- Uses streams, enqueue, record_index, progress_watchers
+-- Uses streams, enqueue, record_index, progress_watchers, waiters
 --
 -- The marks are entries of `waiters`, which every script that ends a task or run reads anyway. They are stored in
 -- the form of unique keys that no task holds.
@@ -63,5 +63,5 @@ local function note_caller_question(id, opened, now)
   local call = string.match(id, '^[^:~/]*')
   local waiters = soft('HGET', TAG .. 'run:' .. call, 'waiters')
   note_call_change(call, waiters, now)
-  if opened and string.find(waiters or '', 'unique=~notify', 1, true) then enqueue_delivery(call, 'asked', now) end
+  if opened and has_waiter(waiters, 'unique=~notify') then enqueue_delivery(call, 'asked', now) end
 end

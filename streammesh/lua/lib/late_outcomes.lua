@@ -10,7 +10,9 @@ local function expect_late_outcome(id, path, target) soft('HSET', TAG .. 'large:
 -- Stores the outcome of a command that its run has released.
 local function keep_late_outcome(id, path, target, record)
   local large, succeeded = TAG .. 'large:' .. id, string.sub(record, 1, 14) == '{"what":"done"'
-  if soft('HGET', large, 'late ' .. path) ~= target then return end
+  local note = soft('HGET', large, 'late ' .. path)
+  -- A shared task that has failed can be replayed.
+  if note ~= target and note ~= target .. '\n' then return end
   soft('HSET', large, 'late ' .. path, target .. '\n' .. (succeeded and record or ''))
   if succeeded then hold_for_run(id, record) end
 end

@@ -1,13 +1,11 @@
 -- Notifications about unfinished tasks and runs.
+-- Uses waiters
 
--- Notifies the waiting clients of a new state or progress, if any of them watches the task. The waiters 'auction' and
--- 'watched', and those that contain '=', are not clients.
+-- Notifies the waiting clients of a new state or progress, if any of them watches the task.
 local function tell_watchers(id, waiters, what)
   if not waiters or not string.find(waiters, 'watched', 1, true) then return end
   for client in string.gmatch(waiters, '%S+') do
-    if client ~= 'auction' and client ~= 'watched' and not string.find(client, '=', 1, true) then
-      tell_client(client, id, 'nudge ' .. what)
-    end
+    if is_client(client) then tell_client(client, id, 'nudge ' .. what) end
   end
 end
 

@@ -1,5 +1,5 @@
 -- Deletes finished runs and tasks before their retention ends, unless other work still needs them.
--- Uses record_index, archive_queue, deferred_releases, runs, gateway_calls
+-- Uses record_index, archive_queue, deferred_releases, runs, gateway_calls, task_aliases, waiters
 --
 -- A reason to keep a record is 'needed <run>…' (these runs are open or can be retried), 'letter' (it has a dead
 -- letter) or 'busy' (a key, a delivery or an unfinished operation depends on it).
@@ -31,7 +31,7 @@ end
 
 -- The gateway reads a call's record to send its push notification, for up to a day.
 local function awaits_push(record, now)
-  return string.find(record.waiters or '', 'unique=~notify', 1, true) and record.finished_at > iso(now - 86400000)
+  return has_waiter(record.waiters, 'unique=~notify') and record.finished_at > iso(now - 86400000)
 end
 
 local function reason_to_keep_run(id, head, now)
@@ -45,13 +45,10 @@ local function reason_to_keep_task(id, task, now)
   if letter and (soft('XRANGE', TAG .. 'dead:' .. task.capability, letter, letter) or {})[1] then return 'letter' end
   -- A dead task with slots blocks its ordering key.
   if task.slots or awaits_push(task, now) then return 'busy' end
-  for name in string.gmatch(task.waiters or '', 'unique=([^~%s]%S*:%S+)') do
-    if string.match(soft('GET', TAG .. 'unique:' .. name) or '', '^%S+') == id then return 'busy' end
-  end
+  local unique = unique_key_of(task.waiters)
+  if unique and string.match(soft('GET', TAG .. 'unique:' .. unique) or '', '^%S+') == id then return 'busy' end
   local owners = {run_that_needs(task.run, id)}
-  for run in string.gmatch(' ' .. (task.waiters or ''), ' run=([^=%s]+)=') do
-    owners[#owners + 1] = run_that_needs(run, '')
-  end
+  for _, run in ipairs(waiting_runs(task.waiters)) do owners[#owners + 1] = run_that_needs(run, '') end
   return owners[1] and 'needed ' .. table.concat(owners, ' ')
 end
 
@@ -78,6 +75,7 @@ local function delete_finished(kind, id, record, values)
   if kind == 'run' then
     redis.call('DEL', TAG .. 'chunks:run ' .. id, unpack(keys_of_run(id)))
   else
+    expire_aliases(id, record.waiters, nil, 0)
     redis.call('DEL', TAG .. 'chunks:' .. id, TAG .. 'task:' .. id)
   end
   if is_gateway_call(record.waiters) then redis.call('DEL', TAG .. 'attached:' .. id) end
@@ -94,9 +92,7 @@ local function remove_letter(capability, entry, id, with_record, now)
   -- Another task may have the ID by now.
   if task.state ~= 'dead' or task.capability ~= capability or task.letter ~= entry then return 'ok' end
   -- The original of a proxy is in another shard, and may not have read the outcome yet.
-  if string.find(task.waiters or '', 'forwarded=', 1, true) or reason_to_keep_task(id, task, now) then
-    return 'ok kept'
-  end
+  if is_proxy(task.waiters) or reason_to_keep_task(id, task, now) then return 'ok kept' end
   delete_finished('task', id, task, values_held('task', id, task))
   return 'ok'
 end

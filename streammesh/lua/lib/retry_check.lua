@@ -1,18 +1,24 @@
 -- Checks a retry that the client has planned (see runs/retry/reopen.py), without writing.
--- Uses journal, late_outcomes
+-- Uses journal, late_outcomes, shared_tasks, waiters
 
 -- Returns the record of work that succeeded after the run had stopped waiting for it, or '' if it did not succeed.
--- Otherwise returns nil and the problem.
-local function late_result(run, id, path, kind)
+-- Otherwise returns nil and the problem. Sets the step's `shared` to the ID of a task that other callers may have.
+local function late_result(step)
+  local run, id, path, kind = step.id, step.failed_task or step.target, step.path, step.kind
   local target, record
-  if kind == 'open' then target, record = late_outcome(run, path) end
+  if kind == 'open' or step.failed_task then target, record = late_outcome(run, path) end
+  if step.failed_task and target ~= 'task ' .. id then target, record = nil, nil end
   if target then id = string.match(target, '^task (.+)$') or target end
-  local work = redis.pcall('HMGET', key_of(id), 'state', 'result', 'finished_at')
-  local state = work[1]
+  local work = redis.pcall('HMGET', key_of(id), 'state', 'result', 'finished_at', 'waiters', 'cancel', 'run')
+  -- A client may have used the ID of a joined task again.
+  if id ~= step.target and not (id == target or work[6] == run or is_waiting_run(work[4], run)) then work = {} end
+  local state, shared = work[1], (kind == 'open' or step.failed_task) and is_shared(work[4])
+  step.shared = shared and not (work[3] and has_one_caller(id)) and id
   if state and (state == 'queued' or state == 'delayed' or state == 'running' or not work[3]) then
+    if shared and not work[5] then return '' end
     return nil, 'stopping ' .. (string.find(id, ' ', 1, true) and id or 'task ' .. id)
   end
-  if kind == 'failed' then return '' end
+  if kind == 'failed' and not shared then return record or '' end
   if state == 'succeeded' or state == 'done' then return outcome(path, 'succeeded', work[2] or 'null', work[3]) end
   if record or state then return record or '' end
   return nil, 'missing ' .. run .. ' ' .. path
@@ -22,7 +28,7 @@ end
 local function retry_problem(steps)
   for _, step in ipairs(steps) do
     if step.type == 'work' then
-      local result, problem = late_result(step.id, step.target, step.path, step.kind)
+      local result, problem = late_result(step)
       if problem then return problem end
       step.result = result
     elseif step.type == 'rewrite' and (redis.call('HGET', TAG .. 'run:' .. step.id, 'state') ~= step.state

@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, journal, tasks, deduplication, runs, run_limits, withheld_questions
+-- Uses streams, journal, tasks, deduplication, runs, run_limits, withheld_questions, shared_tasks
 
 -- Returns whether the schedule's task or run `id` is unfinished.
 local function occurrence_is_open(schedule, id)
@@ -100,7 +100,7 @@ local function cancel_occurrence(schedule, old, id, retention_ms, now)
     cancel_run(old, id .. ', which takes its place', now)
   elseif schedule.workflow then
     tell_cancel(old, id .. ', which takes its place', now)
-  else
+  elseif has_one_caller(old) then
     cancel_task(old, id .. ', which takes its place', retention_ms, now)
   end
 end

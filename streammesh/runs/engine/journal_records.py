@@ -223,6 +223,8 @@ class OutcomeRecord(Header, FailureDetails, total=False):
     result: Any
     #: How the work failed, such as "dead", "cancelled" or "declined".
     state: str
+    #: For a failure: the ID of the unique or debounced task that the call has waited for.
+    task: str
     #: Who answered a question or skipped a step, through which interface, and their note.
     by: str
     via: str

@@ -48,7 +48,7 @@ LABELED_FIELDS = frozenset(
 )
 INTERNAL_FIELDS = frozenset(
     ("entry", "place", "retried", "waiters", "client", "letter", "chosen", "delay", "bounds", "first_attempt_at")
-) | {"chunks_from", "~within"}
+) | {"chunks_from", "~within", "unjoined", "extended"}
 
 
 async def listing(console: Console, request: Request) -> Response:
