@@ -170,7 +170,8 @@ class _Selection:
             verdict, _, about = reply.partition(" ")
             if verdict == "ok":
                 done += 1
-                halted += run.state in ("paused", "stuck")
+                may_wait = action is CANCEL and run.state in ("paused", "stuck")
+                halted += may_wait and bool(await self._halted_state(run.id))
                 self._print(run.id, verdict, about)
             elif verdict == "rejected":
                 rejected += 1
@@ -187,7 +188,7 @@ class _Selection:
             )
         if action is RETRY and not done:
             await self._explain_no_retry(children, changed)
-        if action is CANCEL and halted:
+        if halted:
             out.note(f"{halted} of them are paused or stuck and stop only when resumed; `run terminate` ends them now")
         if rejected and self.dry_run:
             out.note(f"{rejected} would be rejected")
@@ -228,13 +229,20 @@ class _Selection:
                 "--dry-run"
             )
 
-    async def _warn_if_halted(self, id: str) -> None:
+    async def _halted_state(self, id: str) -> str:
+        """Return the state in which a run cannot handle a cancellation, or ''. See lua/lib/run_cancellation.lua."""
         with suppress(RunNotFound):
-            if (state := (await self.mesh.journal.head(id)).state) in ("paused", "stuck"):
-                self.out.warn(
-                    f"run {id} is {state}, so its cancellation {'would be' if self.dry_run else 'is'} pending until "
-                    f"you resume it; to end the run now, without cleanup: streammesh run terminate {id}"
-                )
+            run = await self.mesh.journal.head(id)
+            if run.state in ("paused", "stuck") and run.fields.keys() & {"client", "forked_of"}:
+                return run.state
+        return ""
+
+    async def _warn_if_halted(self, id: str) -> None:
+        if state := await self._halted_state(id):
+            self.out.warn(
+                f"run {id} is {state}, so its cancellation {'would be' if self.dry_run else 'is'} pending until "
+                f"you resume it; to end the run now, without cleanup: streammesh run terminate {id}"
+            )
 
     async def _warn_if_child(self, id: str) -> None:
         from streammesh.runs.bulk_actions import belongs_to_parent

@@ -2,7 +2,7 @@
 -- Deletes runs, tasks, dead letters, votes and auctions in any state. Open work first ends as cancelled, which frees
 -- its slots and notifies its waiters. Each run and task is noted in the erasure's hash, so that a repeated erasure
 -- still finds its remaining data.
--- Uses streams, journal, replies, deadlines, limits, buckets, statistics, tasks, auction_endings, runs, record_index
+-- Uses streams, replies, deadlines, limits, buckets, statistics, tasks, auction_endings, run_cancellation, record_index
 -- Uses archive_queue, archive_attempts, debounce_order, run_limits, run_line_checks, task_aliases, waiters
 -- KEYS 1 prefix of the shard
 -- ARGV 1 digest of the filter  2 number of headers in the filter, their fields, their values, then five values per
@@ -55,9 +55,8 @@ local function stop_run(id, head)
     local is_child = string.find(name, '^open ') and string.find(target, '^child ')
     if is_child and not string.find(name, '~reopened/') then redis.call('HDEL', TAG .. 'run:' .. id, name) end
   end
-  ack_and_delete(runs_of(head.capability or '', head.version), {head.entry})
   -- The last argument keeps the names of unread signals out of the events.
-  finish_run(id, 'cancelled', WHY, '3600000', now, {})
+  terminate_run(id, WHY, now, '1', {})
   soft('ZREM', TAG .. 'due', 'wake ' .. id)
 end
 

@@ -1,8 +1,8 @@
 #!lua flags=allow-oom
 -- Terminates, pauses or resumes a run for an operator.
--- Uses streams, list_updates, journal, runs, run_limits
+-- Uses streams, list_updates, journal, run_cancellation, run_limits
 -- KEYS 1 prefix of the shard
--- ARGV 1 run ID  2 terminate | pause | resume  3 operator name  4 default retention ms
+-- ARGV 1 run ID  2 terminate | pause | resume  3 operator name
 --      The action `accept` resumes the run, and records that its calls may have other arguments.
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
 -- A running run pauses once its local steps have finished and are journaled, or when its agent dies.
@@ -15,21 +15,15 @@ local state = run[1]
 if not state then return 'missing' end
 if state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed ' .. state end
 local stream = runs_of(run[3], run[4])
-local function unschedule()
-  if run[2] then
-    ack_and_delete(stream, {run[2]})
-  end
-end
 if action == 'terminate' then
-  unschedule()
-  finish_run(id, 'cancelled', 'terminated by ' .. by, ARGV[4], now)
+  terminate_run(id, 'terminated by ' .. by, now)
 elseif action == 'pause' then
   if state == 'paused' then return 'unchanged paused' end
   local already_paused = redis.call('HSET', key, 'paused', by) == 0
   if state == 'running' then
     if run[5] then nudge(run[5], id, 'pause') end
   else
-    unschedule()
+    if run[2] then ack_and_delete(stream, {run[2]}) end
     redis.call('HSET', key, 'state', 'paused', 'agent', '')
     count_run(id, stream, state, 'paused', now)
   end

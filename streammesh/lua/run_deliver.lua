@@ -1,7 +1,7 @@
 #!lua
 -- Delivers a signal or a cancellation request to a run, and wakes the run.
 -- An update also gets a record, `{mesh}:update:<run>/<id>`, which holds its answer.
--- Uses journal, runs, outbox_links, held_timeouts, update_records
+-- Uses journal, runs, run_cancellation, outbox_links, held_timeouts, update_records
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 signal | cancel  3 signal name, or who cancels  4 payload (JSON)  5 signal ID, or ''
 --      6 journal length at which signals are rejected  7 update ID, if the signal carries an update

@@ -114,6 +114,8 @@ def replay(
     - ``rested``: the field of the run's record that shows how far the run got without issuing a command.
     """
     journal = _checked(list(records))
+    if _never_began(journal):
+        return Replay(len(journal), "cancelled", (), "")
     keys = keys or _infer_keys(journal)
 
     def begin(execution: Execution, input: dict[str, Any]) -> Coroutine[Any, Any, Any]:
@@ -148,6 +150,13 @@ def replay(
         execution.close()
 
 
+def _never_began(journal: Sequence[Record]) -> bool:
+    """Return whether the run was cancelled before any of its code ran, so that all code matches its journal."""
+    end = journal[-1]
+    is_cancelled = (end["what"], end.get("state")) == ("end", "cancelled")
+    return is_cancelled and end.get("error", "").endswith(" before it began") and not any(map(_is_command, journal))
+
+
 def _load(execution: Execution, journal: Sequence[Record]) -> None:
     # Keep the workflow's context variables from leaking to the caller.
     context = copy_context()
@@ -175,6 +184,8 @@ def replay_every_prefix(
     abandoned: set[str] = set()
     keys = _infer_keys(journal)
     result = replay(workflow, journal, id=id, given_up=abandoned, keys=keys, rested=rested, find_losses=find_losses)
+    if _never_began(journal):
+        return result
     id = id or _infer_id(journal)
     # A local step that timed out has no record.
     recorded = {record["path"] for record in journal if "path" in record} | abandoned

@@ -287,7 +287,7 @@ class Journal:
         reply: str = await self._store.run(
             "run_act",
             [self._keys.prefix(self._keys.shard_of(known_id(id, "run id")))],
-            [id, action, by, int(RUN_RETENTION * 1000)],
+            [id, action, by],
         )
         if action == "terminate":
             await self.try_to_finish_releases(id)

@@ -25,6 +25,7 @@ from streammesh.inspection.runs import run_explain
 from streammesh.inspection.task_explain import TaskExplainer
 from tests.agent.near_deadline import near_deadline
 from tests.support.eventually import eventually
+from tests.support.library import reaches
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -553,6 +554,7 @@ async def test_run_that_ignores_cancellation_is_logged(
 
     await serve(agent)
     run = await mesh.start("hold")
+    await reaches(run, "parked")
     await run.cancel(by="joe")
 
     async def told() -> bool:

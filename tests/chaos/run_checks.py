@@ -222,7 +222,8 @@ def _replays(one: Found, records: list[dict[str, Any]]) -> Iterator[str]:
         if execution.done and records[-1]["what"] == "end":
             state, value = execution.ending()
             # A caller may terminate a run between its last answer and the commit of its end.
-            terminated = str(records[-1].get("error", "")).startswith(("terminated", "replaced"))
+            error = str(records[-1].get("error", ""))
+            terminated = error.startswith(("terminated", "replaced")) or error.endswith("before it began")
             if not terminated and (state, value) != (one.head["state"], one.journal and _value(one, state, value)):
                 yield f"a replay ends {state} {value!r}, the run {one.head['state']}"
         elif records[-1].get("state") == "succeeded":

@@ -46,8 +46,10 @@ async def test_no_charge_follows_its_refund(mesh, count, tmp_path, request):
             await asyncio.sleep(dice.random() ** 2 * 1.2 * seconds)
             interrupted.append(effects(id)[-1:] == ["began"])
             await run.cancel()
-            with pytest.raises(RunCancelled):
+            with pytest.raises(RunCancelled) as raised:
                 await run.result(120)
+        # A run that had not begun has no effects. Neither has a child that had not.
+        assert "before it began" not in str(raised.value) or not effects(id)
         return [id, f"{id}-gift"] if gift else [id]
 
     async def is_quiet():
@@ -59,5 +61,7 @@ async def test_no_charge_follows_its_refund(mesh, count, tmp_path, request):
     await eventually(is_quiet)
     # This outlasts any abandoned charge.
     await mesh.call("plain-charge_def", order="last", seconds=3)
-    assert {id: seen for id in ids if {*(seen := effects(id))[seen.index("refunded") :]} != {"refunded"}} == {}
+    assert {
+        id: seen for id in filter(effects, ids) if {*(seen := effects(id))[seen.index("refunded") :]} != {"refunded"}
+    } == {}
     assert sum(interrupted) > count / 10

@@ -176,6 +176,8 @@ async def test_every_role_can_do_its_work_without_a_permission_error(
             second = await mesh.start("sale", id="r2")
             await second.signal("go", 1)
             await second.cancel()
+            unclaimed = await mesh.start("unserved")
+            assert (await unclaimed.cancel(), (await unclaimed.head()).state) == ("ok", "cancelled")
         async with Mesh.connect(user_of(users, release, "caller", namespace), namespace=namespace) as mesh:
             await eventually(lambda: _asked(mesh))
             (question,) = await mesh.inbox.questions()

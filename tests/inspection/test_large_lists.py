@@ -38,7 +38,7 @@ async def add_runs(mesh: Mesh, runs: Runs, word: str, numbers: range) -> None:
         digest = mesh.store.script("run_act").digest
         for shard in range(mesh.keys.shards):
             # Loads the script on the shard's server.
-            await mesh.store.run("run_act", [mesh.keys.prefix(shard)], ["missing", verb, "test", 1])
+            await mesh.store.run("run_act", [mesh.keys.prefix(shard)], ["missing", verb, "test"])
         await mesh.store.commands(
             ("EVALSHA", digest, 1, mesh.keys.prefix(mesh.keys.shard_of(id)), id, verb, "test", 86_400_000)
             for id in changed

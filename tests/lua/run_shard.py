@@ -152,7 +152,7 @@ class Runs:
         return str(self.shard.run("run_deliver", id, "cancel", "tests", "null", "", 100_000))
 
     def act(self, verb: str, id: str = "r") -> str:
-        return str(self.shard.run("run_act", id, verb, "tests", KEEP))
+        return str(self.shard.run("run_act", id, verb, "tests"))
 
     def release(self, of: Taken, agent: str = "ann.1") -> str:
         args = [agent, 1, 2, of.entry, f"run {of.id}", of.attempt, "release", "", "", ""]

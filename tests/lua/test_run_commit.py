@@ -113,7 +113,7 @@ def test_run_end_cancels_open_steps_timers_and_children(runs: Runs, close: str) 
     assert runs.open() == {}
     assert runs.shard.state("r:x.0") == "cancelled"
     assert runs.shard.due() == {}
-    assert runs.state("r:k.0") == ("cancelled" if close == "terminate" else "queued")
+    assert runs.state("r:k.0") == ("queued" if close == "abandon" else "cancelled")
     runs.wakes("r:k.0", "runs:k")
 
 

@@ -70,7 +70,7 @@ def test_skip_records_a_result_cancels_the_step_and_wakes_the_run(
     assert runs.shard.due() == {}
     assert (runs.state(), len(runs.wakes())) == ("queued", 1)
     if record == "done":
-        assert runs.shard.state("r:x.0") == "cancelled" or runs.told("r:k.0") == [("cancel", "its parent")]
+        assert "cancelled" in (runs.shard.state("r:x.0"), runs.state("r:k.0"))
     # The reply was lost: once more changes nothing. Somebody else finds that it is not open.
     before = runs.shard.dump()
     assert skip(runs, path) == "ok"

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
+from streammesh.wire.retention import RUN_RETENTION
 from tests.lua.run_shard import CLIENT, Doing, Runs, child, task, timer
-from tests.lua.shard import KEEP, LEASE, POISON, Shard
+from tests.lua.shard import LEASE, POISON, Shard
 
 
 @pytest.fixture
@@ -59,7 +60,7 @@ def test_replacing_a_run_rejects_commits_from_the_agent_that_was_executing_the_o
     assert runs.open() == {}
     assert runs.shard.state("r:x.0") == "cancelled"
     assert runs.shard.due() == {}
-    assert runs.told("r:k.0") == [("cancel", "its parent")]
+    assert runs.told("r:k.0") == [("cancel", "its parent"), ("end", "cancelled")]
     assert runs.do(one, "succeeded", "1", agent="bob.2", seen=1) == "fenced"
     assert int(runs.journal()[0]["life"], 36) > int(life, 36)
     again = runs.take()
@@ -272,17 +273,16 @@ def test_terminate_cancels_the_run_and_its_open_steps(runs: Runs, close: str) ->
     assert runs.wakes() == []
     assert runs.shard.state("r:x.0") == "cancelled"
     assert runs.shard.due() == {}
-    assert runs.state("r:k.0") == ("cancelled" if close == "terminate" else "queued")
+    assert runs.state("r:k.0") == ("queued" if close == "abandon" else "cancelled")
     assert (
         runs.told("r:k.0")
         == {
-            "cancel": [("cancel", "its parent")],
+            "cancel": [("cancel", "its parent"), ("end", "cancelled")],
             "terminate": [("end", "cancelled")],
             "abandon": [],
         }[close]
     )
-    assert 0 < runs.shard.ttl("run:r") <= KEEP
-    assert 0 < runs.shard.ttl("journal:r") <= KEEP
+    assert {round(runs.shard.ttl(key) / 1000 / RUN_RETENTION, 2) for key in ("run:r", "journal:r")} == {1}
     assert runs.act("terminate") == "closed cancelled"
     runs.wakes("r:k.0", "runs:k")
 

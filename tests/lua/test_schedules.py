@@ -137,8 +137,8 @@ def test_overlap_policy_skips_replaces_or_allows_scheduled_work_while_earlier_wo
     put(shard, {**definition, "overlap": "replace"})
     assert fire(shard, "s:3", revision="2", expected=NEXT) == "ok"
     if definition is RUN:
-        # It undoes its sagas, and ends by itself.
-        assert '"what":"cancel","by":"s:3, which takes its place"' in shard.redis.lindex(shard.key("journal:s:1"), -1)
+        error = shard.redis.hget(shard.key("run:s:1"), "error")
+        assert error == "cancelled by s:3, which takes its place before it began"
     else:
         assert shard.redis.hget(shard.key("task:s:1"), "state") == "cancelled"
         assert "s:3" in shard.redis.hget(shard.key("task:s:1"), "error")

@@ -54,7 +54,7 @@ async def test_a_child_keeps_its_keys_unless_its_call_or_its_parent_differs(mesh
     assert len({*first, *others}) == 5 * len(first)
 
 
-async def test_a_named_child_that_has_expired_is_new_work_when_it_is_called_again(mesh):
+async def test_a_named_child_that_has_expired_is_new_work_in_the_next_generation(mesh):
     agent = make_agent()
 
     @agent.workflow("monthly")
@@ -66,7 +66,8 @@ async def test_a_named_child_that_has_expired_is_new_work_when_it_is_called_agai
 
     loop, handle = asyncio.get_running_loop(), await mesh.start("monthly", id="ada", seen=[])
     await run_until_idle(mesh, agent)
-    assert len(set(await handle.result(0))) == 24
+    seen = await handle.result(0)
+    assert (seen[:6], seen[12:18], len(set(seen))) == (seen[6:12], seen[18:], 12)
 
 
 async def test_an_outbox_row_keeps_its_keys_and_another_row_with_its_id_does_not(mesh, url, tmp_path):

@@ -12,7 +12,7 @@ import pytest
 from streammesh import Agent, Mesh, Run, RunHandle
 from streammesh.errors import HistoryFull, InvalidPayload, RunCancelled, RunConflict
 from tests.support.eventually import eventually
-from tests.support.library import library, reaches, whats
+from tests.support.library import cancel_after_a_lost_claim, library, reaches, whats
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -86,7 +86,7 @@ async def test_cancellation_is_not_lost_during_continue_as_new(mesh: Mesh, serve
     await serve(renewing())
     runs = [await mesh.start("stubborn", waits=waits) for _ in range(4)]
     for run in runs:
-        assert await run.cancel(by="ada") == "ok"
+        await cancel_after_a_lost_claim(mesh, run, "ada")
     for run in runs:
         with pytest.raises(RunCancelled):
             await run.result(10)

@@ -12,6 +12,7 @@ from streammesh import Agent, Mesh, Run
 from streammesh.errors import RunCancelled
 from streammesh.testing.replay import assert_replays
 from tests.support.eventually import eventually
+from tests.support.library import cancel_after_a_lost_claim
 from tests.support.serving import Serve
 
 pytestmark = pytest.mark.sharded
@@ -74,7 +75,7 @@ async def test_run_cancellation_is_not_lost_during_a_redis_write_or_compensation
 
     # It is in the journal behind the start: the first thing that the workflow waits for gets it.
     run = await mesh.start("endless")
-    await run.cancel(by="ada")
+    await cancel_after_a_lost_claim(mesh, run, "ada")
     await serve(agent)
 
     async def over() -> bool:
@@ -104,7 +105,7 @@ async def test_awaiting_a_cancelled_redis_write_does_not_abort_the_finally_block
             cleaned.append(await run.step(int))
 
     run = await mesh.start("tidy")
-    await run.cancel()
+    await cancel_after_a_lost_claim(mesh, run)
     await serve(agent)
     with pytest.raises(RunCancelled):
         await run.result(10)
@@ -129,7 +130,7 @@ async def test_run_is_cancelled_even_if_a_task_group_member_calls_continue_as_ne
             group.create_task(once())
 
     run = await mesh.start("rounds")
-    await run.cancel()
+    await cancel_after_a_lost_claim(mesh, run)
     await serve(agent)
     with pytest.raises(RunCancelled):
         await run.result(10)

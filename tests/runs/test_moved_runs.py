@@ -13,7 +13,7 @@ from streammesh.gateway.call_record import call_record
 from streammesh.testing import run_until_idle
 from streammesh.testing.clock import MeshClock
 from tests.limits.chats import lines_left, waits_for
-from tests.support.library import whats
+from tests.support.library import cancel_after_a_lost_claim, whats
 
 pytestmark = pytest.mark.sharded
 
@@ -153,7 +153,7 @@ async def test_moved_run_frees_the_slots_that_it_no_longer_needs_and_waits_for_n
     assert await lines_left(mesh) == []
 
 
-async def test_carried_cancellation_does_not_wait_for_a_slot_of_the_target(mesh: Mesh) -> None:
+async def test_carried_cancellation_waits_for_a_slot_of_the_target(mesh: Mesh) -> None:
     agent = Agent("billing")
     agent.limit("customer", concurrency=1, each="key")
 
@@ -168,11 +168,13 @@ async def test_carried_cancellation_does_not_wait_for_a_slot_of_the_target(mesh:
     holder = await mesh.start(plan_2.with_options(key="a"))
     await run_until_idle(mesh, agent)
     mover = await mesh.start(plan_1.with_options(key="a"))
-    await mover.cancel(by="ada")
+    await cancel_after_a_lost_claim(mesh, mover, "ada")
+    await run_until_idle(mesh, agent)
+    assert (await mover.head()).fields["waits_for"] == "customer:a"
+    await holder.terminate()
     await run_until_idle(mesh, agent)
     with pytest.raises(RunCancelled, match="by ada"):
         await mover.result(0)
-    await holder.terminate()
     assert await lines_left(mesh) == []
 
 

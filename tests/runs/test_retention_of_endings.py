@@ -64,11 +64,12 @@ async def end_runs(mesh: Mesh, hours: int | None) -> list[str]:
     await runs["paused"].pause()
     for run in (*(runs[id] for id in ("parked", "paused", "queued", "busy:terminated")), *parents):
         await run.terminate()
-    for id in ("cancelled", "delayed", "busy:cancelled", "moved"):
+    for id in ("cancelled", "delayed", "busy:cancelled"):
         await runs[id].cancel()
     await runs["succeeded"].signal("end", "return")
     await runs["failed"].signal("end", "fail")
     await run_until_idle(mesh, agent)
+    await runs["moved"].terminate()
     await holder.terminate()
     return [*(run.id for run in runs.values()), holder.id, *(f"{parent.id}:child" for parent in parents)]
 

@@ -311,9 +311,8 @@ async def test_the_failed_children_of_a_succeeded_parent_get_their_own_retention
     await serve(agent)
     await reaches(run := await mesh.start("parent", id="p"), "parked")
     prefix = [mesh.keys.prefix(mesh.keys.shard_of("p"))]
-    await asyncio.gather(
-        *(mesh.store.run("run_act", prefix, [f"p:{n}", "terminate", "", 600_000]) for n in range(WIDTH))
-    )
+    await mesh.store.run("failure_hook_put", prefix, ["unserved runs", 600_000])
+    await asyncio.gather(*(mesh.store.run("run_act", prefix, [f"p:{n}", "terminate", ""]) for n in range(WIDTH)))
     await run.result(60)
 
     async def longest() -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from streammesh import Agent, RunHandle
+from streammesh import Agent, Mesh, RunHandle
 from tests.support.eventually import eventually
 
 __all__ = ["library", "reaches", "waits_for", "whats"]
@@ -37,6 +37,12 @@ async def reaches(run: RunHandle, state: str) -> None:
         return (await run.head()).state == state
 
     await eventually(in_state, what=f"{run.id} is {state}")
+
+
+async def cancel_after_a_lost_claim(mesh: Mesh, run: RunHandle, by: str = "client") -> None:
+    """Cancel a queued run as if an agent had claimed and released it, so that its code gets the cancellation."""
+    await mesh.store.command("HSET", mesh.keys.run(run.id), "client", "gone")
+    await run.cancel(by=by)
 
 
 async def waits_for(run: RunHandle, *signals: str) -> None:

@@ -256,6 +256,7 @@ async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: 
     await browser.get("/runs/d-1")
     assert "paused by ada via web" in (await browser.submit("/runs/d-1", act="pause")).words
     await browser.submit("/runs/d-1", act="resume")
+    await mesh.store.command("HSET", mesh.keys.run("d-1"), "client", "gone")  # It has begun.
     await browser.submit("/runs/d-1", act="cancel", sure="yes")
     assert "Terminated." in (await browser.submit("/runs/d-1", act="terminate", sure="yes")).text
     assert "has already ended" in (await browser.submit("/runs/d-1", act="cancel", sure="yes")).text

@@ -63,6 +63,7 @@ async def test_actions_change_only_the_selected_runs_and_return_to_the_same_list
     assert (await browser.submit(url, act="pause")).status == 400
     assert "/runs/c" not in (await browser.submit(url, *chosen, act="pause")).text
     assert "Only some" in (await browser.submit(url, ("run", "b"), ("run", "gone"), act="resume")).text
+    await mesh.store.command("HSET", mesh.keys.run("a"), "client", "gone")  # It has begun.
     assert "stays open until" in (await browser.submit(url, ("run", "a"), act="cancel", sure="yes")).text
     question = await browser.submit(url, *chosen, act="terminate")
     assert "2 selected: a b" in question.words

@@ -747,9 +747,19 @@ class RunActivation:
             self._paused = True
             self._steps.take_back_queued()
             self._wakeup.set()
+        elif count == f"ended:{self._claim.entry}":
+            self._stop_terminated()
         if count.isdigit():
             self._announcements.append((int(count), answer.value))
             self._wakeup.set()
+
+    def _stop_terminated(self) -> None:
+        """Stop the steps of a run that has ended. A commit finishes first, because it releases its large values."""
+        claim = self._claim
+        if (claim.settling or self._loader.storing) and claim.work and not claim.work.done():
+            asyncio.get_running_loop().call_later(PEEK_DELAY_S, self._stop_terminated)
+        else:
+            self._services.slots.stop(claim, StopReason.LOST)
 
     async def _deliver_announced(self) -> bool:
         """Feed the records that arrived with notifications, up to the first gap. Return whether there were any."""

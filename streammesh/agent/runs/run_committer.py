@@ -136,8 +136,8 @@ class RunCommitter:
         for warning in warnings:
             _log.warning("agent=%s run=%s %s", self._me, commit.id, warning)
         status, _, unstarted = verdict.partition(" ")
-        # The run has been released, and a heartbeat may notice that before the activation ends.
-        claim.settling = status in ("ok", "deferred") and commit.then != "continue"
+        # The run has been released or lost, and a heartbeat may notice that before the activation ends.
+        claim.settling = status == "fenced" or (status in ("ok", "deferred") and commit.then != "continue")
         if status == "deferred":
             status = "ok"
             await self._journal.try_to_finish_releases(commit.id)

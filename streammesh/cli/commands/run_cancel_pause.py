@@ -45,7 +45,7 @@ def _action_command(action: RunAction) -> Callable[[Callable[..., Any]], click.C
 
 @_action_command(CANCEL)
 async def cancel(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
-    """Cancel runs. The workflow gets CancelledError and can clean up."""
+    """Cancel runs. A workflow that has begun gets CancelledError and can clean up."""
     await apply_action(mesh, out, CANCEL, lambda id: mesh.run(id).cancel(by=by), **selection)
 
 

@@ -48,8 +48,8 @@ local function archive_generation(id, head, next_name, now)
   set_aside_for_archive(id, (current_life(id) or '') .. ' ' .. record.generation, now, record)
 end
 
--- Moves a running run to another workflow or version, and queues it there. `last` is the journal's last record.
-local function move_run(id, head, workflow, version, last, now)
+-- Moves a running run to another workflow or version, and queues it there.
+local function move_run(id, head, workflow, version, now)
   local key, source = TAG .. 'run:' .. id, versioned_name(head.capability, head.version)
   if not has_been(head.moved_from, head.capability, head.version) then
     redis.call('HSET', key, 'moved_from', (head.moved_from and head.moved_from .. ' ' or '') .. source)
@@ -65,10 +65,6 @@ local function move_run(id, head, workflow, version, last, now)
   event('run.moved', 'run', id, 'workflow', workflow, 'msg', 'from ' .. source .. ' to ' ..
     versioned_name(workflow, version), 'at', iso(now))
   wake_in_turn(id, workflow, version, now)
-  -- A cancellation that was carried over does not wait for a slot.
-  if string.find(last, '^{"what": ?"cancel"') and redis.call('HEXISTS', key, 'waits_for') == 1 then
-    finish_run(id, 'cancelled', 'cancelled by ' .. cjson.decode(last).by, '604800000', now)
-  end
 end
 
 -- Restarts the journal with the records ARGV[first..last], and releases everything but detached children. `target` is
@@ -104,6 +100,6 @@ local function continue_as_new(id, first, last, target, archived, readers, now)
   if next_name == versioned_name(head.capability, head.version) then
     wake(id, workflow, version, now)
   else
-    move_run(id, head, workflow, version, ARGV[last], now)
+    move_run(id, head, workflow, version, now)
   end
 end

@@ -107,9 +107,9 @@ local function inline_journal(id)
   return records, bytes
 end
 
--- Notifies the agent that executes a run. `status` is the journal's new length, or 'pause'. `record` is the last
--- record, and only its size is sent if it is long. A lost notification is harmless: a run cannot park with unread
--- records.
+-- Notifies the agent that executes a run. `status` is the journal's new length, 'pause' or 'ended:<entry>'. `record`
+-- is the last record, and only its size is sent if it is long. A lost notification is harmless: a run cannot park with
+-- unread records.
 local function nudge(client, id, status, record)
   if record and #record <= 4096 then
     tell_client(client, 'run ' .. id, 'nudge ' .. status, 'value', record)

@@ -1,5 +1,5 @@
 -- Starts the task or run of a schedule.
--- Uses streams, journal, tasks, deduplication, runs, run_limits, withheld_questions, shared_tasks
+-- Uses streams, journal, tasks, deduplication, runs, run_cancellation, shared_tasks
 
 -- Returns whether the schedule's task or run `id` is unfinished.
 local function occurrence_is_open(schedule, id)
@@ -96,10 +96,8 @@ end
 
 -- Cancels the schedule's task or run `old`, which `id` replaces. A run compensates its sagas before it ends.
 local function cancel_occurrence(schedule, old, id, retention_ms, now)
-  if schedule.workflow and is_before_its_turn(old) then
+  if schedule.workflow then
     cancel_run(old, id .. ', which takes its place', now)
-  elseif schedule.workflow then
-    tell_cancel(old, id .. ', which takes its place', now)
   elseif has_one_caller(old) then
     cancel_task(old, id .. ', which takes its place', retention_ms, now)
   end

@@ -81,7 +81,7 @@ local function withhold_for_ancestors(id, now)
   end
 end
 
--- Asks the code of a run to stop.
+-- Asks the code of a run to stop. Only `cancel_run` calls this.
 local function tell_cancel(id, by, now)
   local status = tell_run(id, '', '{"what":"cancel","by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}', now)
   if status == 'told' or status == 'woken' and redis.call('EXISTS', TAG .. 'asks') == 1 then

@@ -67,7 +67,7 @@ class CallIds:
             fields.setdefault("retry", 0)
 
     def cause_of(self, child: str, fields: Record) -> str:
-        """Return the source of a child's life. A named child that has expired is new work when it is called again."""
+        """Return the source of a child's life. A named child that does start again is new work."""
         return self._numbered(f"{child} {_whole_digest(fields)}")
 
     def _numbered(self, call: str) -> str:

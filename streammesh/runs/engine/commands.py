@@ -82,6 +82,8 @@ class Commands:
         self.arguments: ArgumentRecorder | None = None
         #: By path: who has just answered a question, and their note.
         self.respondents: dict[str, tuple[str, str]] = {}
+        #: By ID: the path and the terms with which the workflow first asked for each named child.
+        self._named_children: dict[str, tuple[str, object]] = {}
         #: The update handlers by name.
         self.updates: dict[str, Any] = {}
         #: By name: where each running update handler began, and those that have started work since.
@@ -513,6 +515,13 @@ class Commands:
         """Return the ID of the child started at ``path``. In a fork, it may be a child of the original run."""
         fork, known = self.cursor.fork, self.cursor.known
         return fork.child(path, known[path]["run"], id) if fork and path in known else id
+
+    def first_request(self, child: str, path: str, terms: object) -> tuple[str, ...]:
+        """Note a request for a named child. For a repeated one, return the pair for lua/lib/expired_children.lua."""
+        if self.cursor.fork and self.cursor.fork.inherits(path):
+            return ()
+        first, first_terms = self._named_children.setdefault(child, (path, terms))
+        return () if first == path else ("~first", f"{'same' if terms == first_terms else 'other'} {first}")
 
     def mark(self, id: str, *, passed: bool = False) -> bool:
         """Return whether the patch ``id`` applies, and record the answer the first time.

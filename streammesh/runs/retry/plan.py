@@ -17,7 +17,12 @@ from streammesh.runs.engine.journal_records import KINDS, Record, sent_again
 from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
 
 #: The errors of the tasks and children that the run itself has stopped.
-_STOPPED = ("cancelled by its run", "cancelled by its parent", "terminated with its parent")
+_STOPPED = (
+    "cancelled by its run",
+    "cancelled by its parent",
+    "cancelled by its parent before it began",
+    "terminated with its parent",
+)
 
 
 @dataclass(slots=True, eq=False)
