@@ -27,6 +27,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
 from streammesh.serialization import codec
+from streammesh.text.text_files import read_text_file
 from streammesh.wire.keys import Keys
 from streammesh.wire.work_key import IN_WORKFLOW, current_work
 
@@ -269,4 +270,4 @@ def _brief(value: Any) -> str:
 
 def read(path: str | Path) -> list[Record]:
     """Read a journal from a JSON Lines file. Raises OSError or InvalidPayload."""
-    return journal_of(Path(path).read_text(encoding="utf-8"))
+    return journal_of(read_text_file(Path(path)))

@@ -71,8 +71,9 @@ def test_assert_replays_reports_the_mismatch_and_its_location(tmp_path: Path) ->
     with pytest.raises(pytest.fail.Exception, match="the journal ends with 6, the code with 7"):
         assert_replays(other_end, journal)
     file = tmp_path / "sequence.jsonl"
-    file.write_text("".join(json.dumps(record) + "\n" for record in journal))
-    assert_replays(SHAPES["sequence"].function, file)
+    for encoding in ("utf-8", "utf-8-sig", "utf-16"):
+        file.write_text("".join(json.dumps(record) + "\n" for record in journal), encoding=encoding)
+        assert_replays(SHAPES["sequence"].function, file)
     with pytest.raises(pytest.fail.Exception, match=r"sequence\.jsonl: "):
         assert_replays(changed, file)
     with pytest.raises(NonDeterminism, match="other"):
