@@ -2,7 +2,8 @@
 -- Drains the inbox and mailbox of a dead agent. Tasks return to the queues of their capabilities.
 -- Requests get the reply `died`, votes stop waiting for the agent, and other messages become dead letters of `inbox`.
 -- Also releases its stranded tasks in other streams.
--- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, stranded_tasks, waiters
+-- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, orphans, stranded_tasks
+-- Uses waiters
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 maximum number of entries  3 raw ID prefix of the inbox  4 number of agent deaths that marks a task
 --      as poison  5 number of shards
@@ -70,22 +71,20 @@ local function drain_task(values, entry, too_many_fields)
   end
   record = fields(record)
   if record.entry ~= entry or (record.state ~= 'queued' and record.state ~= 'running') then return end
+  if not judge_orphan(id, record, tonumber(ARGV[4]), idle_time(TAG .. 'inbox:' .. agent, entry), now) then
+    if record.state == 'dead' then buried = buried + 1 end
+    return
+  end
   if record.capability == 'inbox' then
     bury_task(id, record, 'agent_died', agent .. ' died, and its task names no capability', now)
     buried = buried + 1
     return
   end
-  if has_waiter(record.waiters, 'auction') and move_work(id, record, agent, now) then
-    moved = moved + 1
-    return
-  end
+  moved = moved + 1
+  if has_waiter(record.waiters, 'auction') and move_work(id, agent, now) then return end
   redis.call('HDEL', key, 'to', 'chosen')
   record.to = nil
-  if requeue_orphan(id, record, tonumber(ARGV[4]), idle_time(TAG .. 'inbox:' .. agent, entry), now) then
-    moved = moved + 1
-  else
-    buried = buried + 1
-  end
+  requeue_task(id, record, now)
 end
 
 for _, prefix in ipairs({'mail:', 'inbox:'}) do

@@ -7,6 +7,5 @@
 -- Called by tasks.queue.Tasks.cancel
 local now = clock()
 local statuses = {}
-local exact = ARGV[1] ~= ''
-for n = 3, #ARGV do statuses[n - 2] = cancel_task(ARGV[n], ARGV[2], exact and ARGV[1] or '3600000', now, exact) end
+for n = 3, #ARGV do statuses[n - 2] = cancel_task(ARGV[n], ARGV[2], ARGV[1], now, ARGV[1] ~= '') end
 return statuses

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.keys import Keys
-from streammesh.wire.retention import TASK_RETENTION
 
 if TYPE_CHECKING:
     from streammesh.store.store import Store
@@ -66,7 +65,7 @@ class Proxies:
             return
         proxy = note.partition(" ")[0]
         if by is not None:
-            await self._store.run("task_cancel", [self._keys.prefix()], [int(TASK_RETENTION * 1000), by, proxy])
+            await self._store.run("task_cancel", [self._keys.prefix()], ["", by, proxy])
         if await self._store.command("HGET", self._keys.task(proxy), "state") != "running":
             await self._store.command("HDEL", key, "proxy")
             await self._store.command("ZADD", self._keys.due(self._keys.shard_of(id)), "XX", 0, f"task:{id}")

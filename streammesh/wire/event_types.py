@@ -75,7 +75,7 @@ EVENTS = {
     "task.cancelled": "a task was cancelled",
     "task.expired": "a task missed its deadline",
     "task.retried": "an operator retried a task",
-    "task.reclaimed": "a task's agent died, and another agent claimed the task",
+    "task.reclaimed": "a task's agent died, and another agent reclaimed the task",
     "task.delegated": "an agent forwarded a task",
     "task.strays_handed_back": "tasks were requeued because an agent never received the reply to its claim",
     "topic.poison": "a topic message failed three times and became a dead letter",

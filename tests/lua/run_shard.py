@@ -73,7 +73,7 @@ class Runs:
         gone: bool = False,
         given: Sequence[str] = (),
     ) -> list[Taken]:
-        args: list[Any] = [agent, count, LEASE, KEEP, POISON, len(given)]
+        args: list[Any] = [agent, count, LEASE, POISON, len(given)]
         for entry in given:
             args += (2, entry)
         args += (1, -2 if gone else 2, dead) if dead else (0,)

@@ -62,7 +62,7 @@ def test_claim_omits_a_long_journal_from_its_reply(shard: Shard) -> None:
     for n in range(500):
         assert runs.signal("go", "many", unique=f"s{n}") == "ok"
     items, _, _, _, _ = shard.run(
-        "task_claim", "ann.1", 10, 1000, 1000, 3, 0, 0, "run c-1 w", shard.raw_word("runs:w"), 1, streams=["runs:w"]
+        "task_claim", "ann.1", 10, 1000, 3, 0, 0, "run c-1 w", shard.raw_word("runs:w"), 1, streams=["runs:w"]
     )
     assert [(item[2], item[6] if isinstance(item[6], int) else len(item[6])) for item in items] == [
         ("run short", 1),

@@ -303,19 +303,11 @@ local function tend_auction(id, dead, now)
 end
 
 -- Delays the task of a dead winner and offers it to the next best bidder. Returns false if the auction does not own it.
-local function move_work(work, task, agent, now)
+local function move_work(work, agent, now)
   local id = string.match(work, '^(.+)/work$')
   local auction = id and fields(soft('HGETALL', TAG .. 'auction:' .. id) or {}) or {}
   if auction.state ~= 'working' or auction.winner ~= agent then return false end
   local key = TAG .. 'task:' .. work
-  local deaths, poisoned
-  if task.state == 'running' then
-    deaths, poisoned = count_death(work, 3, idle_time(TAG .. 'inbox:' .. agent, task.entry), now)
-  end
-  if poisoned then
-    bury_task(work, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
-    return true
-  end
   remember_work(auction.capability, agent, false, now)
   auction.out = (auction.out and auction.out .. ' ' or '') .. agent
   redis.call('HSET', TAG .. 'auction:' .. id, 'out', auction.out)

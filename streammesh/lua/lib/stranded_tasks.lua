@@ -1,21 +1,8 @@
 -- Releases a dead agent's tasks that no agent takes over, if other work waits for them.
--- Uses streams, limits, tasks
+-- Uses streams, limits, tasks, orphans
 
 -- Until a task has been idle for this long, it is left to a takeover.
 local STRANDED_MS = 30000
-
--- Requeues a task whose agent has died, or dead-letters it as poison. Returns whether it was requeued.
-local function requeue_orphan(id, task, poison_deaths, idle_ms, now)
-  local deaths, poisoned
-  if task.state == 'running' then deaths, poisoned = count_death(id, poison_deaths, idle_ms, now) end
-  if not poisoned then
-    requeue_task(id, task, now)
-    return true
-  end
-  bury_task(id, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
-  -- As in task_claim, a late settle from the dead agent must not return 'ok'.
-  redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
-end
 
 -- Returns whether another capability waits for a limit of the task, or nil if none shares a limit with it.
 local function blocks_others(task)
@@ -45,11 +32,7 @@ local function release_if_stranded(stream, agent, delivery, poison_deaths, now)
   local task = fields(redis.call('HGETALL', key))
   ack_and_delete(stream, {entry})
   redis.call('HDEL', key, 'agent')
-  if task.cancel then
-    end_as_cancelled(id, task, task.cancel, '3600000', now)
-  else
-    requeue_orphan(id, task, poison_deaths, idle_ms, now)
-  end
+  if judge_orphan(id, task, poison_deaths, idle_ms, now) then requeue_task(id, task, now) end
 end
 
 -- Returns whether the agent's tasks need another check later.

@@ -6,12 +6,12 @@
 --   stream   the index into KEYS of the first stream that is not finished
 --   entries  entries of that stream that were read but not started, and `room`, how many more the call may read from it
 -- The condition excludes claims of orphans, of messages and runs, and of more tasks than are sure to fit in the reply.
--- When ARGV[7 + 2 * ARGV[6]] == '0' and not string.find(ARGV[#ARGV - 2], ' ', 1, true) and tonumber(ARGV[2]) <= 256
+-- When ARGV[6 + 2 * ARGV[5]] == '0' and not string.find(ARGV[#ARGV - 2], ' ', 1, true) and tonumber(ARGV[2]) <= 256
 -- Uses progress_watchers
-local agent, left, given = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[6])
+local agent, left, given = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[5])
 local items, at = {}, nil
 -- The capability of stream `s` is ARGV[about + 2 * s].
-local about = 4 + 2 * given
+local about = 3 + 2 * given
 local any_limits = try('EXISTS', TAG .. 'gated') ~= 0
 
 local function has_limits(s) return any_limits and try('HEXISTS', TAG .. 'gated', ARGV[about + 2 * s]) ~= 0 end
@@ -45,7 +45,7 @@ local function claim()
   if try('EXISTS', unpack(KEYS, 2)) ~= #KEYS - 1 then return {given = 0, stream = 2} end
   local started, page = {}, 8
   for n = 1, given do
-    local s, entry = tonumber(ARGV[5 + 2 * n]), ARGV[6 + 2 * n]
+    local s, entry = tonumber(ARGV[4 + 2 * n]), ARGV[5 + 2 * n]
     local delivery = not has_limits(s) and try('XPENDING', KEYS[s], 'agents', entry, entry, '1')[1]
     local got = delivery and delivery[2] == agent and 4 * delivery[3] <= tonumber(ARGV[3])
       and try('XRANGE', KEYS[s], entry, entry)[1]
