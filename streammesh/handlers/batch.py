@@ -403,7 +403,7 @@ class _Gatherer:
         try:
             async with group.site.use():
                 for item in group.open:
-                    group.site.on_start(item.context.id)
+                    group.site.on_start(item.context.claimed_id)
                 if group.site.in_worker is None:
                     await self._call_here(group)
                 elif items := group.open:
@@ -617,7 +617,7 @@ def _written_or_error(item: BatchTask, result: Any) -> bytes | BaseException:
 async def _record_solo_attempt(context: TaskContext, turn: Literal["later", "now"]) -> None:
     """Record whether the next crash of this agent counts against the task."""
     with suppress(MeshError):
-        await context.mesh.queue.try_alone(context.agent, context.id, context.attempt, turn)
+        await context.mesh.queue.try_alone(context.agent, context.claimed_id, context.attempt, turn)
 
 
 def _set_results(items: Sequence[_Item], results: list[bytes | BaseException]) -> None:

@@ -123,6 +123,8 @@ class TaskContext:
     stride: int = field(default=0)
     #: The agent's `Agent.around_thread` hooks, which a batch calls in its own thread.
     thread_hooks: tuple[ThreadHook, ...] = field(default=(), repr=False)
+    #: The ID of the task that the agent has claimed. It differs from ``id`` in the proxy of a forwarded task.
+    claimed_id: str = field(default="", repr=False)
 
     @property
     def agent(self) -> str:

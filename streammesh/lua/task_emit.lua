@@ -1,6 +1,6 @@
 #!lua
 -- Appends chunks to the output streams of running tasks, and notifies their readers.
--- Uses chunks
+-- Uses chunks, proxy_attempts
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 number of items, then four values per item: ID, attempt, sequence number of the first chunk (from 0
 --      in each attempt), the chunks (JSON array)
@@ -15,7 +15,8 @@ for n = 1, tonumber(ARGV[2]) do
     'emit_to', 'cancel')
   -- A run that has ended or continued as new gets no more chunks from its abandoned steps.
   local abandoned = task[7] and task[8]
-  if task.err or task[1] ~= 'running' or task[2] ~= ARGV[1] or task[3] ~= attempt or abandoned then
+  local is_owner = task[1] == 'running' and task[2] == ARGV[1] and task[3] == attempt
+  if abandoned or not (is_owner or is_proxy_attempt(id, ARGV[1], attempt)) then
     statuses[n] = 'stale'
   elseif task[7] and task[5] then
     add_chunks_of_step(task[5], task[6], readers, 'attempt', attempt, 'from', first, 'chunks', chunks)

@@ -2,6 +2,9 @@
 
 The field ``proxy`` of the task's record says that the proxy may be running. No script can see both shards, so
 `due_fire` asks an agent to check that before it ends a cancelled or overdue task.
+
+The field ``proxy_attempt`` counts the attempts of the handler, across all proxies of the task. A claim of a task with
+that field only checks on the proxy, and counts no attempt.
 """
 
 from __future__ import annotations
@@ -28,11 +31,12 @@ class Proxies:
         self._store = store
         self._keys = keys
 
-    async def note_start(self, id: str, proxy: str, agent: str) -> list[str] | None:
+    async def note_start(self, id: str, proxy: str, agent: str, attempt: int, failures: int) -> list[str] | None:
         """Return the ``identity``, ``enqueued_at`` and ``step`` of the task ``id``, or None if it must not start."""
         prefix = self._keys.prefix(self._keys.shard_of(id))
+        args = id, proxy, agent, attempt, failures
         while True:
-            status, *fields = await self._store.run("task_note_proxy", [prefix], [id, proxy, agent], durability=PRIMARY)
+            status, *fields = await self._store.run("task_note_proxy", [prefix], args, durability=PRIMARY)
             if status == "ok":
                 return list(fields)
             # The task's shard can fail over alone, and lose the cancellation.
@@ -51,7 +55,8 @@ class Proxies:
             state, attempt, error, retried = await self._store.command(*read)
             proxy = self._keys.work_of(id, retried or "")
             if error == MARKER.format(proxy):
-                return bool(await self._store.command("HEXISTS", self._keys.task(proxy), "attempt"))
+                # A proxy may inherit a count, and may take back an attempt.
+                return all(await self._store.command("HMGET", self._keys.task(proxy), "attempt", "started_at"))
             if state != "running":
                 return attempt is not None
             await asyncio.sleep(FORWARDING_CHECK_S)

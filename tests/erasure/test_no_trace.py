@@ -135,7 +135,7 @@ async def test_erase_ends_a_task_whose_proxy_has_started(url: str, namespace: st
     async with Mesh.connect(url, namespace=namespace, shards=2) as mesh:
         id = next(id for n in range(20) if mesh.keys.shard_of(id := f"{ADA}-{n}"))
         await mesh.enqueue("hold", {"text": ADA}, id=id, delay=delay, headers={"customer": ADA})
-        assert await Proxies(mesh.store, mesh.keys).note_start(id, mesh.keys.work_of(id), "shop.1")
+        assert await Proxies(mesh.store, mesh.keys).note_start(id, mesh.keys.work_of(id), "shop.1", 1, 0)
         await mesh.erase(header={"customer": ADA})
         assert await traces_of(ADA, mesh) == []
         assert await mesh.store.command("HGET", f"{mesh.keys.prefix(1)}totals:hold", "cancelled") == "1"

@@ -49,6 +49,17 @@ class RetryLater(NamedTuple):
         return "again", self.reason, self.wait, "absent" if self.absent else "unstarted" if self.unstarted else ""
 
 
+class AwaitProxy(NamedTuple):
+    """A forwarded task checks on its proxy again in ``wait`` ms. Its handler has had ``attempts`` attempts."""
+
+    marker: str
+    wait: int
+    attempts: int
+
+    def args(self) -> Args:
+        return "again", self.marker, self.wait, str(self.attempts)
+
+
 class Rejection(NamedTuple):
     """The handler rejected the task, which fails without becoming a dead letter.
 
@@ -134,7 +145,7 @@ class Ack(NamedTuple):
         return "ack", self.asked, self.client, self.answer
 
 
-Outcome = Complete | Fail | RetryLater | Rejection | Dead | Cancel | Expire | Release | Delegate | Ack
+Outcome = Complete | Fail | RetryLater | AwaitProxy | Rejection | Dead | Cancel | Expire | Release | Delegate | Ack
 
 
 def log_dead(

@@ -2,6 +2,7 @@
 
 Clients enqueue such tasks on the first shard. A task can still land elsewhere because of its run, schedule or explicit
 ID. A proxy task on the first shard then does the work, and the original is deferred until the proxy finishes.
+The handler sees the original's ID, and its attempts, chunks and progress are recorded in the original.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from contextlib import nullcontext
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim, task_identity
-from streammesh.agent.claiming.outcome import Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
+from streammesh.agent.claiming.outcome import AwaitProxy, Cancel, Complete, Dead, Expire, Outcome, Rejection, RetryLater
 from streammesh.agent.claiming.storage_waits import MAX_WAITING_BYTES, StorageWaits
 from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError, PayloadError
 from streammesh.runtime.protected_tasks import unlisted
 from streammesh.serialization.large_reference import reference_in
-from streammesh.store.lenient_replies import fields_of
+from streammesh.store.lenient_replies import fields_of, whole
 from streammesh.store.reply_listener import ended
 from streammesh.tasks.proxies import MARKER, Proxies
 from streammesh.tasks.record import TaskRecord, TaskState
@@ -67,33 +68,38 @@ class ForwardedTasks:
 
     async def _forward(self, claim: TaskClaim, keep: int, waits: StorageWaits) -> Outcome | None:
         """Return the proxy's outcome if it has finished, and defer the task otherwise."""
-        retried = error = None
-        if claim.attempt > 1:
-            retried, error = await self._mesh.store.command("HMGET", self._keys.task(claim.id), "retried", "error")
-        id = self._keys.work_of(claim.id, retried or "")
-        marker = MARKER.format(id)
-        if error != marker and not await self._mesh.queue.limited.has(claim.capability):
+        store, key, limited = self._mesh.store, self._keys.task(claim.id), self._mesh.queue.limited
+        # A check has the attempt of its proxy, so only the entry shows that the task was claimed before.
+        is_first_claim = claim.attempt == 1 and claim.fields.get("attempt", "1") == "1"
+        if is_first_claim and not await limited.has(claim.capability):
             return None
-        # A step continues its attempt numbers after a retry of its run.
-        is_first = not (retried or error)
-        if is_first and self._is_routed_call(claim):
+        names = "retried", "error", "proxy", "proxy_attempt", "enqueued_at"
+        retried, error, note, noted, enqueued_at = await store.command("HMGET", key, *names)
+        id = self._keys.work_of(claim.id, retried or "")
+        # Tasks that earlier releases forwarded have no `proxy_attempt`.
+        is_new = not (noted or note or error == MARKER.format(id))
+        if is_new and not await limited.has(claim.capability):
+            return None
+        if is_new and not (error or claim.deaths) and self._is_routed_call(claim):
             # The proxy would run on any agent. In the first shard, `run_commit` fails the step in the same way.
             return Rejection(ROUTED, keep)
         # The proxy may be on another primary, which can fail over alone.
-        flat = await self._mesh.store.read_outcome(self._keys.prefix(), ("HGETALL", self._keys.task(id)), has_ended)
+        flat = await store.read_outcome(self._keys.prefix(), ("HGETALL", self._keys.task(id)), has_ended)
         work = TaskRecord(id, fields_of(flat))
-        if flat and is_first and work.state.final and work.state != TaskState.SUCCEEDED:
-            # This proxy belongs to an earlier task with the same ID, such as the step before its run was retried.
-            await self._mesh.store.command("HSET", self._keys.task(claim.id), "retried", claim.entry)
+        if flat and is_new and _is_left_over(work, claim, enqueued_at or ""):
+            await store.command("HSET", key, "retried", claim.entry)
             id, flat = self._keys.work_of(claim.id, claim.entry), []
-            marker = MARKER.format(id)
         if flat and work.state.final:
+            if noted is None or claim.attempt < work.attempt:
+                # The proxy has attempts that the task has not counted. The next claim has the right number.
+                return AwaitProxy(MARKER.format(id), 0, work.attempt)
             large = reference_in(work.fields.get("result", ""))
             with waits.waiting(claim, large.size) if large else nullcontext():
                 return await self._outcome_of(work, keep, claim.shard)
+        attempts = work.attempt if flat else whole(noted, claim.attempt - 1)
         # Enqueue the proxy only after this task is deferred. Otherwise its wakeup could come too early and be lost.
-        claim.on_settled = lambda: self._run_in_background(self._send(claim, id))
-        return RetryLater(marker, 1000 * (NEXT_CHECK_S if flat else FIRST_CHECK_S))
+        claim.on_settled = lambda: self._run_in_background(self._send(claim, id, attempts))
+        return AwaitProxy(MARKER.format(id), 1000 * (NEXT_CHECK_S if flat else FIRST_CHECK_S), attempts)
 
     def _is_routed_call(self, claim: TaskClaim) -> bool:
         """Return whether `Run.call` has sent the task to an agent."""
@@ -116,11 +122,13 @@ class ForwardedTasks:
             await self._mesh.store.command("XDEL", self._keys.dead(work.capability), letter)
         return Dead(work.error, work.fields.get("reason", "failed"), work.fields.get("error_detail", ""))
 
-    async def _send(self, claim: TaskClaim, id: str) -> None:
-        """Enqueue the proxy task, which may already exist or even have finished."""
+    async def _send(self, claim: TaskClaim, id: str, attempts: int) -> None:
+        """Enqueue the proxy task, which may already exist or even have finished. It counts on from ``attempts``."""
         fields = claim.fields
         extra = ["correlation", fields.get("correlation") or claim.id, "causation", claim.id]
         extra += ("waiters", f"forwarded={claim.id}")
+        if attempts:
+            extra += ("attempt", str(attempts))
         for name, value in fields.items():
             if name == NAMED and value.endswith(" required"):
                 extra += ("named", value)
@@ -153,13 +161,14 @@ class ForwardedTasks:
 
     async def _check_origin(self, claim: TaskClaim, keep: int) -> Outcome | None:
         """Cancel a proxy task whose original has ended or is cancelled. Otherwise give it the original's identity."""
-        origin = claim.fields.get("causation", "")
-        if not origin or not claim.id.startswith(self._keys.work_of(origin)):
+        if (origin := claim.original(self._keys)) == claim.id:
             return None
         # Settling a proxy creates a due item. See lua/lib/replies.lua.
         claim.on_settled = lambda: self._wakeup.within(0.0)
-        if (fields := await self._proxies.note_start(origin, claim.id, self._me)) is None:
+        fields = await self._proxies.note_start(origin, claim.id, self._me, claim.attempt, claim.failures)
+        if fields is None:
             return Cancel(f"the original task {origin} has ended", keep)
+        claim.acts_as = origin
         claim.identity, claim.proxies_step = task_identity(origin, *fields), bool(fields[-1])
         return None
 
@@ -191,3 +200,11 @@ class ForwardedTasks:
         if self._background:
             await asyncio.wait(self._background, timeout=CLOSE_TIMEOUT_S)
         await ended(list(self._background))
+
+
+def _is_left_over(work: TaskRecord, claim: TaskClaim, enqueued_at: str) -> bool:
+    """Return whether the proxy belongs to an earlier task with the same ID. A retried run keeps a step's success."""
+    if work.state != TaskState.SUCCEEDED:
+        return work.state.final
+    # The tilde marks the ID of a run's task.
+    return "~" not in claim.id and work.fields.get("enqueued_at", "") < enqueued_at

@@ -119,7 +119,7 @@ class FailureOutcomes:
                 return await refused.reassign(claim, message, anybody=True) or self.failed(ConfigError(message))
             case Unfit():
                 return self.dead(reason_text(inner.args[0]), inner.reason)
-            case _ if (kind := _feedback_class(inner)) and "~" in claim.id and not claim.stopping:
+            case _ if (kind := _feedback_class(inner)) and "~" in (claim.acts_as or claim.id) and not claim.stopping:
                 # The tilde marks the ID of a run's task.
                 return Rejection(reason_text(f"{kind}: {inner}"), retention_ms(self.handler), kind)
         return self.failed(error)

@@ -86,7 +86,8 @@ class HandlerCall:
         """Return the description that middleware and thread hooks receive."""
         claim = self.claim
         parent, state, baggage = (claim.fields.get(name, "") for name in ("traceparent", "tracestate", "baggage"))
-        return Work("task", claim.capability, claim.id, claim.attempt, parent, state, baggage, claim.headers)
+        id = claim.acts_as or claim.id
+        return Work("task", claim.capability, id, claim.attempt, parent, state, baggage, claim.headers)
 
     def start_timeout(self, extra_s: float = 0.0) -> None:
         """Start or restart the handler's timeout, extended by ``extra_s``."""
@@ -287,7 +288,14 @@ class ProcessRunner(_SubprocessRunner):
         claim, payload = call.claim, call.claim.fetched or call.claim.fields.get("payload", "")
         scope["large"] = True
         work = self.pools.get(handler.capability, self.workers).run(
-            handler, claim.id, payload, claim.failures, elapsed_s, call.start_timeout, call.context, scope
+            handler,
+            claim.acts_as or claim.id,
+            payload,
+            claim.failures,
+            elapsed_s,
+            call.start_timeout,
+            call.context,
+            scope,
         )
         result = await (_sparing_worker(work, call) if handler.adapts and handler.capability in self.pools else work)
         if handler.result is None:
@@ -304,7 +312,14 @@ class RqRunner(_SubprocessRunner):
     async def _submit(self, handler: Handler, call: HandlerCall, elapsed_s: float, scope: dict[str, Any]) -> bytes:
         claim, payload = call.claim, call.claim.fields.get("payload", "")
         return await self.rq_workers.run(
-            handler, claim.id, claim.attempt, payload, claim.failures, elapsed_s, call.start_timeout, scope
+            handler,
+            claim.acts_as or claim.id,
+            claim.attempt,
+            payload,
+            claim.failures,
+            elapsed_s,
+            call.start_timeout,
+            scope,
         )
 
 
