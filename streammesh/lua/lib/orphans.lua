@@ -22,19 +22,17 @@ end
 -- Returns whether the queued or running task of a dead agent may continue. If not, ends it as cancelled or as poison.
 -- `task` is its record. The caller removes its entry, or chooses where it continues.
 local function judge_orphan(id, task, poison_deaths, idle_ms, now)
-  local was_running = task.state == 'running'
   if task.cancel then
     end_task(id, task, 'cancelled', 'cancelled by ' .. task.cancel, now)
-  elseif was_running then
-    local deaths, poisoned = count_death(id, task, poison_deaths, idle_ms, now)
-    event('task.reclaimed', 'task', id, 'capability', task.capability or 'inbox', 'agent', task.agent or '', 'deaths',
-      deaths, 'at', iso(now))
-    if not poisoned then return true end
-    bury_task(id, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
-  else
-    return true
+    return false
   end
+  if task.state ~= 'running' then return true end
+  local deaths, poisoned = count_death(id, task, poison_deaths, idle_ms, now)
+  event('task.reclaimed', 'task', id, 'capability', task.capability or 'inbox', 'agent', task.agent or '', 'deaths',
+    deaths, 'at', iso(now))
+  if not poisoned then return true end
+  bury_task(id, task, 'poison', 'its agent died ' .. deaths .. ' times while running it', now)
   -- Remove the owner, so that a late settle from that agent does not look like a repeat and return 'ok'.
-  if was_running then redis.call('HDEL', TAG .. 'task:' .. id, 'agent') end
+  redis.call('HDEL', TAG .. 'task:' .. id, 'agent')
   return false
 end

@@ -31,8 +31,9 @@ local function release_if_stranded(stream, agent, delivery, poison_deaths, now)
   if not is_awaited or idle_ms < STRANDED_MS then return true end
   local task = fields(redis.call('HGETALL', key))
   ack_and_delete(stream, {entry})
+  if not judge_orphan(id, task, poison_deaths, idle_ms, now) then return end
   redis.call('HDEL', key, 'agent')
-  if judge_orphan(id, task, poison_deaths, idle_ms, now) then requeue_task(id, task, now) end
+  requeue_task(id, task, now)
 end
 
 -- Returns whether the agent's tasks need another check later.
