@@ -73,7 +73,7 @@ INSTANTIATED = {
     *("Agent", "Bid", "Defer", "Refusal", "Refuse", "Reject", "Retry", "Throttled", "Veto"),
     *("Database", "Gateway", "MeshDurability"),
 }
-INTERNAL_FIELDS = {"beside", "chunks", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
+INTERNAL_FIELDS = {"beside", "chunks", "claimed_id", "emitted", "line", "loop", "report", "settle", "stride", "waits"}
 INTERNAL_METHODS = {"await_end", "encloses", "make", "of", "through"}
 #: Members without an underscore that only other packages of streammesh call.
 INTERNAL_MEMBERS = {

@@ -2,7 +2,7 @@
 -- Drains the inbox and mailbox of a dead agent. Tasks return to the queues of their capabilities.
 -- Requests get the reply `died`, votes stop waiting for the agent, and other messages become dead letters of `inbox`.
 -- Also releases its stranded tasks in other streams.
--- Uses streams, dead_letters, replies, tasks, runaway_limits, votes, auctions, orphans, stranded_tasks
+-- Uses streams, dead_letters, replies, tasks, task_endings, runaway_limits, votes, auctions, orphans, stranded_tasks
 -- Uses waiters
 -- KEYS 1 prefix of the shard
 -- ARGV 1 agent  2 maximum number of entries  3 raw ID prefix of the inbox  4 number of agent deaths that marks a task

@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Changes a limit at runtime. The change applies from the next task start.
--- Uses limits, buckets, limit_changes, tasks
+-- Uses limits, buckets, limit_changes, task_endings
 -- KEYS 1 prefix of the shard
 -- ARGV 1 'set'     2 limit       3 who  4.. names and values: concurrency, rate, per (s), burst
 --        'reset'   2 limit       3 who  (restores the values declared in code)

@@ -1,4 +1,4 @@
--- What happens to a dead agent's task.
+-- Decides whether a dead agent's task may continue.
 -- Uses task_endings
 
 -- Counts an agent death against a task. Returns the count, and whether the task is poison. A task is poison after

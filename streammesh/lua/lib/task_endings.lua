@@ -1,4 +1,4 @@
--- How a task ends. Only task_settle ends tasks in another way, because it batches their writes.
+-- Ends tasks. Only task_settle has its own code for that, because it batches its writes.
 -- Uses dead_letters, list_updates, replies, deadlines, limits, statistics, failure_tasks
 
 -- Returns the ms for which to keep the record of a dead task: a week, or its retention if that is longer.
@@ -11,6 +11,7 @@ end
 
 -- Ends a task as 'cancelled', 'expired' or 'dead'. `task` is its record, and gets the new state. The caller removes it
 -- from its stream or queue. `retention_ms` optionally replaces the retention of its capability.
+-- A producer may cancel, but lacks the permissions for a failure task. `expire_task` and `bury_task` add that task.
 local function end_task(id, task, state, why, now, retention_ms)
   local key, capability, is_dead = TAG .. 'task:' .. id, task.capability or 'inbox', state == 'dead'
   task.state = state
@@ -23,7 +24,13 @@ local function end_task(id, task, state, why, now, retention_ms)
   announce_end(id, capability, state, why, now, unpack(is_dead and {'reason', task.reason} or {}))
   count_tasks(capability, {state, 1}, now)
   notify_waiters(id, task, state, why, now)
-  if state ~= 'cancelled' then enqueue_failure_task(id, capability, now) end
+end
+
+-- Ends a task whose deadline has passed. Returns the result of `inherited_expiry`.
+local function expire_task(id, task, why, now)
+  end_task(id, task, 'expired', why, now)
+  enqueue_failure_task(id, task.capability or 'inbox', now)
+  return inherited_expiry(id)
 end
 
 -- Dead-letters a task. The dead letter is kept until it is replayed or removed.
@@ -36,4 +43,5 @@ local function bury_task(id, task, reason, why, now, detail)
   if detail and detail ~= '' then redis.call('HSET', key, 'error_detail', detail)
   else redis.call('HDEL', key, 'error_detail') end
   end_task(id, task, 'dead', why, now)
+  enqueue_failure_task(id, task.capability, now)
 end
