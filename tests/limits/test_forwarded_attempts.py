@@ -12,7 +12,7 @@ import pytest
 from tenacity import Retrying, stop_after_attempt
 
 from streammesh import Agent, Chunk, Mesh, Restarted, Run, TaskContext
-from streammesh.errors import StepFailed, TaskDead
+from streammesh.errors import RunFailed, TaskDead
 from streammesh.tasks.proxies import Proxies
 from streammesh.tasks.result_stream import EmittedChunks
 from streammesh.testing import working
@@ -46,10 +46,8 @@ async def hold(ctx: TaskContext, attempt: int) -> list[object]:
 
 
 @agent.workflow("chat")
-async def chat(run: Run) -> int:
-    with pytest.raises(StepFailed) as raised:
-        await run.call("thread", fails=3, emit_to="run")
-    return raised.value.attempts
+async def chat(run: Run) -> list[object]:
+    return await run.call("thread", fails=4, emit_to="run")
 
 
 released = asyncio.Event()
@@ -91,11 +89,16 @@ async def test_attempts_count_on_across_retries_and_a_replay(mesh: Mesh, capabil
     assert await heard(task) == [1, "again", 2, "again", 3, "again", 4, "again", 5]
 
 
-async def test_a_run_gets_the_chunks_and_the_attempts_of_its_step(mesh: Mesh) -> None:
+async def test_a_run_gets_the_chunks_of_its_step_whose_attempts_count_on_after_a_retry(mesh: Mesh) -> None:
     async with working(mesh, agent):
         run = await mesh.start("chat", id=far_id(mesh))
-        assert await run.result(30) == 3
-    assert await heard(run) == [1, "again", 2, "again", 3]
+        with pytest.raises(RunFailed):
+            await run.result(30)
+        assert [record["attempts"] for record in await run.history() if "attempts" in record] == [3]
+        await run.retry()
+        id, attempt = await run.result(30)
+    assert (id.startswith(run.id), attempt) == (True, 5)
+    assert await heard(run) == [1, "again", 2, "again", 3, "again", 4, "again", 5]
 
 
 async def test_a_check_on_the_proxy_is_no_attempt(mesh: Mesh) -> None:
