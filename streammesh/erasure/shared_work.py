@@ -76,14 +76,16 @@ class SharedWork:
 
     def _untraced(self, items: Collection[Item]) -> list[Item]:
         """Add the matches that are known to be the customer's to `own`, and return the others."""
-        # A dead letter and the index entry of an expired record do not show their cause.
-        left = [item for item in items if item.verdict and item.kind != "letter" and item.stamp is not None]
+        # The index entry of an expired record does not show its cause.
+        left = [item for item in items if item.verdict and item.stamp is not None]
         while own := {item for item in left if self._is_own(item)}:
             self.own.update(item.id for item in own)
             left = [item for item in left if item not in own]
         return left
 
     def _is_own(self, item: Item) -> bool:
+        if item.kind == "letter":
+            return item.id in self.own
         if starters := [id for id in (item.origin, item.owner and item.owner[0]) if id]:
             return starters[0] in self.own
         if not item.causes:

@@ -78,6 +78,17 @@ async def test_a_task_that_two_clients_have_shared(mesh):
     assert await waiting(mesh) == {"payout"}
 
 
+async def test_a_dead_letter_that_has_outlived_its_record(mesh):
+    broken = Agent("broken")
+    broken.capability("unserved", retries=0)(lambda: 1 / 0)
+    await order(mesh, "payout", ["task"], ADA, BOB)
+    await order(mesh, "own", [], ADA)
+    await run_until_idle(mesh, broken)
+    await expire(mesh, "payout", "payout-1")
+    assert (await mesh.erase(header=ADA)).warnings[0].startswith("letter payout and")
+    assert [letter.id async for letter in mesh.dead.letters("unserved")] == ["payout"]
+
+
 async def test_a_debounced_task_has_the_value_of_its_last_caller(mesh):
     for headers in (BOB, {"customer": "eve"}, ADA):
         task = await mesh.enqueue("task", {"name": "digest", "chain": []}, debounce=60, key="all", headers=headers)
