@@ -24,7 +24,7 @@ for _ = 1, tonumber(ARGV[3]) do
   elseif operation.verb == 'remove' then
     status = remove_letter(capability, letter, task, operation.records, now)
   else
-    status = cancel_task(item, operation.by, nil, now)
+    status = cancel_task(item, operation.by, now)
   end
   local applied = string.sub(status, 1, 2) == 'ok' or string.sub(status, 1, 7) == 'running'
   if applied then done = done + 1 else refused = refused + 1 end

@@ -121,7 +121,7 @@ local function erase_task(id)
       stopped = 1
       -- Its proxy is erased too, so the task must not wait for it.
       redis.call('HDEL', key, 'proxy')
-      cancel_task(id, 'an erasure', nil, now)
+      cancel_task(id, 'an erasure', now)
     end
     -- A dead task can hold a slot too, and a succeeded task its unique key.
     left_running(id, task, true, now)

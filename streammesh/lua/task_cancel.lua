@@ -7,5 +7,5 @@
 -- Called by tasks.queue.Tasks.cancel
 local now = clock()
 local statuses = {}
-for n = 3, #ARGV do statuses[n - 2] = cancel_task(ARGV[n], ARGV[2], ARGV[1], now, ARGV[1] ~= '') end
+for n = 3, #ARGV do statuses[n - 2] = cancel_task(ARGV[n], ARGV[2], now, ARGV[1] ~= '' and ARGV[1]) end
 return statuses

@@ -73,7 +73,7 @@ def reached(script: str) -> str:
 
 @pytest.mark.parametrize("role", [name for name, one in ROLES.items() if one.scripts])
 def test_each_acl_role_allows_every_command_and_key_used_by_its_lua_scripts(role: str) -> None:
-    # `expire_chunks` works without this permission, which the next test shows.
+    # Only an agent's scripts reach this call of `expire_chunks`. The next test has a producer's way there.
     text = "".join(map(reached, ROLES[role].scripts)).replace("kept_ms or tonumber(try('PTTL'", "")
     commands = {
         f"{name}|{second}".lower() if name in CONTAINERS else name.lower()
@@ -88,7 +88,7 @@ def test_each_acl_role_allows_every_command_and_key_used_by_its_lua_scripts(role
 async def test_a_producer_can_cancel_a_task_that_has_chunks(users: Users, each_server: Server, namespace: str) -> None:
     agent = Agent("writer", gossip=False)
 
-    @agent.capability("write")
+    @agent.capability("write", retention=1800)
     async def write(ctx: TaskContext) -> None:
         ctx.emit("draft")
         raise Retry(after=3600)
@@ -100,7 +100,7 @@ async def test_a_producer_can_cancel_a_task_that_has_chunks(users: Users, each_s
                 break
         async with Mesh.connect(user_of(users, PREVIOUS_RELEASE, "producer", namespace), namespace=namespace) as own:
             assert await own.task(task.id).cancel() == "ok"
-        assert 0 < await mesh.store.command("PTTL", mesh.keys.chunks(task.id)) <= 3_600_000
+        assert 0 < await mesh.store.command("PTTL", mesh.keys.chunks(task.id)) <= 1_800_000
 
 
 @pytest.mark.parametrize("release", sorted(path.stem for path in (RELEASES / "acl_rules").iterdir()))

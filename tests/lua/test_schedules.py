@@ -32,7 +32,7 @@ def fire(
     shard: Shard, *ids: str, revision: str = "1", expected: int = AT, following: int | str = NEXT, missed: int = 0
 ) -> str:
     starts = [word for id in ids for word in (id, "1970-01-01T00:16:40Z")]
-    return str(shard.run("schedule_fire", "s", revision, expected, following, following, 60_000, missed, *starts))
+    return str(shard.run("schedule_fire", "s", revision, expected, following, following, missed, *starts))
 
 
 def act(shard: Shard, verb: str, *more: Any, revision: str = "1") -> str:

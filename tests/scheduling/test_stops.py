@@ -167,7 +167,7 @@ async def test_pause_and_stop_are_independent(mesh: Mesh) -> None:
 async def test_occurrence_that_was_read_before_the_stop_does_not_start(mesh: Mesh) -> None:
     await stopped(mesh)
     fields = (await record(mesh)).fields
-    args = ["remind", fields["revision"], fields["next"], 1, 1, 1000, 0, "remind~1", "2027-01-01T00:00:00Z"]
+    args = ["remind", fields["revision"], fields["next"], 1, 1, 0, "remind~1", "2027-01-01T00:00:00Z"]
     assert await mesh.store.run("schedule_fire", [mesh.keys.prefix(mesh.keys.shard_of("remind"))], args) == "stale"
 
 

@@ -75,7 +75,7 @@ local function cancel_auction(id, by, now)
   if not state then return 'missing' end
   if AUCTION_ENDS[state] then return 'closed ' .. state end
   if redis.call('EXISTS', TAG .. 'task:' .. id .. '/work') == 1 then
-    return cancel_task(id .. '/work', by, nil, now)
+    return cancel_task(id .. '/work', by, now)
   end
   end_auction(id, 'cancelled', 'cancelled by ' .. by, now)
   return 'ok'

@@ -61,7 +61,7 @@ local function enqueue_unique(stream, kind, capability, id, payload, when, extra
   redis.call('SET', name, id .. ' ' .. (within == '0' and within or text(now + tonumber(within))))
   if within ~= '0' then redis.call('HSET', TAG .. 'task:' .. id, '~within', within) end
   if not holder then return 'ok', kind end
-  local agent = string.match(cancel_task(holder, id .. ', which takes its place', '3600000', now), '^running (.*)$')
+  local agent = string.match(cancel_task(holder, id .. ', which takes its place', now), '^running (.*)$')
   return agent and 'replaced ' .. holder .. ' ' .. agent or 'ok', kind
 end
 

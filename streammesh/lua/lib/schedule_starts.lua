@@ -95,10 +95,10 @@ local function start_occurrence(name, schedule, id, occurrence, due, now)
 end
 
 -- Cancels the schedule's task or run `old`, which `id` replaces. A run compensates its sagas before it ends.
-local function cancel_occurrence(schedule, old, id, retention_ms, now)
+local function cancel_occurrence(schedule, old, id, now)
   if schedule.workflow then
     cancel_run(old, id .. ', which takes its place', now)
   elseif has_one_caller(old) then
-    cancel_task(old, id .. ', which takes its place', retention_ms, now)
+    cancel_task(old, id .. ', which takes its place', now)
   end
 end

@@ -17,7 +17,8 @@ local function end_task(id, task, state, why, now, retention_ms)
   task.state = state
   redis.call('HSET', key, 'state', state, 'error', why, 'finished_at', iso(now))
   if task.due then redis.call('HDEL', key, 'due') end
-  redis.call('PEXPIRE', key, retention_ms or is_dead and dead_retention(task) or text(retention_of(task)))
+  task.kept_ms = tonumber(retention_ms or is_dead and dead_retention(task) or retention_of(task))
+  redis.call('PEXPIRE', key, text(task.kept_ms))
   unwatch_deadline(id, task.deadline)
   left_running(id, task, is_dead and 'dead' or true, now)
   note_ended(state .. ':' .. capability, {id})
