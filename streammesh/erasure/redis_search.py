@@ -118,9 +118,8 @@ class RedisSearch:
                 if "headers" not in fields and self._selection.header:
                     self._old_letters.setdefault(id, []).append(where)
                 elif verdict or self._erased.is_related(id):
-                    # Its headers may be inherited if it has a flow.
-                    in_flow = fields.get("correlation", id) != id
-                    self.items.add(Item("letter", id, self._shard, where=where, verdict=verdict, unfinished=in_flow))
+                    letter = Item("letter", id, self._shard, where=where, verdict=verdict)
+                    self.items.add(shared_work.marked(letter, self._selection, fields))
 
     async def _identify_old_letters(self) -> None:
         """Take the headers of old dead letters from the task record that names them, if it still exists."""

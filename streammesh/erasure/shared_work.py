@@ -19,7 +19,7 @@ from streammesh.wire.lineage import starter_of
 #: The record fields that `marked` reads. `note_join` in lua/lib/inheritance.lua writes the first.
 FIELDS = ("shared_by", "correlation", "causation", "via", "state")
 #: The states in which a run or task has nothing left to do, to retry or to replay.
-_DONE = {"run": ("succeeded", "cancelled"), "task": ("succeeded", "cancelled", "expired", "failed")}
+_DONE = {"run": ("succeeded", "cancelled"), "task": ("succeeded", "cancelled", "expired", "failed"), "letter": ()}
 
 
 def marked(item: Item, selection: Selection, fields: Mapping[str, str | None]) -> Item:
@@ -79,13 +79,14 @@ class SharedWork:
         # The index entry of an expired record does not show its cause.
         left = [item for item in items if item.verdict and item.stamp is not None]
         while own := {item for item in left if self._is_own(item)}:
-            self.own.update(item.id for item in own)
+            self.own.update(item.id for item in own if item.kind != "letter")
             left = [item for item in left if item not in own]
         return left
 
     def _is_own(self, item: Item) -> bool:
         if item.kind == "letter":
-            return item.id in self.own
+            # It shows only its flow.
+            return item.id in self.own or not item.causes
         if starters := [id for id in (item.origin, item.owner and item.owner[0]) if id]:
             return starters[0] in self.own
         if not item.causes:

@@ -89,6 +89,19 @@ async def test_a_dead_letter_that_has_outlived_its_record(mesh):
     assert [letter.id async for letter in mesh.dead.letters("unserved")] == ["payout"]
 
 
+async def test_the_dead_letter_of_a_shared_task_that_has_outlived_its_record(mesh):
+    broken = Agent("broken")
+    broken.capability("unserved", retries=0)(lambda: 1 / 0)
+    for headers in (ADA, BOB):
+        await mesh.enqueue("unserved", {}, id="monday", headers=headers)
+    await run_until_idle(mesh, broken)
+    await expire(mesh, "monday")
+    assert (await mesh.erase(header=ADA)).warnings[0].startswith("letter monday and")
+    (letter,) = [letter async for letter in mesh.dead.letters("unserved")]
+    await mesh.dead.replay(letter)
+    assert (await mesh.erase(header=ADA)).warnings[0].startswith("task monday and")
+
+
 async def test_a_debounced_task_has_the_value_of_its_last_caller(mesh):
     for headers in (BOB, {"customer": "eve"}, ADA):
         task = await mesh.enqueue("task", {"name": "digest", "chain": []}, debounce=60, key="all", headers=headers)
