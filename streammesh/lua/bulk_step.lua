@@ -20,7 +20,8 @@ for _ = 1, tonumber(ARGV[3]) do
   local capability, letter, task = string.match(item, '^(%S+) (%S+) (.*)$')
   local status
   if operation.verb == 'replay' then
-    status = retry_task(task, capability, letter, id .. ' ' .. letter, now)
+    -- The token becomes a part of a proxy's ID.
+    status = retry_task(task, capability, letter, string.sub(redis.sha1hex(id .. letter), 1, 16), now)
   elseif operation.verb == 'remove' then
     status = remove_letter(capability, letter, task, operation.records, now)
   else

@@ -74,15 +74,18 @@ async def has_chunk(task) -> bool:
     return False
 
 
-@pytest.mark.parametrize("capability", ["thread", "process"])
-async def test_attempts_count_on_across_retries_and_a_replay(mesh: Mesh, capability: str) -> None:
+@pytest.mark.parametrize(("capability", "in_bulk"), [("thread", False), ("process", False), ("thread", True)])
+async def test_attempts_count_on_across_retries_and_a_replay(mesh: Mesh, capability: str, in_bulk: bool) -> None:
     async with working(mesh, agent):
         task = await mesh.enqueue(capability, fails=4, id=far_id(mesh))
         with pytest.raises(TaskDead) as raised:
             await task.result(30)
         (letter,) = [letter async for letter in mesh.dead.letters(capability)]
         assert (raised.value.attempts, letter.attempts, (await task.record()).fields["failures"]) == (3, 3, "3")
-        await mesh.queue.retry([task.id])
+        if in_bulk:
+            assert len([_ async for _ in mesh.bulk.carry_out(await mesh.bulk.replay([letter], "all"))]) == 1
+        else:
+            await mesh.queue.retry([task.id])
         assert await task.result(30) == [task.id, 5]
     record = await task.record()
     assert (record.attempt, record.progress, record.error) == (5, {"done": 5}, "")
