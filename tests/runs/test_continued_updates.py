@@ -116,6 +116,43 @@ async def test_a_resent_id_joins_the_update_that_a_retry_continues(mesh, kind, e
         assert (await root.result(60), len(bank.charges)) == (50, 1)
 
 
+async def test_a_resent_id_gets_the_success_of_a_step_that_the_retry_has_repeated(mesh):
+    bank = Bank()
+
+    @bank.agent.workflow("tab")
+    async def tab(run: Run) -> None:
+        @run.update("tip")
+        async def tip(cents: int) -> int:
+            if cents > 100:
+                raise NoFunds("too much")
+            await run.signal("approved")
+            await run.call("sync")
+            return cents
+
+        try:
+            await run.call("sync")
+        finally:
+            await run.signal("cleaned")
+        await run.signal("close")
+
+    run = await mesh.start("tab")
+    async with working(mesh, bank.agent):
+        await waits_for(run, "cleaned", "update tip")
+        await run.signal("approved")
+        for cents in (50, 500):
+            with pytest.raises(UpdateFailed):
+                await run.update("tip", cents=cents, id=f"tip-{cents}")
+        await run.signal("cleaned")
+        await reaches(run, "failed")
+        bank.broken = False
+        await run.retry()
+        assert await run.update("tip", cents=50, id="tip-50") == 50
+        with pytest.raises(UpdateFailed, match="too much"):
+            await run.update("tip", cents=500, id="tip-500")
+        await run.signal("close")
+        await run.result(60)
+
+
 async def test_updates_that_were_answered_after_the_failed_step_keep_their_answers(mesh):
     bank, run = Bank(), await mesh.start("wallet", waits=True)
     await run.signal("sync")

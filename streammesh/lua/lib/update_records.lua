@@ -10,14 +10,15 @@ local function open_update(id, update, life, digest)
   redis.call('HSET', TAG .. 'run:' .. id, 'update ' .. update, '1')
 end
 
--- Opens the updates that a retry or fork continues, unless a handler's answer is stored. `digests` has them by ID.
+-- Opens the updates that a retry or fork continues, unless a success is stored. `digests` has them by ID.
+-- The replay repeats a failure, unless it came from a step that now runs again.
 local function reopen_updates(id, life, digests)
   for update, digest in pairs(digests) do
-    local record = soft('HMGET', key_of('update ' .. id .. '/' .. update), 'state', 'life', 'unanswered', 'asked') or {}
+    local record = soft('HMGET', key_of('update ' .. id .. '/' .. update), 'state', 'life', 'asked') or {}
     if not record[1] or (record[2] or life) ~= life then
       open_update(id, update, life, digest)
-    elseif record[3] then
-      open_update(id, update, life, record[4])
+    elseif record[1] == 'failed' then
+      open_update(id, update, life, record[3])
     end
   end
 end
