@@ -2,4 +2,4 @@
 
 import pytest
 
-pytest.register_assert_rewrite("tests.contract.promises", "tests.contract.lab")
+pytest.register_assert_rewrite(*(f"tests.contract.{name}" for name in ("promises", "lives", "lab", "jobs")))

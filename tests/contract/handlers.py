@@ -8,11 +8,14 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from streammesh import Message, Reject, TaskContext, injected
+from streammesh import Message, Reject, TaskContext, idempotency_key, injected
+from streammesh.errors import ConfigError
+from streammesh.wire.lineage import lineage
 
 
 class Unavailable(Exception):
@@ -36,12 +39,38 @@ def note(folder: str | Path, event: str, **details: Any) -> None:
         events.write(json.dumps({"event": event, **details}) + "\n")
 
 
-def _begin(job: dict, id: str, headers: Mapping[str, str], catalog: Catalog | None) -> None:
-    note(job["folder"], "start", name=job["name"], id=id, headers=dict(headers), edition=catalog and catalog.edition)
+def read_events(folder: str | Path, event: str) -> list[dict]:
+    path = Path(folder, "events")
+    lines = path.read_text().split("\n")[:-1] if path.exists() else []
+    return [found for found in map(json.loads, lines) if found["event"] == event]
+
+
+def _answer(job: dict) -> str:
+    """Name the job's latest start, such as "first 2". This tells the output of one start from that of another."""
+    return f"{job['name']} {sum(start['name'] == job['name'] for start in read_events(job['folder'], 'start'))}"
+
+
+def _begin(
+    job: dict, id: str, headers: Mapping[str, str], catalog: Catalog | None, emit: Callable | None, attempt: int | None
+) -> None:
+    seen = {"id": id, "headers": dict(headers), "edition": catalog and catalog.edition, "attempt": attempt, "key": None}
+    with suppress(ConfigError):
+        seen["key"] = idempotency_key()
+    note(job["folder"], "start", name=job["name"], hops=(flow := lineage.get()) and flow.hops, **seen)
+    if job["reports"] and emit:
+        emit(_answer(job))
+        emit(job["text"])
+
+
+def _begin_task(job: dict, context: TaskContext, catalog: Catalog | None) -> None:
+    _begin(job, context.id, context.headers, catalog, context.emit, context.attempt)
+    if job["reports"]:
+        context.progress(1, 2)
 
 
 def _is_held(job: dict) -> bool:
-    return job.get("held", False) and not Path(job["folder"], "released").exists()
+    folder = Path(job["folder"])
+    return (job["held"] or (folder / "held").exists()) and not (folder / "released").exists()
 
 
 def _end(job: dict) -> str | Exception:
@@ -51,7 +80,7 @@ def _end(job: dict) -> str | Exception:
     elif job.get("fails") == "for good":
         return OutOfStock("sold out", data={"left": 0})
     elif not outage.exists():
-        return job["name"]
+        return _answer(job)
     return Unavailable("the supplier is down")
 
 
@@ -62,7 +91,7 @@ def _result(job: dict) -> str:
 
 
 def task_with_catalog(context: TaskContext, job: dict, catalog: Catalog = injected) -> str:
-    _begin(job, context.id, context.headers, catalog)
+    _begin_task(job, context, catalog)
     while _is_held(job) and not context.cancel_requested:
         time.sleep(0.01)
     return _result(job)
@@ -75,7 +104,7 @@ def task(context: TaskContext, job: dict) -> str:
 def batch_with_catalog(payloads: list[dict], contexts: list[TaskContext], catalog: Catalog = injected) -> list:
     calls = [(payload["job"], context) for payload, context in zip(payloads, contexts, strict=True)]
     for job, context in calls:
-        _begin(job, context.id, context.headers, catalog)
+        _begin_task(job, context, catalog)
     while any(_is_held(job) and not context.cancel_requested for job, context in calls):
         time.sleep(0.01)
     return [_end(job) for job, _ in calls]
@@ -85,19 +114,21 @@ def batch(payloads: list[dict], contexts: list[TaskContext]) -> list:
     return batch_with_catalog(payloads, contexts, None)
 
 
-async def step_with_catalog(job: dict, id: str, headers: Mapping[str, str], catalog: Catalog = injected) -> str:
-    _begin(job, id, headers, catalog)
+async def step_with_catalog(
+    job: dict, id: str, headers: Mapping[str, str], emit: Callable | None, catalog: Catalog = injected
+) -> str:
+    _begin(job, id, headers, catalog, emit, None)
     while _is_held(job):  # noqa: ASYNC110 (another process ends the wait)
         await asyncio.sleep(0.01)
     return _result(job)
 
 
-async def step(job: dict, id: str, headers: dict[str, str]) -> str:
-    return await step_with_catalog(job, id, headers, None)
+async def step(job: dict, id: str, headers: dict[str, str], emit: Callable) -> str:
+    return await step_with_catalog(job, id, headers, emit, None)
 
 
 async def answer_with_catalog(message: Message, catalog: Catalog = injected) -> str:
-    return await step_with_catalog(message.payload["job"], message.id, message.headers, catalog)
+    return await step_with_catalog(message.payload["job"], message.id, message.headers, None, catalog)
 
 
 async def answer(message: Message) -> str:

@@ -5,17 +5,19 @@ To add one, write a function below ``@promise``. Its docstring appears in docs/r
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from streammesh.errors import UnknownAgent
+from streammesh.errors import Unconfirmed, UnknownAgent
 from streammesh.testing import run_until_idle
+from tests.contract.jobs import RunJob
 from tests.contract.lab import Lab
+from tests.contract.lives import ADA, HOPS, LIVES, in_a_flow
 from tests.support.data_scan import places_with
 from tests.support.eventually import eventually
 
 DAY = 86_400
-ADA = {"customer": "ada"}
 
 
 @dataclass(frozen=True)
@@ -33,24 +35,28 @@ def promise(name: str) -> Callable:
 
 @promise("pause")
 async def pause(lab: Lab) -> None:
-    """No task of a paused capability starts. It runs after the resume."""
+    """Work does not start while its capability or run is paused. It runs after the resume."""
     await lab.serve()
     await lab.pause()
     job = await lab.start()
-    await job.task()
+    work, resume = await job.work(), lab.resume
+    if isinstance(job, RunJob):
+        await work.pause()
+        await lab.resume()
+        resume = work.resume
     await lab.catch_up()
     assert not job.starts()
-    await lab.resume()
+    await resume()
     assert (await job.ended(), len(job.starts())) == ("succeeded", 1)
 
 
 @promise("cancel while waiting")
 async def cancel_waiting(lab: Lab) -> None:
-    """A waiting task that its caller cancels never starts."""
+    """Waiting work that its caller cancels never starts."""
     await lab.serve()
     await lab.pause()
     job = await lab.start()
-    await job.task()
+    await job.work()
     await job.cancel()
     assert await job.ended() == "cancelled"
     await lab.resume()
@@ -60,7 +66,7 @@ async def cancel_waiting(lab: Lab) -> None:
 
 @promise("cancel while running")
 async def cancel_running(lab: Lab) -> None:
-    """A cancellation reaches the running handler, and the task is not retried."""
+    """A cancellation reaches the running handler, which is not retried."""
     await lab.serve(retries=2)
     job = await lab.start(held=True)
     await eventually(job.starts)
@@ -70,11 +76,11 @@ async def cancel_running(lab: Lab) -> None:
 
 @promise("deadline")
 async def deadline(lab: Lab) -> None:
-    """A task that still waits at its deadline ends, and never starts. A role's deadline is that of its vote."""
+    """Work that still waits at its deadline ends, and never starts. A role's deadline is that of its vote."""
     await lab.serve()
     await lab.pause()
     job = await lab.start(deadline=3600)
-    await job.task()
+    await job.work()
     await lab.clock.jump(hours=2)
     assert await job.ended() == lab.kind.expires_as
     await lab.resume()
@@ -84,7 +90,7 @@ async def deadline(lab: Lab) -> None:
 
 @promise("timeout")
 async def timeout(lab: Lab) -> None:
-    """An attempt that exceeds the handler's `timeout` fails with `TimeoutError`."""
+    """An attempt that exceeds the handler's `timeout` fails with `TimeoutError`. Workflows use `asyncio.timeout`."""
     await lab.serve(timeout=0.2)
     job = await lab.start(held=True)
     assert (await job.ended(), await job.error_type()) == (lab.kind.fails_as, "TimeoutError")
@@ -96,6 +102,7 @@ async def retries(lab: Lab) -> None:
     await lab.serve(retries=1)
     lab.begin_outage()
     job = await lab.start(fails="once")
+    await job.started(2)
     assert await job.ended() == "succeeded"
     first, second = job.starts()
     assert first["id"] == second["id"]
@@ -107,7 +114,7 @@ async def timeout_per_call(lab: Lab) -> None:
     await lab.serve(timeout=3600)
     job = await lab.start(held=True, attempt_timeout=0.2)
     assert (await job.ended(), await job.error_type()) == ("dead", "TimeoutError")
-    assert "longer than 0.2 s" in (await (await job.task()).record()).error
+    assert "longer than 0.2 s" in (await (await job.work()).record()).error
 
 
 @promise("retries per call")
@@ -116,6 +123,7 @@ async def retries_per_call(lab: Lab) -> None:
     await lab.serve(retries=5)
     lab.begin_outage()
     job = await lab.start(retry_limit=1)
+    await job.started(2)
     assert (await job.ended(), len(job.starts())) == ("dead", 2)
 
 
@@ -127,38 +135,18 @@ async def dead_letter(lab: Lab) -> None:
     job = await lab.start(text="two lamps")
     assert await job.ended() == "dead"
     (letter,) = [letter async for letter in lab.mesh.dead.letters(lab.kind.capability)]
-    assert (letter.id, letter.error) == ((await job.task()).id, "Unavailable: the supplier is down")
+    assert (letter.id, letter.error) == ((await job.work()).id, "Unavailable: the supplier is down")
     assert "two lamps" in await lab.mesh.dead.payload(letter)
-
-
-@promise("replay")
-async def replay(lab: Lab) -> None:
-    """A replayed dead letter runs again. A vote or auction that has ended keeps its outcome."""
-    await lab.serve()
-    lab.begin_outage()
-    job = await lab.start()
-    await job.error_type()
-    task = await job.task()
-    lab.end_outage()
-    status = await lab.mesh.dead.replay(await lab.mesh.dead.letter(task.id))
-    if not status.startswith("ok"):
-        raise NotReplayed(status)
-    assert (await job.ended(), len(job.starts())) == ("succeeded", 2)
-    assert await lab.mesh.dead.letter(task.id) is None
-
-
-class NotReplayed(Exception):
-    """`DeadLetters.replay` has returned the reason why it keeps the dead letter."""
 
 
 @promise("limit per key")
 async def limit_per_key(lab: Lab) -> None:
-    """Under `concurrency=1, each="key"`, tasks with one key take turns, and other keys do not wait for them."""
+    """Under `concurrency=1, each="key"`, work with one key takes turns, and other keys do not wait for it."""
     await lab.serve(limits={"tenant": {"concurrency": 1, "each": "key"}})
     first = await lab.start("first", held=True, key="ada")
     await eventually(first.starts)
     second, other = await lab.start("second", key="ada"), await lab.start("other", key="bob")
-    await second.task()
+    await second.work()
     assert await other.ended() == "succeeded"
     await lab.catch_up()
     assert not second.starts()
@@ -168,7 +156,7 @@ async def limit_per_key(lab: Lab) -> None:
 
 @promise("takeover")
 async def takeover(lab: Lab) -> None:
-    """After `kill -9`, another agent restarts the task, as soon as its limits allow."""
+    """After `kill -9`, another agent restarts the work, as soon as its limits allow."""
     process, doomed = await lab.serve_in_a_process()
     job = await lab.start(held=True)
     await eventually(job.starts, 60)
@@ -199,17 +187,17 @@ async def takeover(lab: Lab) -> None:
 
 @promise("retention")
 async def retention(lab: Lab) -> None:
-    """The task record is kept for the handler's `retention`, even if the task is cancelled while it waits."""
+    """The record is kept for the handler's or workflow's `retention`, even if the work is cancelled while it waits."""
     await lab.serve(retention=30 * DAY)
     done = await lab.start("done")
     await done.ended()
     await lab.pause()
     cancelled = await lab.start("cancelled")
-    await cancelled.task()
+    await cancelled.work()
     await cancelled.cancel()
     for job in (done, cancelled):
         await job.ended()
-        assert round(await lab.mesh.store.command("TTL", lab.mesh.keys.task((await job.task()).id)) / DAY) == 30
+        assert round(await lab.mesh.store.command("TTL", await job.record_key()) / DAY) == 30
 
 
 @promise("headers")
@@ -218,6 +206,7 @@ async def headers(lab: Lab) -> None:
     await lab.serve(has_middleware=True, retries=1)
     lab.begin_outage()
     job = await lab.start(fails="once", headers=ADA)
+    await job.started(2)
     assert await job.ended() == "succeeded"
     around = [event for event in lab.events("around") if event["id"] == job.starts()[0]["id"]]
     assert [event["headers"].get("customer") for event in (*around, *job.starts())] == ["ada"] * 4
@@ -235,10 +224,10 @@ async def middleware(lab: Lab) -> None:
 
 @promise("trace")
 async def trace(lab: Lab) -> None:
-    """With `tracing=True`, the task has the trace context in which its caller started it."""
+    """With `tracing=True`, the work has the trace context in which its caller started it."""
     from opentelemetry.sdk.trace import TracerProvider
 
-    await lab.reconnect(tracing=True)
+    lab.mesh = lab.client = await lab.connect(tracing=True)
     # The global provider can be set only once in a process.
     tracer = lab.mesh.spans._tracer = TracerProvider().get_tracer("shop")
     await lab.serve(has_middleware=True)
@@ -262,16 +251,16 @@ async def error_type(lab: Lab) -> None:
     """The caller learns the class of the handler's exception."""
     await lab.serve()
     lab.begin_outage()
-    assert await (await lab.start()).error_type() == "Unavailable"
+    assert await (await lab.start()).error_type() == lab.kind.raises
 
 
 @promise("rejection")
 async def rejection(lab: Lab) -> None:
-    """A subclass of `Reject` ends the task without a retry or a dead letter, and the caller learns its class."""
+    """A subclass of `Reject` ends the work without a retry or a dead letter, and the caller learns its class."""
     await lab.serve(retries=2)
     job = await lab.start(fails="for good")
     assert (await job.ended(), len(job.starts())) == ("failed", 1)
-    assert await lab.mesh.dead.letter((await job.task()).id) is None
+    assert [letter async for letter in lab.mesh.dead.letters(lab.kind.capability)] == []
     assert await job.error_type() == "OutOfStock"
 
 
@@ -279,23 +268,120 @@ async def rejection(lab: Lab) -> None:
 async def root_cause(lab: Lab) -> None:
     """The caller's error has `cause_type`, and the `data` of a `Reject` as `cause_data`."""
     await lab.serve()
-    assert await (await lab.start(fails="for good")).cause() == ["OutOfStock", {"left": 0}]
+    error = await (await lab.start(fails="for good")).error()
+    assert (error["cause_type"], error["cause_data"]) == ("OutOfStock", {"left": 0})
     lab.begin_outage()
-    assert await (await lab.start("second")).cause() == ["Unavailable", None]
+    error = await (await lab.start("second")).error()
+    assert (error["cause_type"], error["cause_data"]) == ("Unavailable", None)
+
+
+@promise("chunks")
+async def chunks(lab: Lab) -> None:
+    """The stream has the chunks in order. After a failed attempt, `Restarted` discards that attempt's chunks."""
+    await lab.serve(retries=1)
+    lab.begin_outage()
+    job = await lab.start(fails="once", reports=True, text="two lamps")
+    await job.work()
+    live, _ = await asyncio.gather(job.chunks(), job.started(2))
+    assert (live, await job.chunks(), await job.result()) == (["first 2", "two lamps"], live, "first 2")
+
+
+@promise("progress")
+async def progress(lab: Lab) -> None:
+    """The record shows a task's progress, or a run's status, while the handler runs."""
+    await lab.serve()
+    job = await lab.start(held=True, reports=True)
+    await job.started(1)
+    assert await eventually(job.progress) == {"done": 1, "total": 2}
+
+
+@promise("ID")
+async def same_id(lab: Lab) -> None:
+    """The handler sees the ID under which callers and operators find the work."""
+    await lab.serve()
+    job = await lab.start()
+    await job.ended()
+    work, (start,) = await job.work(), job.starts()
+    if lab.kind.name == "role's run":
+        assert (await lab.mesh.run(start["id"]).head()).state == "succeeded"
+    else:
+        assert start["id"] == work.id
+    if type(job.handle) is type(work) and lab.kind.name != "child":
+        assert job.handle.id == work.id
+
+
+@promise("repeated call")
+async def repeated_call(lab: Lab) -> None:
+    """Repeating a call with its ID starts no more work, even after the work has ended."""
+    await lab.serve()
+    job = await lab.start()
+    await job.result()
+    again = await lab.start(id=job.id)
+    await lab.catch_up()
+    await lab.finish()
+    assert (await again.result(), len(lab.events("start"))) == ("first 1", 1)
+
+
+@promise("attempts")
+async def attempts(lab: Lab) -> None:
+    """The handler and the middleware count attempts from 1, and a task's or step's error has their number."""
+    await lab.serve(has_middleware=True, retries=2)
+    lab.begin_outage()
+    job = await lab.start()
+    await job.started(3)
+    error, starts = await job.error(), job.starts()
+    assert [event["attempt"] for event in lab.events("around") if event["id"] == starts[0]["id"]] == [1, 2, 3]
+    assert [start["attempt"] for start in starts] in ([1, 2, 3], [None] * 3)
+    if not lab.kind.is_run:
+        assert (await (await job.work()).record()).attempt == 3
+    if lab.kind.name not in ("auction", "role", "role's run", "child", "update"):
+        assert error["attempts"] == 3
+
+
+@promise("hops")
+async def hops(lab: Lab) -> None:
+    """Each attempt continues its caller's [hop count](#inheritance), so the hop limit stops a loop."""
+    await lab.serve(retries=1)
+    lab.begin_outage()
+    with in_a_flow():
+        job = await lab.start(fails="once")
+    await job.started(2)
+    assert [start["hops"] for start in job.starts()] == [HOPS + lab.kind.hops] * 2
+
+
+@promise("durability")
+async def durability(lab: Lab) -> None:
+    """A call, retry, replay or fork that misses its `durability` raises `Unconfirmed`. Repeating the call is safe."""
+    await lab.serve()
+    lab.begin_outage()
+    failed = {
+        life: await lab.start(life, fatal=True) for life in (("retry", "fork") if lab.kind.has_run else ("replay",))
+    }
+    for job in failed.values():
+        await job.error()
+    lab.end_outage()
+    lab.client, id = await lab.connect(durability="replicas:2"), lab.new_id()
+    # Each of these waits for a second.
+    calls = {life: LIVES[life].begin(job) for life, job in failed.items()}
+    calls["call"] = lab.start(id=id)
+    outcomes = await asyncio.gather(*calls.values(), return_exceptions=True)
+    lab.client = lab.mesh
+    job = await lab.start(id=id)
+    assert dict(zip(calls, map(type, outcomes), strict=True)) == dict.fromkeys(calls, Unconfirmed), outcomes
+    await lab.finish()
+    assert (await job.result(), len(job.starts())) == ("first 1", 1)
 
 
 @promise("erase")
 async def erase(lab: Lab) -> None:
-    """`erase` deletes the work that has a header, with its dead letter, and leaves the work of other customers."""
+    """`erase` deletes the work that has a header, with its chunks and dead letter, and leaves the work of other customers."""
     await lab.serve()
     lab.begin_outage()
-    ada = await lab.start("first", text="ada's address", headers=ADA)
+    ada = await lab.start("first", text="ada's address", reports=True, headers=ADA)
     bob = await lab.start("other", text="bob's address", headers={"customer": "bob"})
     await ada.error_type()
     await bob.error_type()
-    for schedule in lab.schedules:
-        await schedule.remove()
-    lab.schedules.clear()
+    await lab.remove_schedules()
     await lab.mesh.erase(header=ADA)
     assert await bob.state() == lab.kind.fails_as
     kept = {key.partition("}:")[2] for key, _ in await places_with("ada's address", lab.mesh)}

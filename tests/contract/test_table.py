@@ -1,4 +1,4 @@
-"""Runs each promise for each kind of work, with and without a limit, on one shard and on several."""
+"""Runs each promise and each second life for each kind of work, with and without a limit, on one shard and on four."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ import pytest
 
 from tests.contract.kinds import KINDS
 from tests.contract.lab import Lab
-from tests.contract.promises import PROMISES
-from tests.contract.table import GAPS
+from tests.contract.table import GAPS, ROWS
 
 
 def cells():
-    for promise in PROMISES:
+    for promise in ROWS:
         for kind in KINDS:
             gap = GAPS.get((promise.name, kind.name))
             if gap and gap.error is None:
@@ -24,6 +23,7 @@ def cells():
 
 
 @pytest.mark.sharded
+@pytest.mark.parametrize("mesh", [1, 4], ids=["one-shard", "four-shards"], indirect=True)
 @pytest.mark.parametrize(("promise", "kind", "with_limit"), list(cells()))
 async def test_cell(promise, kind, with_limit, mesh, mesh_clock, tmp_path, script):
     gap = GAPS.get((promise.name, kind.name))
@@ -37,4 +37,4 @@ async def test_cell(promise, kind, with_limit, mesh, mesh_clock, tmp_path, scrip
 
 
 def test_every_exception_names_a_cell():
-    assert set(GAPS) <= {(promise.name, kind.name) for promise in PROMISES for kind in KINDS}
+    assert set(GAPS) <= {(promise.name, kind.name) for promise in ROWS for kind in KINDS}
