@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from inspect import getdoc
 
-from streammesh.errors import ConfigError, InvalidPayload, InvalidSchedule, NoCapableAgent
+from streammesh.errors import ConfigError, InvalidPayload, NoCapableAgent
 from tests.contract import inheritance
 from tests.contract.kinds import KINDS
 from tests.contract.lives import LIVES, Life, NotReplayed
@@ -54,11 +54,6 @@ GAPS: dict[tuple[str, str], Gap] = {
             TypeError,
             "unexpected keyword argument '(deadline|key|attempt_timeout|retry_limit)'",
         ),
-    ),
-    ("deadline", "schedule"): refused(
-        'A schedule takes no `deadline=`. With `overlap="replace"`, the next occurrence cancels a late task.',
-        InvalidSchedule,
-        "takes no option deadline=",
     ),
     ("deadline", "failure"): not_applicable("A failure task has no deadline, because it must also report an expiry."),
     **cells(
