@@ -171,10 +171,9 @@ async def takeover(lab: Lab) -> None:
     except UnknownAgent:
         assert doomed not in [peer.id for peer in await lab.mesh.agents()]
     if is_stopped:
-        working = lab.mesh.task(job.starts()[0]["id"])
 
         async def is_taken_over() -> bool:
-            return (await working.record()).state == "queued" or len(job.starts()) > 1
+            return bool(await lab.mesh.tasks("queued", capability=lab.kind.capability)) or len(job.starts()) > 1
 
         await eventually(is_taken_over)
         await lab.catch_up()
