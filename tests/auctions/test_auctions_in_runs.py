@@ -106,3 +106,34 @@ async def test_cancelling_a_run_cancels_its_auctions(mesh: Mesh, serve: Serve) -
     with pytest.raises(errors.RunCancelled):
         await run.result(10)
     assert (await mesh.auctions.record(await made(mesh, "p-3", "nothing.0"))).state == "cancelled"
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+async def test_retries_and_replays_do_a_failed_auctions_work_once(mesh: Mesh, serve: Serve, is_replayed: bool) -> None:
+    agent, starts = Agent("printer"), []
+
+    @agent.capability("print")
+    async def print_book() -> int:
+        starts.append(None)
+        if len(starts) < 3:
+            raise OSError("out of paper")
+        return len(starts)
+
+    @agent.workflow("publish")
+    async def publish(run: Run) -> int:
+        return int(await run.auction("print", window=30, confirm=30))
+
+    await serve(agent)
+    run = await mesh.start("publish")
+    with pytest.raises(errors.RunFailed):
+        await run.result(30)
+    await run.retry()
+    with pytest.raises(errors.RunFailed):
+        await run.result(30)
+    (letter,) = [letter async for letter in mesh.dead.letters()]
+    if is_replayed:
+        await mesh.dead.replay(letter)
+        assert await mesh.task(letter.id).result(30) == 3
+    await run.retry()
+    assert (await run.result(30), len(starts)) == (3, 3)
+    assert [letter async for letter in mesh.dead.letters()] == []

@@ -9,7 +9,7 @@ local function late_result(step)
   if kind == 'open' or step.failed_task then target, record = late_outcome(run, path) end
   if step.failed_task and target ~= 'task ' .. id then target, record = nil, nil end
   if target then id = string.match(target, '^task (.+)$') or target end
-  local work = redis.pcall('HMGET', key_of(id), 'state', 'result', 'finished_at', 'waiters', 'cancel', 'run')
+  local work = redis.pcall('HMGET', key_of(id), 'state', 'result', 'finished_at', 'waiters', 'cancel', 'run', 'retried')
   -- A client may have used the ID of a joined task again.
   if id ~= step.target and not (id == target or work[6] == run or is_waiting_run(work[4], run)) then work = {} end
   local state, shared = work[1], (kind == 'open' or step.failed_task) and is_shared(work[4])
@@ -18,7 +18,8 @@ local function late_result(step)
     if shared and not work[5] then return '' end
     return nil, 'stopping ' .. (string.find(id, ' ', 1, true) and id or 'task ' .. id)
   end
-  if kind == 'failed' and not shared then return record or '' end
+  -- An operator may have replayed the dead task of an auction.
+  if kind == 'failed' and not (shared or step.failed_task and work[7]) then return record or '' end
   if state == 'succeeded' or state == 'done' then return outcome(path, 'succeeded', work[2] or 'null', work[3]) end
   if record or state then return record or '' end
   return nil, 'missing ' .. run .. ' ' .. path

@@ -186,3 +186,8 @@ class StartedIds:
                 return f"{run}{name}"
         life, generation = first.get("life", ""), first.get("generation", 0)
         return child_id(run, command["path"], life, generation, retry=command.get("retry", 0))
+
+    def of_auctioned_task(self, call: RecordedCall, longest: int) -> str:
+        """Return the ID of the task of an auction, whose own ID is at most ``longest``. Each retry opens another."""
+        life, generation = self._first.get("life", ""), self._first.get("generation", 0)
+        return f"{child_id(self._run, call.path, life, generation, longest, call.attempt)}/work"
