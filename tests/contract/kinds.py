@@ -276,7 +276,9 @@ kind("run's task", "`run.call`", declare=in_a_run(call), has_run=True, hops=2)(s
 )
 async def join_in_a_run(lab: Lab, id: str, payload: dict, *, on_conflict: str | None = None, **options: Any) -> Any:
     unique = run_id(id, options.get("key"))
-    await lab.mesh.enqueue("job", payload, id=f"{unique}:first", unique=unique, delay=WAIT * lab.is_served, **options)
+    # Without an agent, the run could call only after the other task has ended. Its own call then creates the task.
+    if lab.is_served:
+        await lab.mesh.enqueue("job", payload, id=f"{unique}:first", unique=unique, delay=WAIT, **options)
     again = {"on_conflict": on_conflict} if on_conflict else {}
     run = await start_run(lab, id, payload, unique=unique, **options, **again)
 
