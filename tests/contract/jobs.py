@@ -105,15 +105,16 @@ class Job:
             return (await (await self.work()).record()).progress
         return dict(await self.lab.mesh.run(self.starts()[0]["id"]).status())
 
-    async def chunks(self) -> list:
-        """Read the stream to its end. As the manual says, `Restarted` discards the earlier chunks of its step."""
+    async def chunks(self, *, discards: bool = True) -> list:
+        """Read the stream to its end. As the manual says, a reader ``discards`` a step's chunks at `Restarted`."""
         to_run = isinstance(self.handle, RunHandle) and self.lab.kind.streams_to_run
         shown: list = []
         async with asyncio.timeout(30):
             async for part in (self.handle if to_run else await self.work()).stream():
-                shown = (
-                    [old for old in shown if old.step != part.step] if isinstance(part, Restarted) else [*shown, part]
-                )
+                if not isinstance(part, Restarted):
+                    shown.append(part)
+                elif discards:
+                    shown = [chunk for chunk in shown if chunk.step != part.step]
         return [chunk.value for chunk in shown]
 
 

@@ -52,7 +52,7 @@ class Life:
     follows_failure: bool = True
 
     async def check(self, lab: Lab) -> None:
-        """The handler runs once more, with the same headers. The result and the chunks are only those of that execution.
+        """The handler runs once more, with the same headers. The result and the chunks are only from that execution.
 
         After a retry or replay, the work keeps its idempotency key and hop count, and a task's attempt number only
         increases. A fork or a reused ID is new work, with a new idempotency key.
@@ -76,7 +76,7 @@ class Life:
         first, second, *more = lab.events("start")
         assert not more
         if lab.kind.name != "role":
-            assert await job.chunks() == ["first 2", job.payload["job"]["text"]]
+            assert await job.chunks(discards=not self.is_new) == ["first 2", job.payload["job"]["text"]]
         assert second["headers"].get("customer") == "ada"
         if first["key"]:
             assert (second["key"] != first["key"]) == self.is_new

@@ -373,7 +373,7 @@ async def durability(lab: Lab) -> None:
 
 @promise("erase")
 async def erase(lab: Lab) -> None:
-    """`erase` deletes the work that has a header, with its chunks and dead letter, and leaves the work of other customers."""
+    """`erase` deletes the work that has a header, with its chunks and dead letter. Other customers' work stays."""
     await lab.serve()
     lab.begin_outage()
     ada = await lab.start("first", text="ada's address", reports=True, headers=ADA)

@@ -118,7 +118,7 @@ GAPS: dict[tuple[str, str], Gap] = {
         ),
     ),
     ("replay", "run's task"): refused(
-        "If its run has moved on or ended, `dead replay` reports that and keeps the dead letter. Retry the run instead.",
+        "If its run has moved on or ended, `dead replay` reports that and keeps the dead letter. Retry the run.",
         NotReplayed,
         "^unwanted",
     ),
