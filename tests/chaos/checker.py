@@ -277,9 +277,18 @@ class Trial:
             for one, two in pairwise(timed):
                 if two.attempt < one.attempt and not self.late(one, two):
                     yield Violation(3, id, f"attempt {two.attempt} was claimed after attempt {one.attempt}")
+            asked = {(event.agent, event.attempt): event for event in self.said(id, "settle", "invoke")}
             for settled in self.said(id, "settle", "ok"):
+                # An agent that hands a task on without starting it may give its attempt number back.
+                is_used = self.verb(asked, settled) != "delegate" or any(
+                    (start.agent, start.attempt) == (settled.agent, settled.attempt) for start in starts
+                )
                 for start in starts:
-                    if start.attempt <= settled.attempt and start.mono > settled.mono and not self.late(settled, start):
+                    if (
+                        start.attempt < settled.attempt + is_used
+                        and start.mono > settled.mono
+                        and not self.late(settled, start)
+                    ):
                         yield Violation(3, id, f"attempt {start.attempt} started after {settled.attempt} was settled")
 
     def late(self, before: Event, start: Event) -> bool:

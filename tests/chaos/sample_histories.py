@@ -96,6 +96,14 @@ def retried() -> Story:
     return story.done(attempt=2, agent="b.2")
 
 
+def handed_on_unstarted() -> Story:
+    story = Story()
+    story.enqueue("t")
+    story.settle("t", 1, "a.1", "delegate")
+    story.start("t", 1, "b.2")
+    return story.done(attempt=1, agent="b.2")
+
+
 def killed() -> Story:
     story = begun()
     story.fault("kill", "a.1")
@@ -219,6 +227,7 @@ def in_order_and_on_time() -> Story:
 GOOD: list[Callable[[], Story]] = [
     plain,
     retried,
+    handed_on_unstarted,
     killed,
     killed_before_it_noted_anything,
     zombie,
