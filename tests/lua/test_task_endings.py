@@ -29,7 +29,8 @@ def test_every_end_has_the_same_effects(shard: Shard, arrow: Arrow) -> None:
         step(shard)
     record = shard.record("a")
     (event,) = [one for one in shard.events(f"task.{state}") if one["task"] == "a"]
-    assert (event["capability"], event["msg"], "due" in record) == (record["capability"], record["error"], False)
+    assert (event["capability"], "due" in record) == (record["capability"], False)
+    assert record["error"] in (event["msg"], f"cancelled {event['msg']}")
     assert len(shard.entries("tasks:hook")) == (state in ("dead", "expired") and record["capability"] == "x")
     if state != "dead" and script not in ("task_settle", "task_cancel"):
         assert TASK_RETENTION - 30 < shard.ttl("task:a") / 1000 <= TASK_RETENTION

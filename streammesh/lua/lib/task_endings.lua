@@ -22,7 +22,8 @@ local function end_task(id, task, state, why, now, retention_ms)
   unwatch_deadline(id, task.deadline)
   left_running(id, task, is_dead and 'dead' or true, now)
   note_ended(state .. ':' .. capability, {id})
-  announce_end(id, capability, state, why, now, unpack(is_dead and {'reason', task.reason} or {}))
+  local msg = state == 'cancelled' and string.match(why, '^cancelled (by .*)') or why
+  announce_end(id, capability, state, msg, now, unpack(is_dead and {'reason', task.reason} or {}))
   count_tasks(capability, {state, 1}, now)
   notify_waiters(id, task, state, why, now)
 end
