@@ -259,13 +259,10 @@ async def test_a_unique_task_that_is_being_cancelled_swallows_no_request(mesh):
     assert log == ["began", "ended"] * 2
 
 
-async def test_an_overdue_unique_task_swallows_no_request(mesh):
-    old = await mesh.enqueue("follow", unique="export", deadline=0.01)
-
-    async def is_new():
-        return (await mesh.enqueue("follow", unique="export")).created
-
-    await eventually(is_new)
+async def test_an_overdue_unique_task_swallows_no_request(mesh, mesh_clock):
+    old = await mesh.enqueue("follow", unique="export", deadline=60)
+    await mesh_clock.jump(seconds=61)
+    assert (await mesh.enqueue("follow", unique="export")).created
     await run_until_idle(mesh, shop(blocking))
     assert ((await old.record()).state, log) == ("expired", ["followed"])
 

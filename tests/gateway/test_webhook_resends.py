@@ -32,8 +32,9 @@ class Billing:
         self.agent, self.error, self.keys, self.prepared = Agent("billing"), None, [], []
         self.mesh, self.record_key = mesh, getattr(mesh.keys, kind)
         self.broken = "dead" if kind == "task" else "failed"
+        self.books = "on_event" if kind == "task" else "book"
 
-        @self.agent.capability("on_event" if kind == "task" else "book", retries=0)
+        @self.agent.capability(self.books, retries=0)
         async def book(event: dict) -> None:
             self.keys.append(idempotency_key())
             if self.error:
@@ -115,7 +116,7 @@ async def test_concurrent_resends_retry_a_failed_event_once_with_the_same_key(bi
 async def test_a_resend_leaves_a_rejected_or_cancelled_event_alone(billing, gateways, mesh):
     http, billing.error = gateways.client(await gateways.serve(hooks=HOOKS)), Reject("not ours")
     await billing.reaches(await send(http, "rejected"), "failed")
-    await pause(mesh, billing.agent, "on_event", "book")
+    await pause(mesh, billing.agent, billing.books)
     await gateways.last.calls.records.cancel(id := await send(http, "cancelled"), "ada")
     await billing.reaches(id, "cancelled")
     assert [await billing.state(await send(http, id)) for id in ("rejected", "cancelled")] == ["failed", "cancelled"]
