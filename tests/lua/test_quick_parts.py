@@ -197,7 +197,7 @@ def test_fast_path_and_general_path_give_the_same_replies_and_keys_for_random_op
         ("delivery[2] == agent and 4 *", "4 *"),
         ("if has_limits(s) then return {given = given, stream = s} end", ""),
         ("read_new(s, begun.room)", ""),
-        ("take_in_order(tonumber(ARGV[7 + 2 * begun.given]), begun.read[1], begun.read[2])", ""),
+        ("take_in_order(tonumber(ARGV[6 + 2 * begun.given]), begun.read[1], begun.read[2])", ""),
         ("try('EXISTS', key) == 0 and ", ""),
     ],
 )

@@ -32,6 +32,7 @@ class Entry:
 class Letter:
     id: str
     payload: str
+    attempt: int = 0
     real: str = ""
 
 
@@ -80,7 +81,7 @@ class Oracle:
 
     def bury(self, id: str) -> None:
         task = self.tasks[id]
-        task.state, task.letter = "dead", Letter(id, task.payload)
+        task.state, task.letter = "dead", Letter(id, task.payload, task.attempt)
         self.watched.discard(id)
         self.letters.append(task.letter)
 
@@ -231,7 +232,7 @@ class Oracle:
             self.due.remove(id)
         elif task.entry:
             self.away(task.entry)
-        task.state = "expired"
+        task.state = "cancelled" if task.cancel else "expired"
         self.watched.discard(id)
         return True
 
@@ -255,9 +256,12 @@ class Oracle:
     def retry(self, id: str, letter: Letter | None = None) -> str:
         if letter and letter not in self.letters:
             return "missing"
-        task = self.tasks.get(id) or (letter and self.tasks.setdefault(id, Task(letter.payload, "dead")))
-        if not task:
+        if letter:
+            self.tasks.setdefault(id, Task(letter.payload, "dead", attempt=letter.attempt, letter=letter))
+        if not (task := self.tasks.get(id)):
             return "missing"
+        if letter and task.letter is not letter:
+            return "reused"
         if task.state in OPEN:
             return f"open {task.state}"
         self.letters = [kept for kept in self.letters if kept not in (task.letter, letter)]
