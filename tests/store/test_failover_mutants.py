@@ -119,9 +119,10 @@ async def test_slot_migration_test_fails_if_the_client_follows_cluster_ask_redir
                 pipe.execute_command(*words)
                 return (await pipe.execute())[1]
 
+    # Only a write that waits for no replica uses this method.
     monkeypatch.setattr(Link, "call", followed)
     with pytest.raises(pytest.fail.Exception, match=r"DID NOT RAISE .*StoreUnavailable"):
-        await test_topology.test_the_advice_for_a_stalled_slot_migration_loses_no_run(own, namespace)
+        await test_topology.test_the_advice_for_a_stalled_slot_migration_loses_no_run(own, namespace, "primary")
 
 
 async def test_failover_tests_detect_a_connection_kept_to_a_demoted_primary(

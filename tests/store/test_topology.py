@@ -131,9 +131,11 @@ async def test_client_switches_to_the_new_primary_even_if_the_demoted_primary_st
 
 
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli on the PATH")
-async def test_the_advice_for_a_stalled_slot_migration_loses_no_run(cluster: Cluster, namespace: str) -> None:
+async def test_the_advice_for_a_stalled_slot_migration_loses_no_run(
+    cluster: Cluster, namespace: str, durability: str | None = None
+) -> None:
     cluster.settled()
-    async with Mesh.connect(cluster.url, namespace=namespace, patience=0.3, shards=1) as mesh:
+    async with Mesh.connect(cluster.url, namespace=namespace, patience=0.3, shards=1, durability=durability) as mesh:
         slot = slot_of(mesh.keys.prefix())
         source = cluster.owner(slot)
         other = next(one for one in cluster.nodes if ask(one, "ROLE")[0] == "master" and one is not source)
@@ -143,7 +145,7 @@ async def test_the_advice_for_a_stalled_slot_migration_loses_no_run(cluster: Clu
             moved = [mesh.keys.run(run.id) for run in runs[::2]]
             assert ask(source, "MIGRATE", "127.0.0.1", other.port, "", 0, 30_000, "KEYS", *moved, timeout=30) == "OK"
             with pytest.raises(StoreUnavailable, match=f"slot {slot} .* is half moved") as raised:
-                await mesh.registry.pause("anything")
+                await mesh.registry.resume("anything")
             assert "SETSLOT" not in str(raised.value)
             [advice] = re.findall("`(.+)`", str(raised.value))
             subprocess.run([*advice.split(), f"127.0.0.1:{source.port}", "--cluster-yes"], check=True, timeout=120)
