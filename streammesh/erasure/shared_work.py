@@ -89,12 +89,10 @@ class SharedWork:
             return item.id in self.own or not item.causes
         if starters := [id for id in (item.origin, item.owner and item.owner[0]) if id]:
             return starters[0] in self.own
-        if not item.causes:
-            return all(id in self.own for id, _ in [*ancestors(item.id)][:1])
-        return item.causes[-1] in self.own or (
-            (item.from_root and not self._root_was_joined)
-            or any(id in self.own for id, _ in [*ancestors(item.causes[-1])][:1])
-        )
+        # The ID of the cause proves nothing, because a shared task has an ID from its first caller's run.
+        if runs := [id for id, _ in ancestors(item.id)]:
+            return not self.own.isdisjoint(runs)
+        return not item.causes or item.causes[-1] in self.own or (item.from_root and not self._root_was_joined)
 
 
 def _warning(kept: Collection[Item], why: str) -> str:

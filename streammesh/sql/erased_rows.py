@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from streammesh.erasure.selection import ancestors
 from streammesh.errors import MeshError
 from streammesh.sql.chain import Chain
 from streammesh.sql.messages import OutboxMessage
@@ -45,8 +44,7 @@ async def _erase_waiting(
     tx: Transaction, sql: Statements, request: Mapping[str, Any], until: int, lost_runs: Iterable[str] = ()
 ) -> int:
     headers, targets, runs = set(request["headers"]), set(request["targets"]), {*request["runs"], *lost_runs}
-    #: Whether a handler's rows are erased, by the digest of its ID. None if the headers have labelled no shared work.
-    causes = dict.fromkeys(request["own"], True) | dict.fromkeys(request["spared"], False) if "own" in request else None
+    own = set(request["own"]) if "own" in request else None
     deleted = after = 0
     while rows := (await tx.query(sql.read_page, after=after)).rows:
         after, chosen = rows[-1][0], []
@@ -56,7 +54,7 @@ async def _erase_waiting(
                 # A row that a relay of 0.5 has restored has a new `created_at`.
                 if min(created_at, message.first_sent or created_at) > until:
                     continue
-                matches = bool(headers and headers <= {*message.header_digests}) and _is_own(message.cause, causes)
+                matches = bool(headers and headers <= {*message.header_digests}) and _is_own(message.cause, own)
                 matches |= message.target in targets
                 if matches or (message.verb == "signal" and message.target in runs):
                     chosen.append(seq)
@@ -68,9 +66,6 @@ async def _erase_waiting(
     return deleted
 
 
-def _is_own(cause: str, causes: Mapping[str, bool] | None) -> bool:
-    """Return whether the work ``cause`` is known to serve only the erased customer. See `erasure.shared_work`."""
-    if not cause or causes is None:
-        return True
-    digests = (target_digest("task", id) for id in (cause, *(id for id, _ in ancestors(cause))))
-    return next((causes[digest] for digest in digests if digest in causes), False)
+def _is_own(cause: str, own: Container[str] | None) -> bool:
+    """Return whether the work ``cause`` serves only the erased customer. ``own`` is None if they shared no work."""
+    return not cause or own is None or target_digest("task", cause) in own

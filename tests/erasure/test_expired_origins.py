@@ -1,10 +1,11 @@
 """An erasure of shared work's first caller spares the follow-up work, also after the records between have expired."""
 
+import asyncio
 import itertools
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, TaskContext, injected
+from streammesh import Agent, Mesh, Run, TaskContext, Unique, injected
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.testing import run_until_idle
 
@@ -67,6 +68,27 @@ async def test_the_end_of_a_shared_chain_stays_and_a_traced_one_is_erased(mesh):
         (warning,) = (await mesh.erase(header=ADA)).warnings
         assert "whose record has expired" in warning
         assert await waiting(mesh) == shared
+
+
+async def test_a_task_that_two_runs_have_shared(mesh):
+    agent = shop()
+
+    @agent.workflow("claim")
+    async def claim(run: Run) -> None:
+        await run.call("task", {"name": "payout", "chain": []}, unique=Unique("eu", within=3600))
+        await asyncio.gather(run.collect("verdict", {}, roles=["judge"]), run.child("part"))
+
+    @agent.workflow("part")
+    async def part(run: Run) -> None:
+        await run.auction("unserved", {}, bidders=[], fallback="queue")
+
+    for headers in (ADA, BOB):
+        await mesh.start("claim", id=f"eu:{headers['customer']}", headers=headers)
+        await run_until_idle(mesh, agent, timers=False)
+    await expire(mesh, *[task.id for task in await mesh.tasks(capability="task")])
+    (warning,) = (await mesh.erase(header=ADA)).warnings
+    assert warning.startswith("task payout and")
+    assert [task.id for task in await mesh.tasks(header=ADA)] == ["payout"]
 
 
 async def test_a_task_that_two_clients_have_shared(mesh):
