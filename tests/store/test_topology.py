@@ -131,8 +131,9 @@ async def test_client_switches_to_the_new_primary_even_if_the_demoted_primary_st
 
 
 @pytest.mark.skipif(not shutil.which("redis-cli"), reason="needs redis-cli on the PATH")
+@pytest.mark.parametrize("durability", [None, "primary"])
 async def test_the_advice_for_a_stalled_slot_migration_loses_no_run(
-    cluster: Cluster, namespace: str, durability: str | None = None
+    cluster: Cluster, namespace: str, durability: str | None
 ) -> None:
     cluster.settled()
     async with Mesh.connect(cluster.url, namespace=namespace, patience=0.3, shards=1, durability=durability) as mesh:
