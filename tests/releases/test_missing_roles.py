@@ -81,6 +81,12 @@ async def have_votes(mesh, count):
     return len(await mesh.votes.listed()) == count
 
 
+async def roles_are_idle(mesh):
+    streams = await mesh.store.command("KEYS", f"*{mesh.namespace}*:tasks:*")
+    assert streams
+    return not any([await mesh.store.command("XLEN", stream) for stream in streams])
+
+
 async def waits_for_signal(run):
     return (await run.head()).fields.get("waits") == '["go"]'
 
@@ -122,6 +128,8 @@ async def test_roles_on_0_7_leave_no_unsafe_result(mesh, tmp_path):
         assert (vetoed.outcome, vetoed.reason) == ("no_quorum", "unreachable")
         with pytest.raises(TooFewAnswers):
             await mesh.collect("assess", SPLIT, roles=ROLES)
+        # The outcome can be certain before every role has answered, and no other agent could end those tasks.
+        await eventually(lambda: roles_are_idle(mesh))
 
 
 async def test_0_7_declares_no_winner_that_a_missing_ballot_or_a_veto_could_change(mesh, tmp_path):
