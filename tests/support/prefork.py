@@ -59,6 +59,21 @@ class Job(TypedDict):
     waits: bool
 
 
+def fork(*, new_session: bool) -> int:
+    """Like `os.fork`, but return only when the child leads its session. The client may kill its group at once."""
+    if not new_session:
+        return os.fork()
+    read_end, write_end = os.pipe()
+    child = os.fork()
+    if child == 0:
+        os.setsid()
+    os.close(write_end)
+    # The read ends when both processes have closed the write end.
+    os.read(read_end, 1)
+    os.close(read_end)
+    return child
+
+
 def serve(listener: socket.socket) -> Job:
     """Fork once per request, and return the job in the child. The server exits when its stdin is closed."""
     while True:
@@ -76,7 +91,7 @@ def serve(listener: socket.socket) -> Job:
             job: Job = json.loads(text)
             intermediate = os.fork()
             if intermediate == 0:
-                child = os.fork()
+                child = fork(new_session=job["session"])
                 if child == 0:
                     for stream, place in zip(streams, range(3), strict=True):
                         os.dup2(stream, place)
@@ -136,8 +151,6 @@ def start_nested_server() -> Job | None:
 def execute(job: Job, path: list[str]) -> None:
     """Run the job like `python WORDS…`. ``path`` is the interpreter's default module search path."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    if job["session"]:
-        os.setsid()
     encoding, _, errors = job["env"].get("PYTHONIOENCODING", "").partition(":")
     sys.stdin = os.fdopen(0, closefd=False)
     sys.stdout = os.fdopen(1, "w", closefd=False, encoding=encoding or None, errors=errors or None)

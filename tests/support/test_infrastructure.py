@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import sys
+
 import pytest
 import redis
 
-from tests.support import seeds, selection
+from tests.support import programs, seeds, selection
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import FLAVOURS, Server, free_port
 from tests.support.skips import require_server
@@ -17,6 +21,13 @@ CONFTEST = "from tests.support.selection import *"
 
 def test_free_port_is_not_given_out_again_before_its_server_starts() -> None:
     assert len({free_port() for _ in range(400)}) == 400
+
+
+def test_a_program_in_a_new_session_can_be_killed_by_its_group_at_once() -> None:
+    for _ in range(100):
+        with programs.Popen([sys.executable, "-c", "import signal; signal.pause()"], start_new_session=True) as program:
+            os.killpg(program.pid, signal.SIGKILL)
+        assert program.returncode == -signal.SIGKILL
 
 
 async def test_eventually_returns_the_first_true_value_of_an_async_or_plain_condition() -> None:
