@@ -116,7 +116,7 @@ async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str, 
         continue_trace(message.trace)
     if message.verb == "enqueue":
         options = {"id": message.id, "origin": message.origin, "link": link, **message.options}
-        # The budget shows the task's descendants that no client has started their flow.
+        # With `via`, `erase` does not take the work that this task starts for the work of a client's task.
         cause = ("causation", message.cause, "via", "~0") if message.cause else ()
         await mesh.queue.enqueue(message.name, message.payload, keywords=message.keywords, cause=cause, **options)
     elif message.verb == "start":
