@@ -18,7 +18,7 @@ from streammesh.erasure.redis_search import RedisSearch
 from streammesh.erasure.schedules import ErasedSchedules
 from streammesh.erasure.selection import ErasedWork, Item, Selection
 from streammesh.erasure.shard_reads import batches
-from streammesh.erasure.shared_work import SharedWork
+from streammesh.erasure.shared_work import SharedWork, kept_warning
 from streammesh.erasure.topic_messages import TopicMessages
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
 from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
@@ -74,7 +74,7 @@ class Erasure:
         self._archive = store.external and ArchiveSearch(store.external, keys, self._erased)
         self._shared = SharedWork(store, keys, selection)
         self._outboxes = OutboxRows(store, keys, selection, self._shared)
-        self._messages = TopicMessages(store, keys, selection, self._change)
+        self._messages = TopicMessages(store, keys, selection, self._change, self._shared)
         self.schedules = ErasedSchedules(store, keys, selection)
         #: Shard -> the fields of its notes that this erasure has taken into account.
         self._notes: dict[int, set[str]] = {shard: set() for shard in self._shards}
@@ -148,7 +148,7 @@ class Erasure:
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
                 "records have expired; review them with `streammesh dead ls`"
             )
-        found += self._shared.warnings
+        found += [*self._shared.warnings, *self._messages.warnings, *kept_warning(self._outboxes.kept)]
         # The generations that wait for the archive are part of their run.
         runs = len({(item.id, item.life) for item in records if item.kind in ("run", "replaced")})
         tasks = counts["task"] + counts["entry"]
@@ -229,7 +229,6 @@ class Erasure:
             found |= await self._archive.run(lambda: self.on_progress("searching", 1))
         await self._shared.read_joins()
         items = self._erased.choose(self._shared.spare(found))
-        self._messages.spared = self._shared.spared
         self._unidentified_letters = len({letter for search in searches for letter in search.unidentified} - {*items})
         return items + (self._archive.identify_damaged() if self._archive else [])
 

@@ -25,6 +25,8 @@ class OutboxRows:
         self._store, self._keys, self._selection, self._shared = store, keys, selection, shared
         self._outboxes: list[OutboxStatus] = []
         self.deleted = 0
+        #: The names of the waiting rows that stay because their writer is unknown.
+        self.kept: set[str] = set()
         #: By outbox, why its rows may remain.
         self.warnings: dict[str, str] = {}
 
@@ -69,4 +71,5 @@ class OutboxRows:
             )
         else:
             self.deleted += answer["rows"]
+            self.kept.update(f"outbox row {id}" for id in answer.get("kept", ()))
             self.warnings.pop(name, None)

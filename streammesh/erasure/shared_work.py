@@ -20,6 +20,9 @@ from streammesh.wire.lineage import starter_of
 FIELDS = ("shared_by", "correlation", "causation", "via", "state")
 #: The states in which a run or task has nothing left to do, to retry or to replay.
 _DONE = {"run": ("succeeded", "cancelled"), "task": ("succeeded", "cancelled", "expired", "failed"), "letter": ()}
+_JOINED = "callers with another value of the header have joined them"
+_UNTRACED = "they may stem from work that other customers had joined, and whose record has expired"
+_BY_ID = "erase runs and tasks by their IDs if no other customer needs them"
 
 
 def marked(item: Item, selection: Selection, fields: Mapping[str, str | None]) -> Item:
@@ -67,12 +70,13 @@ class SharedWork:
         doubtful = {item for item in untraced if item.unfinished}
         spared = _with_descendants(spared | doubtful, items)
         self.spared = {item.id for item in spared}
-        reasons = {
-            "callers with another value of the header have joined them": joined,
-            "they may stem from work that other customers had joined, and whose record has expired": doubtful,
-        }
-        self.warnings = [_warning(kept, why) for why, kept in reasons.items() if kept]
+        self.warnings = [*kept_warning(_names(joined), _JOINED), *kept_warning(_names(doubtful))]
         return [replace(item, verdict=False) if item in spared else item for item in items]
+
+    def is_own_message(self, fields: Mapping[str, str]) -> bool:
+        """Return whether a matching topic message is known to stem from no shared work."""
+        message = Item("entry", fields.get("id", ""), 0)
+        return not self.was_joined or self._is_own(marked(message, self._selection, fields))
 
     def _untraced(self, items: Collection[Item]) -> list[Item]:
         """Add the matches that are known to be the customer's to `own`, and return the others."""
@@ -95,12 +99,14 @@ class SharedWork:
         return not item.causes or item.causes[-1] in self.own or (item.from_root and not self._root_was_joined)
 
 
-def _warning(kept: Collection[Item], why: str) -> str:
-    names = sorted({f"{'run' if item.life else item.kind} {item.id}" for item in kept})
-    return (
-        f"{', '.join(names[:10])}{', …' if len(names) > 10 else ''} and the work that they started were kept, because "
-        f"{why}; erase runs and tasks by their IDs if no other customer needs them"
-    )
+def kept_warning(names: Collection[str], why: str = _UNTRACED, advice: str = _BY_ID) -> list[str]:
+    """Return a list with the warning about the ``names`` that stay, or an empty list."""
+    listed = ", ".join(sorted(names)[:10]) + (", …" if len(names) > 10 else "")
+    return [f"{listed} and the work that they started were kept, because {why}; {advice}"] if names else []
+
+
+def _names(items: Collection[Item]) -> set[str]:
+    return {f"{'run' if item.life else item.kind} {item.id}" for item in items}
 
 
 def _with_descendants(found: set[Item], items: Collection[Item]) -> set[Item]:

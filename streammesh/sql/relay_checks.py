@@ -147,7 +147,7 @@ class RelayChecks:
             if chain is None and await self._sent.is_usable(tx) is False:
                 await erase_rows(tx, self._sql, None, request.fields, request.age_s)
                 return {"error": "the relay's database role may not use the table streammesh_sent"}
-            return {"rows": await erase_rows(tx, self._sql, chain, request.fields, request.age_s)}
+            return await erase_rows(tx, self._sql, chain, request.fields, request.age_s)
         if action not in lost_rows.ACTIONS:
             return {"error": "the relay does not know this request; upgrade streammesh on the agents"}
         if request.age_s > RECOVER_S:

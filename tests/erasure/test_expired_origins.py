@@ -153,3 +153,38 @@ async def test_a_value_is_forgotten_with_its_last_record(mesh, mesh_clock):
     assert await remembered_after_an_hour()
     await mesh.erase(tasks=["payout"])
     assert not await remembered_after_an_hour()
+
+
+@pytest.mark.parametrize("writer", ["task", "run"])
+async def test_a_message_of_shared_work_stays_until_every_group_has_read_it(mesh, writer):
+    agent = Agent("shop")
+
+    async def announce(name: str, mesh: Mesh = injected) -> None:
+        await mesh.publish("payouts", {"name": name})
+
+    @agent.capability("task")
+    async def task(context: TaskContext, name: str) -> None:
+        await announce(name, context.mesh)
+
+    @agent.workflow("run")
+    async def workflow(run: Run, name: str) -> None:
+        await run.step(announce, name)
+
+    for group in ("bank", "books"):
+        await mesh.topics.declare("payouts", group)
+    for name, headers in (("monday", ADA), ("monday", BOB), ("own", ADA)):
+        await (mesh.enqueue if writer == "task" else mesh.start)(writer, {"name": name}, id=name, headers=headers)
+    await run_until_idle(mesh, agent)
+    await mesh.publish("payouts", {"name": "client"}, headers=ADA)
+    await expire(mesh, "monday")
+    assert (await mesh.erase(header=ADA, dry_run=True)).messages == 2
+    assert (await mesh.erase(header=ADA)).messages == 2
+    for group in ("bank", "books"):
+        async with mesh.subscribe("payouts", group=group) as messages:
+            message = await anext(messages)
+            assert message.payload == {"name": "monday"}
+            erased = await mesh.erase(header=ADA)
+            assert erased.messages == 0
+            assert [f"payouts {message.entry}" in warning for warning in erased.warnings] == [True]
+    erased = await mesh.erase(header=ADA)
+    assert (erased.messages, erased.warnings) == (1, ())

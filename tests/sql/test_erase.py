@@ -1,16 +1,20 @@
 """`erase` finds what a run sent through the outbox, and removes waiting and kept rows for good."""
 
+import asyncio
 import json
 
 import pytest
 
 from streammesh import Agent, Run, TaskContext
 from streammesh.erasure import outbox_rows
+from streammesh.erasure.erasure import Erasure
+from streammesh.erasure.selection import Selection
 from streammesh.store.lenient_replies import fields_of
 from streammesh.testing import run_until_idle, working
 from tests.sql.libraries import resolved
 from tests.sql.relays import drained, relaying, signal, signals_of, start, task, task_ids
 from tests.sql.time_travel import snapshot
+from tests.support.eventually import eventually
 
 ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
@@ -200,3 +204,30 @@ async def test_the_rows_of_shared_work_stay_with_what_they_start(sql, mesh, rows
     assert {task.id for task in await mesh.tasks(capability="work")} == {"shared-step", "shared-task"}
     if rows != "expired":
         assert stored(sql) == ["enqueue shared-step-row", "enqueue shared-task-row"]
+
+
+@pytest.mark.leaves_work
+@pytest.mark.parametrize("mesh", [1, 4], indirect=True)
+async def test_a_row_that_stays_because_its_writer_has_expired_is_named(sql, mesh):
+    agent = Agent("shop")
+
+    @agent.capability("send")
+    @sql.transaction
+    async def send(tx, name: str) -> None:
+        await resolved(sql.db.outbox(tx).enqueue("work", {}, id=f"{name}-row"))
+
+    @agent.capability("work")
+    async def work() -> None: ...
+
+    await run_until_idle(mesh, sql.agent())
+    for name, headers in (("monday", ADA), ("monday", BOB), ("own", ADA)):
+        await mesh.enqueue("send", {"name": name}, id=name, headers=headers)
+    await run_until_idle(mesh, agent)
+    await mesh.store.command("DEL", mesh.keys.task("monday"))
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, (), ()))
+    erasing = asyncio.create_task(erasure.carry_out(await erasure.find()))
+    await eventually(lambda: mesh.store.command("KEYS", mesh.keys.outbox_requests("*")))
+    async with working(mesh, sql.agent(), agent):
+        erased = await erasing
+    assert any(warning.startswith("outbox row monday-row and") for warning in erased.warnings)
+    assert erased.outbox_rows == 1
