@@ -35,6 +35,7 @@ from streammesh.errors import (
 from streammesh.inspection.paging import is_id_prefix
 from streammesh.runs.record import RunState
 from streammesh.tasks.record import TaskState
+from streammesh.text.commands import commands_for
 from streammesh.web.access import Access, Identify
 from streammesh.web.confirmation import confirmation
 from streammesh.web.console import Console
@@ -135,10 +136,11 @@ def application_of(console: Console) -> ASGIApp:
 
     def served(page: Page) -> Callable[[Request], Awaitable[Response]]:
         async def endpoint(request: Request) -> Response:
-            if request.method == "POST":
-                return await confirmation(console, request) or await page(console, request)
-            with console.shared_reads():
-                return await page(console, request)
+            with commands_for(console.mesh.namespace):
+                if request.method == "POST":
+                    return await confirmation(console, request) or await page(console, request)
+                with console.shared_reads():
+                    return await page(console, request)
 
         return endpoint
 

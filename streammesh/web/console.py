@@ -39,9 +39,9 @@ from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.text.printable import clean, json_text
 from streammesh.web.access import Access
 from streammesh.web.guard import base_of, current_user, is_viewer
+from streammesh.web.outcomes import DONE
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
-from streammesh.wire.gateway_calls import FINAL_CALL
 from streammesh.wire.text_checks import truncated
 from streammesh.wire.times import duration, iso
 
@@ -58,38 +58,6 @@ CAPABILITIES = 200
 #: Values are truncated to these lengths on detail pages and in lists.
 MAX_VALUE_CHARS = 100_000
 MAX_PREVIEW_CHARS = 160
-#: The message for each action outcome. URLs carry only the key, so a crafted link cannot inject a message.
-DONE = {
-    "answered": "Your answer was recorded, and the run continues.",
-    "asked": "Cancellation requested. The agent will stop the work as soon as it can.",
-    "cancelled": "Cancelled.",
-    "changed": "Saved. The change applies to all agents immediately.",
-    "closed": "Nothing was changed: it has already ended.",
-    "declined": "The question was declined.",
-    "draining": "The agent is draining. It will exit after finishing its running tasks.",
-    "duplicate": "Nothing was changed: this was already done.",
-    "gateway": f"Nothing was changed: this task {FINAL_CALL}.",
-    "missing": "Nothing was changed: it no longer exists.",
-    "open": "Nothing was changed: it has not ended.",
-    "partly": "Some items could not be processed. They are still listed, or were removed in the meantime.",
-    "paused": "Paused.",
-    "pending": "Cancellation requested. A stuck or paused run stays open until you resume or terminate it.",
-    "removed": "Deleted.",
-    "replayed": "Queued again, with the retry count reset.",
-    "reopened": "Retrying. Successful steps keep their results.",
-    "resumed": "Resumed.",
-    "reused": "Nothing was changed: another task now has this ID. Try again when that task's record has expired.",
-    "signalled": "Signal sent.",
-    "skipped": "Skipped. The next task with that key can start.",
-    "some": "Only some of the runs were changed. The others had ended or were already in that state.",
-    "started": "Started.",
-    "stopped": "Stopped. The remaining items were not processed.",
-    "terminated": "Terminated.",
-    "unchanged": "Nothing was changed: it was already in that state.",
-    "unique": "Nothing was changed: another task holds this task's unique key. Try again when the key is free.",
-    "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
-    "If the run has failed, retry the run.",
-}
 
 
 def _sanitize(value: Any) -> Any:
@@ -229,16 +197,16 @@ class Console:
         template: str,
         *,
         title: str,
-        command: Sequence[str] = (),
-        acting: Sequence[str] = (),
+        command: str = "",
+        acting: str = "",
         redis: Sequence[str] = (),
         status: int = 200,
         **data: Any,
     ) -> Response:
         """Render `template` with `data` inside the console layout. Raises `MeshError` if Redis is unavailable.
 
-        The footer shows equivalent commands. `command` and `acting` are the arguments of a `streammesh` query and
-        action, and `redis` holds the arguments for `redis-cli`.
+        The footer shows equivalent commands. `command` and `acting` are a query and an action from `command_line`,
+        and `redis` holds the arguments for `redis-cli`.
         """
         overview, questions, runs = await asyncio.gather(self.overview(), self.questions(), self.run_counts())
         cli = redis_cli(self.mesh.url)
@@ -259,8 +227,8 @@ class Console:
             read_only=self.access.read_only or is_viewer(request),
             can_log_out=self.access.identify is None,
             done=DONE.get(request.query_params.get("done", ""), ""),
-            command=shlex.join(["streammesh", *command]) if command else "",
-            acting=shlex.join(["streammesh", *acting]) if acting else "",
+            command=command,
+            acting=acting,
             redis=f"{cli} {shlex.join(redis)}" if cli and redis else "",
             auth=redis_auth(self.mesh.url),
             **data,

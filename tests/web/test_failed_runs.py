@@ -114,7 +114,7 @@ async def test_selected_runs_are_retried_after_a_preview(browser: Browser, outag
     preview = await browser.submit("/runs", *(("run", id) for id in ("chosen", "refunded", "gone")), act="retry")
     assert "1 run would be retried chosen" in preview.words
     assert "1 would be rejected" in preview.words
-    assert shown_command(preview) == ["run", "retry", "chosen", "--dry-run"]
+    assert shown_command(preview)[:-1] == ["run", "retry", "chosen", "--dry-run", "-N"]
     for count in ("1 run", "0 runs"):
         assert f"{count} retried" in (await browser.submit("/failed/retry", *preview.hidden)).words
         await outage.reaches("chosen", "failed")

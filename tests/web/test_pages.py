@@ -102,7 +102,7 @@ async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set
     assert sorted(places) == ["a-1", "b-2", "c-3"]
     assert "Latest payload" in letters.words
     assert "order: 103" in letters.words or '"order": 103' in letters.words
-    assert f"streammesh dead ls -c charge --error '{PATTERN}' streammesh dead replay -c charge" in letters.words
+    assert f"streammesh dead ls -c charge --error '{PATTERN}' -N {mesh.namespace} streammesh" in letters.words
     asked = await browser.submit(f"/dead/{group}", ("letter", places["c-3"]), act="remove")
     assert (
         "Delete these dead letters? They are deleted permanently, and their tasks are not retried. c-3" in asked.words
@@ -188,7 +188,7 @@ async def test_operator_can_find_inspect_cancel_and_retry_a_task(mesh: Mesh, bro
     assert '"max_tokens": 7' in page.words
     assert "k-123" not in page.text
     assert "k-9" not in page.text
-    assert "streammesh task explain t-1 redis-cli" in page.words
+    assert f"streammesh task explain t-1 -N {mesh.namespace} redis-cli" in page.words
     assert f"HGETALL '{mesh.keys.task('t-1')}'" in page.words
     done = await browser.submit("/tasks/t-1", act="cancel", sure="yes")
     assert "cancelled by ada via web" in done.words

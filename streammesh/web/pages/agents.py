@@ -11,6 +11,7 @@ from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import entries_of, number
 from streammesh.tasks.record import TaskState
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.wire.times import duration
@@ -34,7 +35,7 @@ async def listing(console: Console, request: Request) -> Response:
         "agents.html",
         title="Agents",
         agents=sorted(overview.agents, key=lambda agent: (agent.name, agent.epoch)),
-        command=["agents", "ls"],
+        command=command_line("agents ls"),
         redis=["ZRANGE", console.mesh.keys.agents, "0", "-1", "WITHSCORES"],
     )
 
@@ -61,7 +62,7 @@ async def show(console: Console, request: Request) -> Response:
         title=f"Agent {agent.id}",
         agent=agent,
         held=await console.read(("held", agent.id), running, 2.0),
-        command=["agents", "show", agent.id],
+        command=command_line("agents show", agent.id),
         redis=["HGETALL", mesh.keys.agent(agent.id)],
     )
 

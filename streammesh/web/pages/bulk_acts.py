@@ -16,6 +16,7 @@ from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.bulk_acts import BulkAct
 from streammesh.tasks.dead_letters import DeadLetter
 from streammesh.tasks.record import TaskState
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
@@ -60,15 +61,15 @@ def _describe(choice: dict[str, str]) -> str:
     return ", ".join(f"{name} {text}" for name, text in choice.items() if name != "verb") or "all"
 
 
-def _command(choice: dict[str, str]) -> list[str]:
-    """Return the arguments of the equivalent CLI command."""
-    subcommand = {"replay": ["dead", "replay"], "remove": ["dead", "rm"], "cancel": ["task", "cancel"]}[choice["verb"]]
+def _command(choice: dict[str, str]) -> str:
+    """Return the equivalent CLI command."""
+    subcommand = {"replay": "dead replay", "remove": "dead rm", "cancel": "task cancel"}[choice["verb"]]
     options = [
         *(["--state", choice["state"]] if "state" in choice else []),
         *(["-c", choice["capability"]] if "capability" in choice else []),
         *(["--error", pattern_of(choice["cause"])] if "cause" in choice else []),
     ]
-    return [*subcommand, *(options or ["--all"])]
+    return command_line(subcommand, options=options or ["--all"])
 
 
 async def _letters(console: Console, choice: dict[str, str], limit: int) -> list[DeadLetter]:
@@ -142,7 +143,7 @@ async def listing(console: Console, request: Request) -> Response:
         "bulk_acts.html",
         title="Bulk actions",
         acts=acts,
-        command=["bulk", "ls"],
+        command=command_line("bulk ls"),
         redis=["ZRANGE", console.mesh.keys.bulks(), "0", "-1", "WITHSCORES"],
     )
 
@@ -156,7 +157,7 @@ async def show(console: Console, request: Request) -> Response:
         title=f"Bulk action {id}",
         action=action,
         capability=_capability_of(action),
-        command=["bulk", "show", id],
+        command=command_line("bulk show", id),
         redis=["HGETALL", console.mesh.keys.bulk(id)],
     )
 

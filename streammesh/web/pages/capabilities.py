@@ -10,6 +10,7 @@ from starlette.responses import Response
 from streammesh.errors import NoCapableAgent
 from streammesh.registry.agent_info import queues_of
 from streammesh.serialization import codec
+from streammesh.text.commands import command_line
 from streammesh.web.console import CAPABILITIES, Console, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.web.pages.limits import full_limits
@@ -27,7 +28,7 @@ async def listing(console: Console, request: Request) -> Response:
         title="Capabilities",
         overview=overview,
         cards=cards,
-        command=["caps", "ls"],
+        command=command_line("caps ls"),
         redis=["SMEMBERS", console.mesh.keys.caps()],
     )
 
@@ -49,7 +50,7 @@ async def show(console: Console, request: Request) -> Response:
         rate=rates(console.past).get(name),
         history=await task_chart(console, request, name),
         agents=[agent for agent in overview.agents if name in queues_of(agent)],
-        command=["task", "ls", "-c", name],
+        command=command_line("task ls", options=["-c", name]),
         redis=["HGETALL", console.mesh.keys.cap(name)],
     )
 

@@ -11,6 +11,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.letter_groups import LetterGroup, grouped
 from streammesh.tasks.dead_letters import DeadLetter
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
@@ -40,7 +41,7 @@ async def listing(console: Console, request: Request) -> Response:
         older=older,
         looked_at=looked_at,
         unreadable=unreadable,
-        command=["dead", "ls"],
+        command=command_line("dead ls"),
         redis=["ZRANGE", console.mesh.keys.letters(), "0", "-1", "REV", "WITHSCORES"],
     )
 
@@ -64,8 +65,8 @@ async def show(console: Console, request: Request) -> Response:
         letters=letters,
         payload=payload,
         status=200 if group else 404,
-        command=["dead", "ls", *filters],
-        acting=["dead", "replay", *filters] if group else (),
+        command=command_line("dead ls", options=filters),
+        acting=command_line("dead replay", options=filters) if group else "",
         redis=["XREVRANGE", console.mesh.keys.dead(capability), "+", "-", "COUNT", "10"] if group else (),
     )
 

@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from streammesh.errors import PayloadError
 from streammesh.serialization import codec
+from streammesh.text.commands import command_line
 from streammesh.voting.record import deadline_of, role_tasks
 from streammesh.voting.votes import Votes
 from streammesh.web.console import Console, unknown_action
@@ -30,7 +31,7 @@ async def listing(console: Console, request: Request) -> Response:
         votes=votes,
         auctions=auctions,
         limit=LIMIT,
-        command=["vote", "ls"],
+        command=command_line("vote ls"),
         redis=["ZRANGE", mesh.keys.votes(), "-10", "-1", "WITHSCORES"],
     )
 
@@ -58,7 +59,7 @@ async def show_vote(console: Console, request: Request) -> Response:
         vote=vote,
         role_tasks=role_tasks(vote.fields),
         deadline=deadline_of(vote.fields),
-        command=["vote", "show", id],
+        command=command_line("vote show", id),
         redis=["HGETALL", mesh.keys.ballots(id)],
     )
 
@@ -81,7 +82,7 @@ async def show_auction(console: Console, request: Request) -> Response:
         "auction.html",
         title=f"Auction {id}",
         auction=await console.read(("auction", id), lambda: mesh.auctions.record(id)),
-        command=["auction", "show", id],
+        command=command_line("auction show", id),
         redis=["HGETALL", mesh.keys.bids(id)],
     )
 

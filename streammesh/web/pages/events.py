@@ -6,6 +6,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.inspection.event_listing import EventListing
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 
 LIMIT = 200
@@ -27,6 +28,6 @@ async def listing(console: Console, request: Request) -> Response:
         kind=kind,
         about=word,
         limit=LIMIT,
-        command=["events", "--since", "1h", *(["--type", kind] if kind and not acts else [])],
+        command=command_line("events", options=["--since", "1h", *(["--type", kind] if kind and not acts else [])]),
         redis=["XREVRANGE", mesh.keys.control if acts else mesh.keys.events(), "+", "-", "COUNT", "5"],
     )

@@ -17,6 +17,7 @@ from streammesh.runs.bulk_actions import belongs_to_parent, oldest_first, retry_
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.retry.reopen import check_retry, retry_run
 from streammesh.store.shared_reads import SHARED
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.guard import form_of
 from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
@@ -76,7 +77,7 @@ async def listing(console: Console, request: Request) -> Response:
         listed=listed,
         filters=filters,
         known=sorted({run.workflow for run in listed.runs}),
-        command=["run", "ls", "--state", "failed", *_options(filters)],
+        command=command_line("run ls", options=["--state", "failed", *_options(filters)]),
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 
@@ -94,7 +95,7 @@ async def show(console: Console, request: Request) -> Response:
         listed=listed,
         filters=filters,
         status=200 if group else 404,
-        command=["run", "retry", *_options(filters, group.cause), "--dry-run"] if group else (),
+        command=command_line("run retry", options=[*_options(filters, group.cause), "--dry-run"]) if group else "",
     )
 
 
@@ -144,9 +145,9 @@ async def _report_page(
     """Render a report. A preview has `pinned`, the filters that its form sends."""
     # Without its cause, a group's command would select other groups too.
     known = report.cause or "group" not in filters.values
-    selection = (_options(filters, report.cause) or ["--all"]) if known else []
-    if "ids" in filters.values:
-        selection = [run.id for run in report.retried]
+    ids = [run.id for run in report.retried] if "ids" in filters.values else []
+    selection = (_options(filters, report.cause) or ["--all"]) if known and "ids" not in filters.values else []
+    command = command_line("run retry", *ids, options=[*selection, *["--dry-run"] * bool(pinned)])
     return await console.page(
         request,
         "retry_report.html",
@@ -156,7 +157,7 @@ async def _report_page(
         pinned=pinned,
         typed=must_type(len(report.retried)),
         limit=MAX_RETRIED,
-        command=["run", "retry", *selection, *["--dry-run"] * bool(pinned)] if selection else (),
+        command=command if ids or selection else "",
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 

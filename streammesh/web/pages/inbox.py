@@ -10,9 +10,11 @@ from starlette.responses import Response
 
 from streammesh.errors import PayloadError, QuestionClosed, QuestionNotFound
 from streammesh.runs.inbox import Question, typed
-from streammesh.web.console import DONE, Console
+from streammesh.text.commands import command_line
+from streammesh.web.console import Console
 from streammesh.web.guard import current_user, form_of, link_of
 from streammesh.web.list_filter import ListFilter
+from streammesh.web.outcomes import DONE
 from streammesh.web.schema_form import fields_of_schema, value_of_form
 
 LIMIT = 100
@@ -33,7 +35,7 @@ async def listing(console: Console, request: Request) -> Response:
         to=to,
         header=header,
         limit=LIMIT,
-        command=["inbox", "ls", *(["--to", to] if to else []), *(["--header", header] if header else [])],
+        command=command_line("inbox ls", options=[*["--to", to] * bool(to), *["--header", header] * bool(header)]),
         redis=["ZRANGE", console.mesh.keys.asks(), "0", "9", "WITHSCORES"],
     )
 
@@ -55,8 +57,10 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         problem=problem,
         given=dict(form_of(request)) if request.method == "POST" else {},
         status=status,
-        command=["inbox", "show", id],
-        acting=["inbox", "answer", question.id, next(iter(question.options or ()), "ANSWER")] if question else (),
+        command=command_line("inbox show", id),
+        acting=command_line("inbox answer", question.id, next(iter(question.options or ()), "ANSWER"))
+        if question
+        else "",
         redis=["HGETALL", console.mesh.keys.run(id.rpartition("/")[0])] if "/" in id else (),
     )
 

@@ -12,6 +12,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.inspection.limit_explain import Holder, backlog_of, holders_of
 from streammesh.inspection.runs.run_limit_explain import holder_states, lines_of
 from streammesh.limits.limit_store import LimitState
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
@@ -36,8 +37,8 @@ async def listing(console: Console, request: Request) -> Response:
         states=states,
         halted={id for id, state in states.items() if state in ("stuck", "paused")},
         dead={name: [holder for holder in holders if holder.state == "dead"] for name, holders in held.items()},
-        command=["limits", "ls"],
-        acting=["limits", "set", limits[0].name, "--concurrency", "N"] if limits else (),
+        command=command_line("limits ls"),
+        acting=command_line("limits set", limits[0].name, options=["--concurrency", "N"]) if limits else "",
         redis=["SMEMBERS", console.mesh.keys.limits],
     )
 

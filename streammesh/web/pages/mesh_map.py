@@ -8,6 +8,7 @@ from starlette.responses import Response
 from streammesh.inspection.absent_roles import absent_roles
 from streammesh.inspection.recent_calls import WINDOW_S, Call, Traffic, recent_calls
 from streammesh.store.shared_reads import SHARED, SharedReads
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.mesh_map import mesh_map
 
@@ -31,6 +32,6 @@ async def show(console: Console, request: Request) -> Response:
         absent=absent,
         queues={status.capability: status for status in overview.capabilities},
         minutes=WINDOW_S // 60,
-        command=["agents", "ls"],
+        command=command_line("agents ls"),
         redis=["ZRANGE", mesh.keys.agents, "0", "-1", "WITHSCORES"],
     )

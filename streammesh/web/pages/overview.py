@@ -21,6 +21,7 @@ from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by
 from streammesh.inspection.server_memory import fullest, memory_text, read_server_memory
 from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED, SharedReads
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.task_chart import task_chart
 
@@ -68,7 +69,7 @@ async def overview(console: Console, request: Request) -> Response:
         # Server notes rarely change, so they appear only on the Checks page. Failed runs have a fresher entry.
         findings=[f for f in server if f.verdict == "fault"]
         + [f for f in mesh if f.verdict != "ok" and f.subject != "failed runs"],
-        command=["info"],
+        command=command_line("info"),
         redis=["XINFO", "STREAM", console.mesh.keys.tasks(_busiest(current))],
     )
 
@@ -120,7 +121,7 @@ async def doctor(console: Console, request: Request) -> Response:
     memory = await console.read("memory need", lambda: examine_memory(store, keys, brief=True), 60.0)
     found = sorted([*mesh, *server, *memory], key=lambda finding: ("fault", "note", "ok").index(finding.verdict))
     return await console.page(
-        request, "doctor.html", title="Checks", findings=found, command=["doctor"], redis=["INFO"]
+        request, "doctor.html", title="Checks", findings=found, command=command_line("doctor"), redis=["INFO"]
     )
 
 

@@ -18,6 +18,7 @@ from streammesh.runs.token_usage import usage_of
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.downloads import json_file
 
@@ -45,7 +46,7 @@ async def show_conversation(console: Console, request: Request, run: RunSteps) -
         inputs=await step_inputs(console.mesh.store, console.mesh.keys, run, steps),
         page=page,
         pages=pages,
-        command=["run", "history", run.head.id, *generation_options(run.head), "--json"],
+        command=command_line("run history", run.head.id, options=[*generation_options(run.head), "--json"]),
     )
 
 
@@ -85,7 +86,7 @@ async def show_step(console: Console, request: Request, run: RunSteps) -> Respon
         earlier=next((other for other in reversed(run.steps) if other.index < step.index), None),
         later=next((other for other in run.steps if other.index > step.index), None),
         has_conversation=any(map(is_model_step, run.records)),
-        command=["run", "history", run.head.id, *generation_options(run.head), "--json"],
+        command=command_line("run history", run.head.id, options=[*generation_options(run.head), "--json"]),
     )
 
 

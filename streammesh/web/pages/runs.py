@@ -24,6 +24,7 @@ from streammesh.runs.record import RunState, is_generation
 from streammesh.runs.retry.reopen import recovery_advice
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import whole
+from streammesh.text.commands import command_line
 from streammesh.web.console import LOOKED_AT, Console, ms_of, run_path, unknown_action
 from streammesh.web.downloads import download
 from streammesh.web.guard import base_of, form_of
@@ -68,13 +69,14 @@ async def listing(console: Console, request: Request) -> Response:
         states=["all", "open", *RunState],
         workflow=workflow,
         known=sorted(known),
-        command=[
-            "run",
-            "ls",
-            *(["--state", state] if state != "all" else []),
-            *(["-w", workflow] * bool(workflow)),
-            *filters.options(),
-        ],
+        command=command_line(
+            "run ls",
+            options=[
+                *(["--state", state] if state != "all" else []),
+                *(["-w", workflow] * bool(workflow)),
+                *filters.options(),
+            ],
+        ),
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 
@@ -178,7 +180,7 @@ async def show(console: Console, request: Request) -> Response:
         places=await places_of(mesh.store, mesh.keys, run.head),
         child=belongs_to_parent(run.head),
         has_archive=mesh.store.external is not None,
-        command=["run", "show", id, *generation_options(run.head)],
+        command=command_line("run show", id, options=generation_options(run.head)),
         redis=[] if run.head.from_archive else ["LRANGE", mesh.keys.journal(id), "0", "-1"],
     )
 

@@ -7,6 +7,7 @@ import asyncio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
@@ -24,7 +25,7 @@ async def listing(console: Console, request: Request) -> Response:
         unserved={
             record.name for record in await console.read("unserved", lambda: schedules.unserved(overview.agents))
         },
-        command=["schedule", "ls"],
+        command=command_line("schedule ls"),
         redis=["SMEMBERS", console.mesh.keys.schedules()],
     )
 
@@ -39,7 +40,7 @@ async def show(console: Console, request: Request) -> Response:
         title=f"Schedule {name}",
         schedule=record,
         times=await schedule.next(UPCOMING_TIMES),
-        command=["schedule", "show", name],
+        command=command_line("schedule show", name),
         redis=["HGETALL", console.mesh.keys.schedule(name)],
     )
 

@@ -15,6 +15,7 @@ from streammesh.registry.interfaces import Interface, Kind, read_interface
 from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.guard import form_of
 from streammesh.web.schema_form import Field, fields_of_schema, value_of_form
@@ -33,7 +34,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
                 sorted({name.partition("@")[0] for agent in overview.agents for name in offered_by(agent)})
             ),
             capabilities=without_roles(status.capability for status in overview.capabilities if status.agents),
-            command=["caps", "ls"],
+            command=command_line("caps ls"),
             redis=["SMEMBERS", console.mesh.keys.caps()],
         )
     kind, name, version = await _target(console, request)
@@ -56,7 +57,9 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         given=dict(form_of(request)) if request.method == "POST" else {},
         problem=problem,
         status=status,
-        command=["run", "start", name, "--version", str(version)] if kind == "workflow" else ["enqueue", name],
+        command=command_line("run start", name, options=["--version", version])
+        if kind == "workflow"
+        else command_line("enqueue", name),
         redis=["HGETALL", console.mesh.keys.interface(kind, interface.name)],
     )
 

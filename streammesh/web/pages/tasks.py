@@ -10,6 +10,7 @@ from streammesh.inspection.large_value_sizes import sized_field
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.tasks.record import TaskRecord, TaskState
+from streammesh.text.commands import command_line
 from streammesh.web.console import LOOKED_AT, Console, unknown_action
 from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
@@ -78,14 +79,15 @@ async def listing(console: Console, request: Request) -> Response:
         states=["open", *TaskState, "all"],
         capability=capability,
         known=known,
-        command=[
-            "task",
-            "ls",
-            *(["--state", state] if state != "all" else []),
-            *(["-c", capability] * bool(capability)),
-            *(["--limit", str(limit)] if limit != LIMIT else []),
-            *filters.options(),
-        ],
+        command=command_line(
+            "task ls",
+            options=[
+                *(["--state", state] if state != "all" else []),
+                *(["-c", capability] * bool(capability)),
+                *(["--limit", str(limit)] if limit != LIMIT else []),
+                *filters.options(),
+            ],
+        ),
         redis=["XRANGE", console.mesh.keys.tasks(capability or (known or ["summarize"])[0]), "-", "+", "COUNT", "10"],
     )
 
@@ -110,7 +112,7 @@ async def show(console: Console, request: Request) -> Response:
         more=redacted(
             {n: text for n, text in sorted(record.fields.items()) if n not in LABELED_FIELDS | INTERNAL_FIELDS}
         ),
-        command=["task", "explain", id],
+        command=command_line("task explain", id),
         redis=["HGETALL", mesh.keys.task(id)],
     )
 

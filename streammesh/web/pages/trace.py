@@ -8,6 +8,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.inspection.trace import Traced, Traces
+from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 
 #: The maximum number of nodes on the page.
@@ -30,7 +31,7 @@ async def show(console: Console, request: Request) -> Response:
         top=top,
         rows=[(node, depths[_identity(node)], _SECTIONS.get(node.kind, "")) for node in islice(top.walk(), LIMIT)],
         hidden=max(0, len(depths) - LIMIT),
-        command=["trace", top.id],
+        command=command_line("trace", top.id),
         redis=["LRANGE", mesh.keys.flow(top.id), "0", "-1"],
     )
 

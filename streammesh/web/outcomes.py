@@ -1,0 +1,38 @@
+"""The messages that tell a user what an action did."""
+
+from __future__ import annotations
+
+from streammesh.wire.gateway_calls import FINAL_CALL
+
+#: The message for each action outcome. URLs carry only the key, so a crafted link cannot inject a message.
+DONE = {
+    "answered": "Your answer was recorded, and the run continues.",
+    "asked": "Cancellation requested. The agent will stop the work as soon as it can.",
+    "cancelled": "Cancelled.",
+    "changed": "Saved. The change applies to all agents immediately.",
+    "closed": "Nothing was changed: it has already ended.",
+    "declined": "The question was declined.",
+    "draining": "The agent is draining. It will exit after finishing its running tasks.",
+    "duplicate": "Nothing was changed: this was already done.",
+    "gateway": f"Nothing was changed: this task {FINAL_CALL}.",
+    "missing": "Nothing was changed: it no longer exists.",
+    "open": "Nothing was changed: it has not ended.",
+    "partly": "Some items could not be processed. They are still listed, or were removed in the meantime.",
+    "paused": "Paused.",
+    "pending": "Cancellation requested. A stuck or paused run stays open until you resume or terminate it.",
+    "removed": "Deleted.",
+    "replayed": "Queued again, with the retry count reset.",
+    "reopened": "Retrying. Successful steps keep their results.",
+    "resumed": "Resumed.",
+    "reused": "Nothing was changed: another task now has this ID. Try again when that task's record has expired.",
+    "signalled": "Signal sent.",
+    "skipped": "Skipped. The next task with that key can start.",
+    "some": "Only some of the runs were changed. The others had ended or were already in that state.",
+    "started": "Started.",
+    "stopped": "Stopped. The remaining items were not processed.",
+    "terminated": "Terminated.",
+    "unchanged": "Nothing was changed: it was already in that state.",
+    "unique": "Nothing was changed: another task holds this task's unique key. Try again when the key is free.",
+    "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
+    "If the run has failed, retry the run.",
+}
