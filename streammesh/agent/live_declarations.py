@@ -23,6 +23,7 @@ from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.scheduling.record import is_marked_stopped
 from streammesh.scheduling.stops import Stops, is_stale
 from streammesh.tasks.endings import Endings
+from streammesh.text.commands import command_line
 from streammesh.text.printable import logger
 
 #: Seconds between checks of the in-memory roster, which cost no Redis command.
@@ -182,7 +183,7 @@ class LiveDeclarations:
                 message = (
                     f"schedule {schedule.name} still starts the {schedule.kind} {schedule.target}, but no live "
                     f"agent declares it (agent {schedule.fields['declared']} did); if it was removed from the code, "
-                    f"run: streammesh schedule rm {schedule.name}"
+                    f"run: {command_line('schedule rm', schedule.name)}"
                 )
                 _log.warning("agent=%s %s", self._me, message)
             self._reported.add(schedule.name)

@@ -12,6 +12,7 @@ import click
 
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.output import Output
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -37,7 +38,7 @@ async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIter
         reported += 1
         yield outcome
     if reported < count:
-        out.note(f"agents processed the other {count - reported}; see: streammesh bulk show {act}")
+        out.note(f"agents processed the other {count - reported}; see: {command_line('bulk show', act)}")
 
 
 def shows_progress(out: Output) -> bool:

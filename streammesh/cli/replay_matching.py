@@ -16,10 +16,11 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import Forbidden, MeshError, RunNotFound, StorageUnavailable, StoreUnavailable
 from streammesh.inspection.list_filters import states_of
 from streammesh.runs.encrypted_values import is_unchecked
-from streammesh.runs.engine.journal_records import ACCEPT_COMMAND
+from streammesh.runs.engine.journal_records import ACCEPT_OFFER
 from streammesh.runs.record import RunState
 from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run, unchecked_warning
 from streammesh.runs.replay import journals_of
+from streammesh.text.commands import command_line
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
 BATCH_SIZE, SHOWN_IDS = 20, 5
@@ -87,8 +88,9 @@ def replay_exported(out: Output, runs: list[StoredRun], check: ReleaseCheck) -> 
 
 def _add_mismatches(groups: _Groups, check: ReleaseCheck, run: StoredRun) -> None:
     for where, error in check.mismatches(run).items():
-        general = error.replace(f"{ACCEPT_COMMAND} {run.id}", f"{ACCEPT_COMMAND} ID")
-        groups.setdefault((where, ACCEPT_COMMAND in error), (general, []))[1].append(run.id)
+        own, any_run = (command_line("run resume --accept-changes", id) for id in (run.id, "ID"))
+        general = error.replace(own, any_run)
+        groups.setdefault((where, ACCEPT_OFFER in error), (general, []))[1].append(run.id)
 
 
 async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from streammesh.cli.exit_codes import WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.run_filters import search_of
 from streammesh.errors import RunNotFound
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -112,7 +112,7 @@ def _predicted(action: RunAction, run: RunRecord) -> str:
 
 
 def _retry_command(ids: Sequence[str]) -> str:
-    return shlex.join(["streammesh", "run", "retry", *dict.fromkeys(ids)])
+    return command_line("run retry", *dict.fromkeys(ids))
 
 
 @dataclass(frozen=True)
@@ -201,7 +201,8 @@ class _Selection:
 
         if changed:
             self.out.note(
-                f"{changed} had expired or were no longer failed; to see the others: streammesh run ls --state failed"
+                f"{changed} had expired or were no longer failed; to see the others: "
+                + command_line("run ls --state failed")
             )
         shown = children[:MAX_SUGGESTED]
         roots = [await failed_root(self.mesh.journal, child) for child in shown]
@@ -225,8 +226,8 @@ class _Selection:
         if (verdict, about) == ("ok", "nothing"):
             self.out.warn(
                 f"no step of run {id} runs again, because the workflow's own code raised the error. Unless that code "
-                f"was fixed, the run fails the same way. To repeat a step: streammesh run fork {id} --from STEP "
-                "--dry-run"
+                f"was fixed, the run fails the same way. To repeat a step: "
+                + command_line("run fork --from STEP --dry-run", id)
             )
 
     async def _halted_state(self, id: str) -> str:
@@ -241,7 +242,7 @@ class _Selection:
         if state := await self._halted_state(id):
             self.out.warn(
                 f"run {id} is {state}, so its cancellation {'would be' if self.dry_run else 'is'} pending until "
-                f"you resume it; to end the run now, without cleanup: streammesh run terminate {id}"
+                f"you resume it; to end the run now, without cleanup: {command_line('run terminate', id)}"
             )
 
     async def _warn_if_child(self, id: str) -> None:
@@ -251,5 +252,5 @@ class _Selection:
             parent = run.fields["parent"]
             self.out.warn(
                 f"run {id} is a child of {parent}, which does not continue with the new result and may have handled "
-                f"the failure; to continue a failed parent: streammesh run retry {parent}"
+                f"the failure; to continue a failed parent: {command_line('run retry', parent)}"
             )

@@ -17,6 +17,7 @@ import click
 
 from streammesh.cli.name_completion import KnownName, kind_of
 from streammesh.cli.option_variables import reject_unknown_variables
+from streammesh.text.commands import DEFAULT_MESH, commands_for
 
 if TYPE_CHECKING:
     from streammesh.cli.output import Output
@@ -221,10 +222,12 @@ def command(
 
     def declare(function: Callable[..., Any]) -> click.Command:
         def body(session: Session, /, **options: Any) -> Any:
-            if not inspect.iscoroutinefunction(function):
-                return function(session, **options)
-            out = session.output
-            return session.run(lambda mesh: function(mesh, out, **options), unsafe=unsafe, looking=looks)
+            implied = os.environ.get("STREAMMESH_NAMESPACE")
+            with commands_for(session.namespace or implied or DEFAULT_MESH, implied):
+                if not inspect.iscoroutinefunction(function):
+                    return function(session, **options)
+                out = session.output
+                return session.run(lambda mesh: function(mesh, out, **options), unsafe=unsafe, looking=looks)
 
         command_name = name or function.__name__.strip("_").replace("_", "-")
         # update_wrapper copies the function's click options and docstring.

@@ -32,6 +32,7 @@ from streammesh.store.reply_listener import Replies
 from streammesh.store.storage.url import open_storage
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
+from streammesh.text.commands import command_line, redis_line
 from streammesh.text.printable import logger
 from streammesh.wire.hash_slots import shard_tags
 from streammesh.wire.keys import Keys
@@ -429,7 +430,7 @@ class Services:
             problem = "has key layout 1, from an earlier release" if layout == "1" else "is only partly migrated"
             raise MeshMismatch(
                 f"mesh {self.namespace!r} {problem}. Stop its agents and clients, then run "
-                f"`streammesh migrate --namespace {self.namespace}` against the same Redis"
+                f"`{command_line('migrate', mesh=self.namespace)}` against the same Redis"
             )
         if layout != str(LAYOUT):
             hint = (
@@ -444,7 +445,7 @@ class Services:
         if not 1 <= whole(shards) <= MAX_SHARDS:
             raise MeshMismatch(
                 f"the shards field of the Redis key {keys.meta} must be from 1 to {MAX_SHARDS}, got {shards!r}; "
-                f"restore the mesh's number of shards with: redis-cli HSET '{keys.meta}' shards …"
+                f"restore the mesh's number of shards with: {redis_line('HSET', keys.meta, 'shards', 'NUMBER')}"
             )
         if self._shards is not None and int(shards) != self._shards:
             raise MeshMismatch(

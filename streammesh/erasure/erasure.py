@@ -26,6 +26,7 @@ from streammesh.errors import ConfigError, MeshError
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 #: How many items one script call deletes.
@@ -146,7 +147,7 @@ class Erasure:
         if self._unidentified_letters:
             found.append(
                 f"{self._unidentified_letters} dead letters were kept, because they have no headers and their task "
-                "records have expired; review them with `streammesh dead ls`"
+                f"records have expired; review them with `{command_line('dead ls')}`"
             )
         found += [*self._shared.warnings, *self._messages.warnings, *kept_warning(self._outboxes.kept)]
         # The generations that wait for the archive are part of their run.
@@ -185,7 +186,7 @@ class Erasure:
             raise ConfigError(
                 "erase cannot reach the mesh's archived runs or large values, because this process has no external "
                 "storage configured; set STREAMMESH_STORAGE_URL. If that storage no longer exists, set the variable "
-                "to an empty directory and run `streammesh storage adopt --force`"
+                f"to an empty directory and run `{command_line('storage adopt --force')}`"
             )
 
     def _take_note(self, shard: int, name: str, lease: float) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Collection, Mapping
 
 from streammesh.erasure.selection import Selection
@@ -11,6 +10,7 @@ from streammesh.erasure.shared_work import SharedWork
 from streammesh.inspection.outbox_reports import STALE_S, OutboxStatus, read_outboxes
 from streammesh.inspection.outbox_requests import ask
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 from streammesh.wire.sent_rows import header_digest, target_digest
 
@@ -63,7 +63,7 @@ class OutboxRows:
             self.warnings[name] = (
                 f"rows may remain in the SQL outbox {name}, because no relay has answered. The next relay of this "
                 "release deletes them before it sends any; erase again to confirm that. If the outbox is retired, run "
-                f"`streammesh outbox forget {shlex.quote(name)}`"
+                f"`{command_line('outbox forget', name)}`"
             )
         elif "error" in answer:
             self.warnings[name] = (

@@ -9,6 +9,7 @@ from streammesh.scheduling.record import ScheduleRecord
 from streammesh.scheduling.schedules import Schedules
 from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 
@@ -43,7 +44,7 @@ class ErasedSchedules:
     async def _removable(self) -> list[ScheduleRecord]:
         found, self.warnings = [], []
         for record in await self._schedules.all() if self._selection.header else ():
-            matches, cure = self._matches(record), f"run: streammesh schedule rm {record.name}"
+            matches, cure = self._matches(record), f"run: {command_line('schedule rm', record.name)}"
             if matches is None:
                 self.warnings.append(
                     f"schedule {record.name} was kept, because it cannot be read; to remove it, {cure}"

@@ -18,6 +18,7 @@ from streammesh.runs.user_redis_writes import COMMANDS
 from streammesh.store.permission_check import LOOKING, RIGHTS, calls
 from streammesh.store.server_errors import forbidden
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 
@@ -167,18 +168,18 @@ async def examine_roles(store: Store, keys: Keys) -> list[Finding]:
         missing += [pattern for pattern in _in_shards(prefixes, role.writes, role.reads) if pattern in denied]
         if missing:
             more = f" and {len(missing) - 8} more" if len(missing) > 8 else ""
-            cure = f"streammesh acl --role {name} prints the full rule"
+            cure = f"{command_line('acl', options=['--role', name])} prints the full rule"
             found.append(Finding(name, "note", f"this user lacks {', '.join(missing[:8])}{more}", cure))
             continue
         found.append(Finding(name, "ok", f"this user {role.about}"))
         if denied.intersection(_in_shards(prefixes, role.spare_writes, role.spare_reads)):
             outdated = name
     if all(finding.verdict == "note" for finding in found):
-        cure = "ask your Redis administrator to apply a rule from streammesh acl"
+        cure = f"ask your Redis administrator to apply a rule from {command_line('acl')}"
         found.append(Finding("rights", "fault", "this user's permissions are not enough for any role", cure))
     if outdated:
         text = "this user lacks the spare key prefixes, which this release does not need but a later one may"
-        cure = f"apply the rule from streammesh acl --role {outdated} again before the next upgrade"
+        cure = f"apply the rule from {command_line('acl', options=['--role', outdated])} again before the next upgrade"
         found.append(Finding("spare keys", "note", text, cure))
     return found
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from streammesh.limits.limit_store import LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import LANES, Keys
 from streammesh.wire.times import duration
 
@@ -86,7 +86,12 @@ async def throttles_of(store: Store, keys: Keys, limit: LimitState, key: str | N
 
 def open_command(name: str, key: str) -> str:
     """Return the command that lifts a throttle. The keys '' and '-' need no option."""
-    return f"streammesh limits open {name}" + ("" if key in ("", "-") else f" --key {shlex.quote(key)}")
+    return command_line("limits open", name, options=[] if key in ("", "-") else ["--key", key])
+
+
+def raise_command(name: str) -> str:
+    """Return the two commands that can lift a limit of 0."""
+    return f"{command_line('limits set --concurrency N', name)}, or {command_line('limits reset', name)}"
 
 
 def _blocked_by(limit: LimitState, used: int, rate_ttl_ms: int) -> str:
@@ -160,10 +165,9 @@ async def _oldest(store: Store, keys: Keys, bucket: str, now: int) -> str:
     holder = held[0]
     if holder.state == "dead":
         # A workflow step cannot be retried as a task.
-        retry = (
-            "" if await store.look("HGET", keys.task(holder.id), "run") else f"streammesh task retry {holder.id}, or "
-        )
-        return f" ({holder.id} is dead and blocks its key: {retry}streammesh limits skip {bucket.replace(':', ' ', 1)})"
+        is_step = await store.look("HGET", keys.task(holder.id), "run")
+        retry = "" if is_step else f"{command_line('task retry', holder.id)}, or "
+        return f" ({holder.id} is dead and blocks its key: {retry}{command_line('limits skip', *bucket.split(':', 1))})"
     since = f" for {duration(max(0.0, (now - holder.since) / 1000))}" if holder.since else ""
     if holder.state == "running":
         return f" (oldest {holder.id} on {holder.agent}{since})"

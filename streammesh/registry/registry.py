@@ -15,6 +15,7 @@ from streammesh.errors import ConfigError, MeshMismatch, UnknownAgent
 from streammesh.registry.a2a_card import agent_card
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.store.lenient_replies import fields_of, list_of, number
+from streammesh.text.commands import command_line, redis_line
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_name
 from streammesh.wire.text_checks import check_text
@@ -98,7 +99,7 @@ class Registry:
             raise MeshMismatch(
                 "the agent cannot join, because the counter for agent IDs (the field epoch of the Redis key "
                 f"{self._keys.meta}) has the invalid value {now!r}; set it to the highest number at the end of any "
-                f"agent ID: redis-cli HSET '{self._keys.meta}' epoch NUMBER"
+                f"agent ID: {redis_line('HSET', self._keys.meta, 'epoch', 'NUMBER')}"
             )
         return str(id), int(now)
 
@@ -244,9 +245,10 @@ class Registry:
         replies = await self._store.commands([("SMEMBERS", self._keys.workflows(shard)) for shard in shards])
         if not any(known.partition("@")[0] == name for reply in replies for known in list_of(reply)):
             return ""
+        pause = command_line("run pause", options=["--workflow", name], mesh=self._keys.namespace)
         return (
-            f"{name} is a workflow, but only a capability can be paused by name; pause its open runs with `streammesh "
-            f"run pause --workflow {name}` or RunHandle.pause, and a schedule with `streammesh schedule pause`"
+            f"{name} is a workflow, but only a capability can be paused by name; pause its open runs with "
+            f"`{pause}` or RunHandle.pause, and a schedule with `streammesh schedule pause`"
         )
 
     async def resume(self, capability: str, *, by: str = "client") -> bool:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from streammesh.registry.agent_info import AgentInfo
 from streammesh.registry.registry import Registry
 from streammesh.scheduling.record import ScheduleRecord, is_marked_stopped
+from streammesh.text.commands import command_line
 from streammesh.text.printable import logger
 from streammesh.wire.keys import Keys
 
@@ -55,9 +56,9 @@ class Stops:
             if await self._run(record, "stop"):
                 message = (
                     "schedule %s has stopped, because agent %s no longer declares it; declare it again to revive it, "
-                    "or run: streammesh schedule rm %s"
+                    "or run: %s"
                 )
-                _log.warning(message, record.name, record.fields["declared"], record.name)
+                _log.warning(message, record.name, record.fields["declared"], command_line("schedule rm", record.name))
             # An agent may have declared it just before the stop. Agents register first, so this read finds that agent.
             stale = not any(record.name in agent.schedules for agent in await registry.agents())
         elif not is_marked_stopped(record):

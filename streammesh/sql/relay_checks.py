@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
@@ -20,6 +19,7 @@ from streammesh.sql.erased_rows import erase_rows
 from streammesh.sql.relay_connection import Transaction, asking_redis
 from streammesh.sql.sent_rows import Loss, SentRows
 from streammesh.sql.statements import Statements
+from streammesh.text.commands import command_line
 from streammesh.text.printable import logger
 from streammesh.wire.sent_rows import target_digest
 
@@ -123,7 +123,7 @@ class RelayChecks:
         if not loss.doubt:
             _log.warning("outbox=%s %s; the relay sends them again", self._name, text)
         else:
-            advice = f"{loss.doubt}, so decide with: streammesh outbox recover {shlex.quote(self._name)} --dry-run"
+            advice = f"{loss.doubt}, so decide with: {command_line('outbox recover --dry-run', self._name)}"
             _log.error("outbox=%s %s; %s", self._name, text, advice)
         await note_loss(self._mesh, self._name, loss.rows, text, resent=not loss.doubt)
 

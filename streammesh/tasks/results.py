@@ -42,6 +42,7 @@ from streammesh.store.reply_waits import Answer
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskState
+from streammesh.text.commands import command_line
 from streammesh.text.printable import logger
 from streammesh.wire.durability import PRIMARY
 from streammesh.wire.error_text import error_type_of
@@ -256,8 +257,8 @@ class Results:
                     return answer, ""
                 if state == "stuck":
                     error = await self._store.command("HGET", self._keys.run(id.removeprefix("run ")), "error")
-                    hint = f"run `streammesh run explain {id.removeprefix('run ')}` for next steps"
-                    return None, f": it is stuck and needs an operator: {error}; {hint}"
+                    explain = command_line("run explain", id.removeprefix("run "), mesh=self._keys.namespace)
+                    return None, f": it is stuck and needs an operator: {error}; run `{explain}` for next steps"
                 if id.startswith("run ") and state == "queued":
                     return None, f": it is queued{await self._describe_unserved_run(id[4:])}{_STILL_OPEN_HINT}"
                 if " " in id or state != TaskState.QUEUED:

@@ -2,35 +2,49 @@
 
 from __future__ import annotations
 
-import os
+import re
 import shlex
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-_DEFAULT_MESH = "mesh"
-_mesh: ContextVar[str | None] = ContextVar("streammesh.printed_mesh", default=None)
+DEFAULT_MESH = "mesh"
+#: The mesh that commands are for, and the one that the user's shell reaches without -N.
+_meshes = ContextVar("streammesh.command_meshes", default=(DEFAULT_MESH, DEFAULT_MESH))
 
 
 @contextmanager
-def commands_for(mesh: str) -> Iterator[None]:
-    """Make the commands that are built in this context name `mesh`. The CLI and the console use it."""
-    token = _mesh.set(mesh)
+def commands_for(mesh: str, implied: str | None = None) -> Iterator[None]:
+    """Make the commands that are built in this context act on `mesh`. The CLI, the console and agents use it."""
+    token = _meshes.set((mesh, implied or _meshes.get()[1]))
     try:
         yield
     finally:
-        _mesh.reset(token)
+        _meshes.reset(token)
 
 
-def command_line(name: str, *values: object, options: Iterable[object] = (), mesh: str | None = None) -> str:
-    """Return `streammesh NAME VALUES OPTIONS`, quoted for a shell. `name` is the subcommand, such as "run retry".
+def command_line(fixed: str, *values: object, options: Iterable[object] = (), mesh: str | None = None) -> str:
+    """Return a `streammesh` command that is safe to paste into a shell.
 
-    `mesh` defaults to that of `commands_for`. It is named unless the command would reach it anyway.
+    `fixed` is a literal with the subcommand and any constant options, such as "run fork --dry-run". The positional
+    `values` and the `options` are quoted. `mesh` defaults to that of `commands_for`.
     """
-    arguments, flags = [str(value) for value in values], [str(option) for option in options]
-    mesh = mesh or _mesh.get()
-    if mesh and {mesh, os.environ.get("STREAMMESH_NAMESPACE") or _DEFAULT_MESH} != {_DEFAULT_MESH}:
-        flags += ["-N", mesh]
-    looks_like_option = any(argument.startswith("-") for argument in arguments)
+    subcommand, hyphen, constant = fixed.partition(" -")
+    arguments = [shlex.quote(str(value)) for value in values]
+    flags = [*(shlex.quote(str(option)) for option in options), *filter(None, [hyphen.strip() + constant])]
+    current, implied = _meshes.get()
+    if {mesh or current, implied} != {DEFAULT_MESH}:
+        flags += ["-N", shlex.quote(mesh or current)]
+    looks_like_option = any(str(value).startswith("-") for value in values)
     words = [*flags, "--", *arguments] if looks_like_option else [*arguments, *flags]
-    return shlex.join(["streammesh", *name.split(), *words])
+    return " ".join(["streammesh", subcommand, *words])
+
+
+def redis_line(*words: str) -> str:
+    """Return a quoted `redis-cli` command, without connection options."""
+    return shlex.join(["redis-cli", *words])
+
+
+def with_commands(literal: str, mesh: str | None = None) -> str:
+    """Replace each `$(dead ls)` in a constant text with its `command_line`, for tables that precede any mesh."""
+    return re.sub(r"\$\((.*?)\)", lambda found: command_line(found[1], mesh=mesh), literal)

@@ -36,6 +36,7 @@ from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue
 from streammesh.store.shared_reads import SHARED, SharedReads
+from streammesh.text.commands import command_line
 from streammesh.text.printable import clean, json_text
 from streammesh.web.access import Access
 from streammesh.web.guard import base_of, current_user, is_viewer
@@ -109,6 +110,7 @@ class Console:
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
         environment.filters["agent_version"] = version_of
         environment.filters["run_path"] = run_path
+        environment.globals["command_line"] = command_line
         environment.globals["version"] = streammesh.__version__
         environment.globals["ui"] = environment.get_template("parts.html").module
         return environment

@@ -97,7 +97,7 @@ async def test_a_rejected_retry_and_a_dry_run_recommend_a_fork_from_the_compensa
     rejected, dry = await run(cli, "retry", "r"), await run(cli, "fork", "r", "--dry-run")
     assert (rejected.code, dry.code) == (6, 0)
     assert " ".join(dry.lines) in rejected.err
-    assert dry.lines[-1].endswith("streammesh run fork r --from stock:reserve.0")
+    assert dry.lines[-1].endswith(f"streammesh run fork r --from stock:reserve.0 -N {mesh.namespace}")
     assert [head.id for head in await mesh.runs(workflow="buy")] == ["r"]
     assert (await run(cli, "fork", "r", "--from", "stock:reserve.0", "--id", "f")).lines == ["f"]
     assert await mesh.run("f").result(30) == "shipped"
@@ -174,5 +174,7 @@ async def test_a_bulk_retry_that_retries_nothing_prints_the_commands_to_run_inst
     await outage.start("with-fallback", "handled", "succeeded")
     await outage.start("order", "failed")
     said = (await run(cli, "retry", "-w", "payment", "--yes")).err.splitlines()
-    assert [line.partition("streammesh ")[2] for line in said[2:]] == ["run retry failed", "run retry handled:pay"]
+    assert [line.partition("streammesh ")[2] for line in said[2:]] == [
+        f"run retry {id} -N {cli.namespace}" for id in ("failed", "handled:pay")
+    ]
     assert "--ended-since" in (await run(cli, "retry", "-w", "other", "--since", "1h", "--yes")).err

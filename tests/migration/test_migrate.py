@@ -93,7 +93,7 @@ def test_migrate_exits_2_if_the_mesh_has_an_unknown_key_layout_version(cli: Cli,
 
 
 def test_command_on_an_unmigrated_mesh_tells_the_user_to_run_migrate(cli: Cli) -> None:
-    assert "run `streammesh migrate --namespace shop`" in cli("run", "ls").err
+    assert "run `streammesh migrate -N shop`" in cli("run", "ls").err
 
 
 class Killed(Exception):

@@ -15,7 +15,7 @@ from tests.cli.conftest import Cli
 from tests.support.packed_runs import form_of, sweep_after
 
 sharded = pytest.mark.parametrize("mesh", [4], ids=["four-shards"], indirect=True)
-HINT = "streammesh run resume --accept-changes"
+HINT = "--accept-changes"
 made = []
 
 
@@ -103,7 +103,7 @@ async def test_every_kind_of_call_keeps_its_result_through_two_releases(mesh):
             await run.signal(signal)
         await run_until_idle(mesh, reviewing(text))
         for run in runs:
-            assert f"{HINT} {run.id} [" in await error_of(run)
+            assert f"streammesh run resume {run.id} {HINT} -N {mesh.namespace} [" in await error_of(run)
             assert await run.resume(accept_changes=True, by="ada") == "ok"
         await run_until_idle(mesh, reviewing(text), replay_every_step=True)
     expected = {"redis": [[3], [8], [11]], "vote": ["pay"] * 3}
@@ -193,7 +193,7 @@ async def test_the_command_line_and_the_sync_client_accept_changes(mesh):
     first, second = [await mesh.start("review", id=id) for id in ("first", "second")]
     await run_until_idle(mesh, reviewing("old"))
     checked = await asyncio.to_thread(cli, "run", "replay", "--app", f"{__name__}:agent", "--state", "open")
-    assert f"{HINT} ID" in checked.out
+    assert f"streammesh run resume ID {HINT}" in checked.out
     assert await first.resume(accept_changes=True) == "unchanged parked"
     with pytest.raises(ConfigError, match="accept_changes"):
         await first.resume(accept_changes="no")

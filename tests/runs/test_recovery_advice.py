@@ -22,6 +22,7 @@ import pytest
 from streammesh import Agent, Mesh, Reject, Run, RunHandle, idempotency_key
 from streammesh.errors import RunConflict
 from streammesh.runs.retry.reopen import recovery_advice
+from streammesh.text.commands import commands_for
 from tests.support.eventually import eventually
 from tests.support.seeds import FIRST_CASE
 from tests.support.serving import Serve
@@ -204,9 +205,11 @@ async def follow_advice(mesh: Mesh, run: RunHandle[Any]) -> str:
         except RunConflict as error:
             told += f"{error} "
             commands = [shlex.split(words) for words in re.findall(r"streammesh run ([^`]+)", str(error))]
-            assert (await recovery_advice(mesh.journal, run.id)).commands == [
-                shlex.join(["streammesh", "run", *words]) for words in commands
-            ]
+            with commands_for(mesh.namespace):
+                advised = (await recovery_advice(mesh.journal, run.id)).commands
+            assert advised == [shlex.join(["streammesh", "run", *words]) for words in commands]
+            assert {tuple(words[-2:]) for words in commands} == {("-N", mesh.namespace)}
+            commands = [words[:-2] for words in commands]
             (_, id, _, path), *then = commands
             fork = await mesh.run(id).fork(path)
             assert await ended(fork) == "succeeded", told

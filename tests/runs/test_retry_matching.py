@@ -130,7 +130,7 @@ async def test_retry_is_rejected_if_a_step_that_succeeded_after_the_failure_has_
 
     run = await bank.fail(mesh, serve, flow)
     before = await run.history()
-    with pytest.raises(RunConflict, match=r"step pay\.0 succeeded after .* run fork r --from verify\.0$"):
+    with pytest.raises(RunConflict, match=r"step pay\.0 succeeded after .* run fork r --from verify\.0 -N \S+$"):
         await run.retry()
     assert await run.history() == before
 

@@ -111,7 +111,7 @@ async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set
     kept = await browser.submit(f"/dead/{group}", *asked.hidden)
     assert "Deleted." in kept.text
     assert "c-3" not in kept.words
-    assert "its dead letter was removed, but `streammesh task retry c-3`" in (await browser.get("/tasks/c-3")).words
+    assert "its dead letter was removed, but `streammesh task retry c-3 -N" in (await browser.get("/tasks/c-3")).words
     await browser.get(f"/dead/{group}")
     await browser.submit(f"/dead/{group}", ("letter", places["a-1"]), ("letter", places["b-2"]), act="replay", last="1")
     assert (await mesh.queue.record("a-1")).attempt >= 1

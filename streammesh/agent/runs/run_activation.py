@@ -27,7 +27,7 @@ from streammesh.agent.runs.run_committer import check_size, encode_waits, head_e
 from streammesh.errors import HistoryFull, MeshError, NonDeterminism, PayloadError, WorkflowRunaway
 from streammesh.handlers.around import Work
 from streammesh.runs.engine.execution import Execution
-from streammesh.runs.engine.journal_records import ACCEPT_COMMAND, MAX_COMMANDS, WARN_COMMANDS, Record, named
+from streammesh.runs.engine.journal_records import ACCEPT_OFFER, MAX_COMMANDS, WARN_COMMANDS, Record, named
 from streammesh.runs.engine.outbox import Effect, StepStart
 from streammesh.runs.engine.recorded_errors import UnreadInvalidValue
 from streammesh.runs.engine.replay_cursor import IdlePoint
@@ -38,6 +38,7 @@ from streammesh.runtime.guarded_call import Raised
 from streammesh.serialization import codec
 from streammesh.serialization.ciphertext import Encryption
 from streammesh.store.reply_waits import Answer
+from streammesh.text.commands import command_line
 from streammesh.text.log_fields import current_fields
 from streammesh.wire.error_text import error_text, exc_info
 from streammesh.wire.text_checks import truncated
@@ -412,10 +413,8 @@ class RunActivation:
 
     def _failed_compensation(self) -> str:
         path, reason = next(iter(self._execution.commands.holds.items()))
-        return (
-            f"a compensation failed: {reason}; fix it by hand, then run: streammesh run skip "
-            f"{self._id} {path}, and streammesh run resume {self._id}"
-        )
+        skip, resume = command_line("run skip", self._id, path), command_line("run resume", self._id)
+        return f"a compensation failed: {reason}; fix it by hand, then run: {skip}, and {resume}"
 
     def _has_uncommitted_signal_wait(self) -> bool:
         """Return whether the workflow waits for a signal, although Redis has it as waiting only for results."""
@@ -703,7 +702,7 @@ class RunActivation:
         Return True to replay the run again: an ``unread`` invalid value is now the workflow's own error, and a
         remembered mismatch lacks the changed arguments.
         """
-        changes, acceptable = self._execution.cursor.changes, ACCEPT_COMMAND in reason
+        changes, acceptable = self._execution.cursor.changes, ACCEPT_OFFER in reason
         others = await self._mesh.journal.untried(
             self._id, self._workflow.stream, self._services.me, other_shapes=unread
         )

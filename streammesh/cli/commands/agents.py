@@ -15,6 +15,7 @@ from streammesh.cli.session import Noun, command
 from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import number, whole
+from streammesh.text.commands import command_line
 from streammesh.wire.times import duration
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ async def ls(mesh: Mesh, out: Output, capability: str | None, gone: float | None
     if rows:
         out.table(COLUMNS, rows, right=["BUSY", "PID"])
     else:
-        out.note("no live agents; start one: streammesh agent --app MODULE:AGENT")
+        out.note(f"no live agents; start one: {command_line('agent --app MODULE:AGENT')}")
 
 
 def _offered(info: AgentInfo) -> str:
@@ -212,7 +213,7 @@ async def ping(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: float)
         info.id for info in await mesh.agents()
     )
     if not ids:
-        raise Ended("no live agents; start one: streammesh agent --app MODULE:AGENT", 4)
+        raise Ended(f"no live agents; start one: {command_line('agent --app MODULE:AGENT')}", 4)
 
     async def ask(id: str) -> tuple[str, float | None, str, int]:
         started = time.perf_counter()

@@ -11,6 +11,7 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.run_filters import run_filters
 from streammesh.cli.session import Noun, command
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -106,7 +107,7 @@ async def off(mesh: Mesh, out: Output) -> None:
     if await anext(only_in_archive(mesh.store, mesh.keys), None):
         out.warn(
             "the archive has the only copy of some packed histories. Before you delete the storage, run "
-            "`streammesh packing off` with STREAMMESH_STORAGE_URL"
+            f"`{command_line('packing off')}` with STREAMMESH_STORAGE_URL"
         )
     if out.json:
         out.object({"unarchived": count})

@@ -11,6 +11,7 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, fields_argument, payload_of
 from streammesh.cli.session import Noun, command
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.auctions.auctions import Auction
@@ -125,7 +126,7 @@ async def _print_outcome(out: Output, auction: Auction, timeout: float | None) -
             out.object({"id": auction.id, "state": state})
         raise Ended(
             f"stopped waiting after {timeout:g} s: auction {auction.id} is {state} and continues; check it with "
-            f"`streammesh auction show {auction.id}`",
+            f"`{command_line('auction show', auction.id)}`",
             5,
         ) from None
     except AuctionError as error:
@@ -147,7 +148,7 @@ async def ls(mesh: Mesh, out: Output, limit: int) -> None:
     """List unfinished auctions, oldest first."""
     records = await mesh.auctions.unfinished(limit)
     if not out.listed(records, as_json, lambda record: record.id):
-        none = "no open auctions; finished auctions are kept for an hour: streammesh auction show ID"
+        none = f"no open auctions; finished auctions are kept for an hour: {command_line('auction show ID')}"
         out.table(COLUMNS, [_row(record) for record in records], right=["BIDDERS"], empty=none)
 
 

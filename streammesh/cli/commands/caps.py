@@ -16,6 +16,7 @@ from streammesh.cli.session import Noun, command
 from streammesh.inspection.overview import PAGE
 from streammesh.registry import interfaces
 from streammesh.registry.agent_info import AgentInfo, queues_of, slots_for
+from streammesh.text.commands import command_line
 from streammesh.wire.name_patterns import NamePatterns, matching
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ async def ls(mesh: Mesh, out: Output, limit: int, keda: bool, only: tuple[str, .
             rows.append((name, str(status.agents), state, card.get("takes", "?"), card.get("description", "")))
         out.table(("CAPABILITY", "AGENTS", "", "TAKES", "DESCRIPTION"), rows, right=["AGENTS"])
     else:
-        out.note("no capabilities yet; start an agent: streammesh agent --app MODULE:AGENT")
+        out.note(f"no capabilities yet; start an agent: {command_line('agent --app MODULE:AGENT')}")
     if seen.known > len(cards):
         out.note(f"showing {len(cards)} of about {seen.known}; use --limit for more")
 

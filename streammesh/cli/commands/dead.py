@@ -16,6 +16,7 @@ from streammesh.cli.list_options import full_option, limit_option, since_option,
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import key_is_taken, unwanted
+from streammesh.text.commands import command_line
 from streammesh.wire.gateway_calls import FINAL_CALL
 
 if TYPE_CHECKING:
@@ -75,7 +76,7 @@ async def _find_letters(
             break
     if absent:
         missing = ", ".join(id for id in ids if id in absent)
-        raise Missing(f"there is no dead letter for {missing}; see `streammesh dead ls`")
+        raise Missing(f"there is no dead letter for {missing}; see `{command_line('dead ls')}`")
     return wanted
 
 

@@ -18,6 +18,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, fields_argument, header_pairs, payload_of
 from streammesh.cli.session import Session, command
 from streammesh.cli.task_options import deduplicated, task_options
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -129,7 +130,9 @@ async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: floa
     offered = {name for agent in agents for name in agent.capabilities}
     workflows = {name.partition("@")[0] for agent in agents for name in agent.fields.get("workflows", "").split()}
     if capability in workflows - offered:
-        out.warn(f"{capability} is a workflow, not a capability; start it with `streammesh run start {capability}`")
+        out.warn(
+            f"{capability} is a workflow, not a capability; start it with `{command_line('run start', capability)}`"
+        )
     elif capability not in offered:
         close = difflib.get_close_matches(capability, offered, n=1)
         hint = (
@@ -137,7 +140,7 @@ async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: floa
         )
         out.warn(f"no live agent offers {capability}{hint} the task waits until one does")
     if paused:
-        out.warn(f"{capability} is paused by {paused}; the task waits for `streammesh caps resume {capability}`")
+        out.warn(f"{capability} is paused by {paused}; the task waits for `{command_line('caps resume', capability)}`")
 
 
 async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | None, options: dict[str, Any]) -> int:
@@ -276,7 +279,7 @@ async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: f
         except TaskError as error:
             worst = max(worst, code_of(error))
             message = (
-                f"no result after {timeout:g} s; to keep waiting: streammesh task wait {id}"
+                f"no result after {timeout:g} s; to keep waiting: {command_line('task wait', id)}"
                 if isinstance(error, ResultTimeout)
                 else str(error)
             )
@@ -286,7 +289,7 @@ async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: f
                 out.lines([{"id": id, "state": state, "error": message}])
             out.bad(f"{id} {out.state(state)}: {message}")
         except asyncio.CancelledError:
-            out.note(f"task {id} continues; to keep waiting: streammesh task wait {id}")
+            out.note(f"task {id} continues; to keep waiting: {command_line('task wait', id)}")
             raise
         else:
             out.lines([{"id": id, "state": "succeeded", "result": result}]) if out.json else out.result(result)

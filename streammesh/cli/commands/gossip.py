@@ -13,6 +13,7 @@ from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Noun, command
+from streammesh.text.commands import command_line
 from streammesh.text.printable import json_text
 
 if TYPE_CHECKING:
@@ -77,7 +78,7 @@ async def _ids(mesh: Mesh, agents: Sequence[str]) -> list[str]:
         return list(dict.fromkeys([(await mesh.registry.resolve(agent)).id for agent in agents]))
     ids = sorted(info.id for info in await mesh.agents())
     if not ids:
-        raise Missing("no live agents; start one: streammesh agent --app MODULE:AGENT")
+        raise Missing(f"no live agents; start one: {command_line('agent --app MODULE:AGENT')}")
     return ids
 
 

@@ -12,6 +12,7 @@ from streammesh.cli.commands.gossip import convergence, gossip_line
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import command
+from streammesh.text.commands import command_line, with_commands
 from streammesh.wire.times import duration
 
 if TYPE_CHECKING:
@@ -56,7 +57,9 @@ async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None
         out.line(line)
     if second.unreadable:
         out.line(
-            out.state(f"! {len(second.unreadable)} unreadable: {' '.join(second.unreadable)}; see: streammesh doctor")
+            out.state(
+                f"! {len(second.unreadable)} unreadable: {' '.join(second.unreadable)}; see: {command_line('doctor')}"
+            )
         )
 
 
@@ -74,7 +77,7 @@ def _print_capabilities(
             "known (--all shows them)"
         )
     elif not runs.any:
-        out.line("nothing here yet: start an agent (streammesh agent --app …) or enqueue a task (streammesh enqueue …)")
+        out.line(with_commands("nothing here yet: start an agent ($(agent --app …)) or enqueue a task ($(enqueue …))"))
 
 
 def runs_line(runs: RunNumbers) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
@@ -15,6 +14,7 @@ from streammesh.cli.list_options import since_option, start_of
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import Noun, command
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -82,7 +82,7 @@ async def recover(
     elif not lost["rows"]:
         out.line(f"the outbox {name} has no lost rows{' that match' * selects}")
     elif dry_run:
-        out.note(f"nothing was changed; run streammesh outbox recover {shlex.quote(name)} with --resend or --dismiss")
+        out.note(f"nothing was changed; run {command_line('outbox recover', name)} with --resend or --dismiss")
     else:
         out.line(f"{'the relay sends again' if resend else 'dismissed'} {_rows(lost['rows'])}")
 
@@ -129,8 +129,8 @@ async def _ask(mesh: Mesh, name: str, action: str, **fields: Any) -> dict[str, A
     answer = await ask(mesh.store, mesh.keys, name, {"action": action, **fields}, RECOVER_S)
     if answer is None:
         raise WrongState(
-            f"no relay of the outbox {name} has answered in {RECOVER_S:g} s; streammesh doctor shows whether one is "
-            "working, and whether rows are still lost"
+            f"no relay of the outbox {name} has answered in {RECOVER_S:g} s; {command_line('doctor')} shows whether "
+            "one is working, and whether rows are still lost"
         )
     if "error" in answer:
         raise WrongState(f"the relay of the outbox {name} has changed nothing: {answer['error']}")
@@ -156,4 +156,4 @@ def _rows(count: int) -> str:
 
 
 def _unknown(name: str) -> Missing:
-    return Missing(f"no relay has reported an outbox named {name!r}; streammesh doctor lists the outboxes")
+    return Missing(f"no relay has reported an outbox named {name!r}; {command_line('doctor')} lists the outboxes")

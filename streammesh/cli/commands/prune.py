@@ -13,6 +13,7 @@ from streammesh.cli.list_options import start_of
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import command
+from streammesh.text.commands import with_commands
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -21,8 +22,8 @@ if TYPE_CHECKING:
 _KEPT = {
     "needed": "because an open or failed run may need them",
     "failed": "failed runs, which you can still retry; to delete them, pass --state failed",
-    "letter": "because they have a dead letter; remove them with `streammesh dead rm --free-records`",
-    "unarchived": "because they are not archived yet; set STREAMMESH_STORAGE_URL, or see `streammesh doctor`",
+    "letter": "because they have a dead letter; remove them with `$(dead rm --free-records)`",
+    "unarchived": "because they are not archived yet; set STREAMMESH_STORAGE_URL, or see `$(doctor)`",
     "busy": "because a unique key, an ordering key, a push notification or an unfinished operation depends on them",
 }
 _NO_DEDUPLICATION = "IDs stop deduplicating: enqueueing or starting one again repeats its work"
@@ -126,7 +127,7 @@ def _report(out: Output, pruned: Pruned, *, dry_run: bool) -> None:
     out.line(f"{'would prune' if dry_run else 'pruned'} {_totals(pruned)}")
     for reason, text in _KEPT.items():
         if count := pruned.kept[reason]:
-            out.note(f"kept {count} {text}")
+            out.note(f"kept {count} {with_commands(text)}")
     if rows:
         out.note(f"pruned {_NO_DEDUPLICATION}")
 

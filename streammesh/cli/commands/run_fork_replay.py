@@ -16,6 +16,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import json_of, payload_of
 from streammesh.cli.run_filters import run_filters
 from streammesh.cli.session import Session, command
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -48,7 +49,9 @@ async def fork(
         await _preview(mesh, out, id, path)
         return
     if path is None:
-        raise click.UsageError(f"Missing option '--from'. To get a recommendation: streammesh run fork {id} --dry-run")
+        raise click.UsageError(
+            f"Missing option '--from'. To get a recommendation: {command_line('run fork --dry-run', id)}"
+        )
     forked = await mesh.run(id).fork(path, new, payload_of(given, ()) if given is not None else None)
     if out.json:
         out.object({"id": forked.id, "created": forked.created, "forked_of": id, "forked_from": path})
@@ -66,7 +69,7 @@ async def _preview(mesh: Mesh, out: Output, id: str, path: str | None) -> None:
     if path is None:
         if (state := (await mesh.journal.head(id)).state) != "failed":
             raise WrongState(
-                f"run {id} has not failed ({state}), so choose a step of `streammesh run show` with --from"
+                f"run {id} has not failed ({state}), so choose a step of `{command_line('run show', id)}` with --from"
             )
         advice = await recovery_advice(mesh.journal, id)
     else:
@@ -97,18 +100,20 @@ async def skip(mesh: Mesh, out: Output, id: str, path: str, result: str, by: str
         out.object({"id": id, "path": path, "verdict": verdict})
     if verdict == "closed":
         advice = (
-            f"only a child that a retry would reopen can be skipped now; retry the run: streammesh run retry {id}"
+            f"only a child that a retry would reopen can be skipped now; retry the run: {command_line('run retry', id)}"
             if state == "failed"
-            else f"see what a fork would repeat: streammesh run fork {id} --from {path} --dry-run"
+            else f"see what a fork would repeat: {command_line('run fork --dry-run', id, options=['--from', path])}"
         )
         raise WrongState(f"run {id} has already finished ({state}); {advice}")
     if not out.json:
         out.line(id)
     head = await mesh.run(id).head()
     if head.state in ("stuck", "paused"):
-        out.note(f"the run is still {head.state}: streammesh run resume {id}")
+        out.note(f"the run is still {head.state}: {command_line('run resume', id)}")
     elif f"supplied {path}" in head.fields:
-        out.note(f"the next retry uses this result: streammesh run retry {(await failed_root(mesh.journal, head)).id}")
+        out.note(
+            f"the next retry uses this result: {command_line('run retry', (await failed_root(mesh.journal, head)).id)}"
+        )
 
 
 @command(

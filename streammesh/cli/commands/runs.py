@@ -15,6 +15,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.run_filters import run_filters, search_of
 from streammesh.cli.session import Noun, command
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -192,7 +193,8 @@ async def ls(
         )
     else:
         filtered = cursor or any(filters.values())
-        hint = " match" if filtered else " in that state" if states else "; start one: streammesh run start WORKFLOW"
+        start = command_line("run start WORKFLOW")
+        hint = " match" if filtered else " in that state" if states else f"; start one: {start}"
         out.note(f"no runs{hint}")
     if listed.cursor:
         out.note(f"showing the newest {limit}; use --limit or --all for more. Next page: --cursor {listed.cursor}")
@@ -388,7 +390,7 @@ async def _print_outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeou
         cause = await RunExplainer(mesh.store, mesh.keys).explain(id)
         message = f"no result after {timeout:g} s, {cause.state}: {cause.text}"
         if cause.state != "stuck":
-            message += f"; to keep waiting: streammesh run wait {id}"
+            message += f"; to keep waiting: {command_line('run wait', id)}"
         if out.json:
             out.object({"id": id, "state": cause.state, "error": message})
         raise Ended(f"run {id}: {message}", 5) from None
@@ -399,7 +401,7 @@ async def _print_outcome(mesh: Mesh, out: Output, handle: RunHandle[Any], timeou
         out.bad(f"{id} {out.state(state)}: {error}")
         return code_of(error)
     except asyncio.CancelledError:
-        out.note(f"run {id} continues; to keep waiting: streammesh run wait {id}")
+        out.note(f"run {id} continues; to keep waiting: {command_line('run wait', id)}")
         raise
     out.object({"id": id, "state": "succeeded", "result": result}) if out.json else out.result(result)
     return 0

@@ -15,6 +15,7 @@ from streammesh.cli.param_types import DURATION, MOMENT, fields_argument, header
 from streammesh.cli.session import Noun, command
 from streammesh.cli.task_options import deduplicated, task_options
 from streammesh.store.lenient_replies import number, whole
+from streammesh.text.commands import command_line, with_commands
 from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ async def ls(mesh: Mesh, out: Output) -> None:
         agents = await mesh.agents()
         unserved, undeclared = await mesh.schedules.unserved(agents), await mesh.schedules.undeclared(agents)
         rows = [_row(out, record, now, record in unserved, record in undeclared) for record in records]
-        none = "no schedules; add one: streammesh schedule add NAME -w WORKFLOW --cron '0 7 * * *'"
+        none = with_commands("no schedules; add one: $(schedule add NAME -w WORKFLOW --cron '0 7 * * *')")
         out.table(COLUMNS, rows, right=["FIRED"], empty=none)
 
 
@@ -231,7 +232,7 @@ async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: s
     found = await mesh.schedules.stale(await mesh.agents()) if stale else []
     for name in names or [record.name for record in found]:
         if not await mesh.schedules.named(name).remove(by=by):
-            raise Missing(f"there is no schedule {name}; see `streammesh schedule ls`")
+            raise Missing(f"there is no schedule {name}; see `{command_line('schedule ls')}`")
         out.lines([{"name": name, "verdict": "ok"}]) if out.json else out.line(name)
 
 

@@ -14,6 +14,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, json_of
 from streammesh.cli.session import Noun, command
 from streammesh.registry.agent_info import queues_of
+from streammesh.text.commands import command_line
 from streammesh.wire.roles import role_capability
 
 if TYPE_CHECKING:
@@ -232,7 +233,7 @@ async def ls(mesh: Mesh, out: Output, limit: int) -> None:
         now = await mesh.status.now_ms()
         shown = [(*row[:4], out.moment(row[4], now), *row[5:]) for row in rows]
         heads = ("VOTE", "STATE", "METHOD", "VOTERS", "OPENED", "OUTCOME", "QUESTION")
-        none = "no votes; open one: streammesh vote open QUESTION OPTION OPTION"
+        none = f"no votes; open one: {command_line('vote open QUESTION OPTION OPTION')}"
         out.table(heads, shown, right=["VOTERS"], empty=none)
 
 
@@ -318,7 +319,7 @@ async def cast(
     given: Any = None if abstain else Veto(choice[0]) if veto else choice[0] if len(choice) == 1 else list(choice)
     receipt = await mesh.votes.choose(id, agent, given)
     if receipt.word == "invalid":
-        raise click.UsageError(f"this ballot is not valid for vote {id}; see: streammesh vote show {id}")
+        raise click.UsageError(f"this ballot is not valid for vote {id}; see: {command_line('vote show', id)}")
     out.object({"id": id, "agent": agent, "verdict": receipt.word, "state": receipt.state}) if out.json else out.line(
         receipt.state
     )
@@ -337,7 +338,7 @@ async def close(mesh: Mesh, out: Output, id: str) -> int:
         until = f"for another {left:.1f} s" if deadline_of(record.fields) else "until its roles have answered"
         raise Ended(
             f"vote {id} is open {until}, so it cannot be closed yet; wait, or cancel it with "
-            f"`streammesh vote cancel {id}`",
+            f"`{command_line('vote cancel', id)}`",
             5,
         )
     if record.decision is None:

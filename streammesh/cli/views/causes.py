@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from streammesh.cli.output import Output
 from streammesh.errors import RunNotFound, TaskNotFound
+from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
     from streammesh.inspection.runs.run_explain import RunCause
@@ -51,6 +52,6 @@ def unwanted(step: str) -> str:
     run, _, path = step.partition(" ")
     return (
         f"run {run} has continued or finished without it, so its result would be lost; if the run has failed: "
-        f"streammesh run retry {run}; otherwise see what a new run from the step would repeat: "
-        f"streammesh run fork {run} --from {path} --dry-run"
+        f"{command_line('run retry', run)}; otherwise see what a new run from the step would repeat: "
+        f"{command_line('run fork --dry-run', run, options=['--from', path])}"
     )

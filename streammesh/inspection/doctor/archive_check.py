@@ -7,6 +7,7 @@ from streammesh.inspection.overview import Overview
 from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 #: How many runs that are set aside get their own finding, for each shard.
@@ -29,7 +30,7 @@ async def _waiting(store: Store, keys: Keys, overview: Overview, states: list[di
         return []
     counts = [whole(await store.look("ZCOUNT", keys.archive_queue(shard), 0, "+inf")) for shard in range(keys.shards)]
     held = f"{sum(counts)} finished {'run stays' if sum(counts) == 1 else 'runs stay'} in Redis"
-    off = "to stop archiving, run streammesh archive off"
+    off = f"to stop archiving, run {command_line('archive off')}"
     if errors := [state["error"] for state, count in zip(states, counts, strict=True) if count and "error" in state]:
         return [Finding("archive", "fault", f"{held}: {errors[0]}", f"repair the storage, and agents catch up; {off}")]
     if sum(counts) and overview.now_ms - max(number(state.get("seen")) for state in states) > UNATTENDED_AFTER_MS:
@@ -50,10 +51,12 @@ async def _set_aside(store: Store, keys: Keys, states: list[dict[str, str]]) -> 
             cause = f"archiving it failed repeatedly: {error}" if error else "agents died repeatedly while archiving it"
             fix = "fix the cause" if error else "check the agents for out-of-memory kills and raise their memory limit"
             text = f"run {id} is set aside and stays in Redis, because {cause}"
-            findings.append(Finding("archive", "fault", text, f"{fix}, then run streammesh archive retry"))
+            findings.append(Finding("archive", "fault", text, f"{fix}, then run {command_line('archive retry')}"))
         if members[NAMED_RUNS:]:
             text = f"{len(members) - NAMED_RUNS} more runs are set aside"
-            findings.append(Finding("archive", "fault", text, "fix the cause, then run streammesh archive retry"))
+            findings.append(
+                Finding("archive", "fault", text, f"fix the cause, then run {command_line('archive retry')}")
+            )
     return findings
 
 

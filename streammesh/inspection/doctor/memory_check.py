@@ -12,6 +12,7 @@ from streammesh.inspection.memory_forecast import Forecast, Share
 from streammesh.inspection.memory_usage import DAY_S, Usage, read_usage
 from streammesh.inspection.server_memory import HIGH_SHARE, ServerMemory, memory_text, read_server_memory
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 from streammesh.wire.times import duration
 
@@ -28,9 +29,9 @@ _LABELS = {
 }
 #: How to reduce the kinds that have no retention to shorten.
 _CURES = {
-    "dead": "fix what streammesh dead ls -c {0} shows, then run streammesh dead rm -c {0} --all --free-records",
-    "waiting": "start more agents with {0}",
-    "open": "let the runs finish that streammesh run ls -w {0} shows",
+    "dead": "fix what {letters} shows, then run {remove}",
+    "waiting": "start more agents with {name}",
+    "open": "let the runs finish that {runs} shows",
 }
 
 
@@ -136,7 +137,13 @@ def _cure(forecast: Forecast, limit: int, config: dict[str, str]) -> str:
         return f"{_shorten(*fitting)}. Or, {raise_limit}"
     largest = forecast.shares[0]
     if largest.kind in _CURES and forecast.need - largest.need <= HIGH_SHARE * limit:
-        return f"{_CURES[largest.kind].format(largest.name)}. Or, {raise_limit}"
+        cure = _CURES[largest.kind].format(
+            name=largest.name,
+            letters=command_line("dead ls", options=["-c", largest.name]),
+            remove=command_line("dead rm --all --free-records", options=["-c", largest.name]),
+            runs=command_line("run ls", options=["-w", largest.name]),
+        )
+        return f"{cure}. Or, {raise_limit}"
     return raise_limit
 
 
@@ -146,11 +153,11 @@ def _shorten(retention: int, shares: Sequence[Share]) -> str:
     if len(shares) > NAMED:
         changes = [f"set retention={retention} on every capability, workflow and start that has a longer one"]
         changes += [_setting(share, retention) for share in shares if share.set_by == "gateway"]
-        names = ""
+        names = []
     else:
         changes = [_setting(share, retention) for share in shares]
-        names = "".join(f" {'-w' if share.kind == 'runs' else '-c'} {share.name}" for share in shares)
-    prune = f"streammesh prune --older-than {age}{names}"
+        names = [word for share in shares for word in ("-w" if share.kind == "runs" else "-c", share.name)]
+    prune = command_line("prune", options=["--older-than", age, *names])
     return f"{', '.join(dict.fromkeys(changes))}, then run {prune}; IDs then deduplicate for {age}"
 
 

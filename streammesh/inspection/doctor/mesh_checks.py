@@ -18,7 +18,7 @@ from streammesh.inspection.doctor.outbox_check import examine_outboxes
 from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.doctor.storage_check import examine_storage
-from streammesh.inspection.limit_explain import holders_of
+from streammesh.inspection.limit_explain import holders_of, raise_command
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.runs.run_limit_explain import examine_run_limits
 from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing, RunNumbers
@@ -28,6 +28,7 @@ from streammesh.scheduling.schedules import Schedules
 from streammesh.scheduling.stops import is_stale
 from streammesh.store.lenient_replies import entries_of, fields_of, list_of, number, whole
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line, redis_line, with_commands
 from streammesh.wire.keys import GROUP, LANES, Keys
 from streammesh.wire.roles import role_parts
 from streammesh.wire.times import duration
@@ -57,11 +58,11 @@ _INCIDENTS = {
     "stream.unusable": ("failed reads or dead-letter writes on an unusable stream", _INSPECT_KEY),
     "stream.entry_too_large": (
         "entries too large to deliver to an agent",
-        "streammesh dead ls --error too_large; change the producer to pass a reference instead of the data",
+        "$(dead ls --error too_large); change the producer to pass a reference instead of the data",
     ),
     "stream.entry_lost": (
         "entries deleted while an agent held them",
-        "find the client that runs XDEL or XTRIM on that stream; remove tasks with streammesh task cancel instead",
+        "find the client that runs XDEL or XTRIM on that stream; remove tasks with $(task cancel ID) instead",
     ),
     "stream.group_recreated": (
         "missing consumer groups recreated",
@@ -72,7 +73,7 @@ _INCIDENTS = {
     "agent.set_aside": ("members of {mesh}:agents that are not agent IDs", _FIND_WRITER),
     "topic.poison": (
         "messages dead-lettered after crashing their subscribers",
-        "streammesh dead ls; fix the handler",
+        "$(dead ls); fix the handler",
     ),
     "clock.went_back": (
         "backward jumps of the server's clock",
@@ -145,7 +146,7 @@ def _unreadable(overview: Overview) -> list[Finding]:
             "unreadable",
             "fault",
             f"the key {key} has the wrong type, which blocks everything that uses it",
-            f"inspect it with redis-cli TYPE '{key}', then DEL it",
+            f"inspect it with {redis_line('TYPE', key)}, then DEL it",
         )
         for key in overview.unreadable
     ]
@@ -154,7 +155,7 @@ def _unreadable(overview: Overview) -> list[Finding]:
 def _agents(overview: Overview) -> list[Finding]:
     states = ", ".join(f"{count} {state}" for state, count in sorted(overview.states().items()))
     if not overview.agents:
-        return [Finding("agents", "note", "no agent is running", "streammesh agent --app MODULE:AGENT")]
+        return [Finding("agents", "note", "no agent is running", command_line("agent --app MODULE:AGENT"))]
     found = [Finding("agents", "ok", states)]
     for agent in overview.agents:
         if failing := agent.fields.get("failing"):
@@ -232,9 +233,9 @@ async def _incidents(store: Store, keys: Keys, now_ms: int, pages: int) -> list[
                 break
             last = f"({page[-1][0]}"
     found = []
-    for kind, (what, cure) in _INCIDENTS.items():
+    for kind, (what, advice) in _INCIDENTS.items():
         if kind in newest:
-            at, fields = newest[kind]
+            (at, fields), cure = newest[kind], with_commands(advice)
             about = " ".join(
                 f"{name} {fields[name]}"
                 for name in ("key", "stream", "entry", "task", "member", "topic", "message", "ms", "silent")
@@ -274,11 +275,11 @@ def _work(overview: Overview, absent_agents: list[Finding]) -> list[Finding]:
                     "paused",
                     "note",
                     f"{status.waiting} waiting for {status.capability}, paused by {status.paused_by}",
-                    f"streammesh caps resume {status.capability}",
+                    command_line("caps resume", status.capability),
                 )
             )
     if dead := {status.capability: status.dead for status in overview.capabilities if status.dead}:
-        found.append(Finding("dead letters", "note", _largest(dead), "streammesh dead ls"))
+        found.append(Finding("dead letters", "note", _largest(dead), command_line("dead ls")))
     return found or [Finding("work", "ok", "every waiting task has an agent, and there are no dead letters")]
 
 
@@ -337,11 +338,13 @@ async def _runs(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
                 "stuck runs",
                 "fault",
                 f"{counts.states['stuck']}: the code does not match the journal, crashes its agents or waits forever",
-                "streammesh run ls --state stuck",
+                command_line("run ls --state stuck"),
             )
         )
     if counts.states["paused"]:
-        found.append(Finding("paused runs", "note", f"{counts.states['paused']}", "streammesh run ls --state paused"))
+        found.append(
+            Finding("paused runs", "note", f"{counts.states['paused']}", command_line("run ls --state paused"))
+        )
     audit = LostWaits(store, keys)
     parked = await audit.parked() if counts.states["parked"] else []
     lost = await audit.lost(parked)
@@ -361,7 +364,8 @@ async def _runs(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
                 "fault",
                 f"run {run} waits for something that can never happen, such as an asyncio.Event that no code will set "
                 f"[{where}]",
-                f"streammesh run cancel {run}; fix the code, then restart from a step with streammesh run fork",
+                f"{command_line('run cancel', run)}; fix the code, then restart from a step with "
+                + command_line("run fork --dry-run", run),
             )
         )
     if any(counts.states.values()) and not found:
@@ -387,8 +391,8 @@ async def _skipped_signals(store: Store, keys: Keys, now_ms: int) -> list[Findin
             "note",
             f"runs of {name} have skipped {counts[name]} with an invalid payload, most recently "
             f"{duration(max(0, now_ms - at) / 1000)} ago",
-            "find the runs with streammesh events --type run.signal_skipped; fix the sender or the type, and send the "
-            "signals again",
+            f"find the runs with {command_line('events --type run.signal_skipped')}; fix the sender or the "
+            "type, and send the signals again",
         )
         for name, at in latest.items()
         if now_ms - at < SKIPPED_SIGNALS_WINDOW_MS
@@ -399,7 +403,7 @@ def _failed_runs(counts: RunNumbers) -> list[Finding]:
     parts = [_largest(counts.failed)] if counts.failed else []
     if counts.unindexed:
         parts.append("runs that an earlier release ended are not counted yet")
-    cure = "streammesh run ls --state failed; after fixing the cause, streammesh run retry"
+    cure = f"{command_line('run ls --state failed')}; after fixing the cause, {command_line('run retry')}"
     return [Finding("failed runs", "note", "; ".join(parts), cure)] if parts else []
 
 
@@ -423,17 +427,17 @@ async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Findi
             "fault",
             f"schedule {name} {f'and {len(others):,} more start' if others else 'starts'} the {kind} {target}, which "
             "no live agent has",
-            f"start an agent with {target}, or streammesh schedule pause {name}",
+            f"start an agent with {target}, or {command_line('schedule pause', name)}",
         )
         for (kind, target), (name, *others) in unserved.items()
     ]
     for schedule in await schedules.undeclared(overview.agents):
         text = f"schedule {schedule.name} is no longer declared by agent {schedule.fields['declared']}"
         if is_stale(schedule, overview.agents):
-            cure = "remove it with streammesh schedule rm --stale, or ignore this note"
+            cure = f"remove it with {command_line('schedule rm --stale')}, or ignore this note"
             found.append(Finding("stale schedule", "note", f"{text}, and is {schedule.state}", cure))
         elif schedule.state == "active" and (schedule.kind, schedule.target) not in unserved:
-            cure = f"if it was deleted from the code, run streammesh schedule rm {schedule.name}"
+            cure = f"if it was deleted from the code, run {command_line('schedule rm', schedule.name)}"
             found.append(Finding("stale schedule", "note", f"{text}, but still fires", cure))
     states = Counter(schedule.state for schedule in await schedules.all())
     if states and not any(finding.verdict == "fault" for finding in found):
@@ -450,7 +454,7 @@ async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
     for limit in states:
         if limit.concurrency == 0 and (limit.capabilities or not limit.workflows):
             text = f"{limit.name} blocks all tasks because {limit.by} set it to 0; {_waiting(limit.waiting, 'task')}"
-            cure = f"streammesh limits set {limit.name} --concurrency N, or streammesh limits reset {limit.name}"
+            cure = raise_command(limit.name)
             found.append(Finding("limit", "fault" if limit.waiting else "note", text, cure))
         if limit.stops or (limit.waiting and limit.full and len(limit.holders) == 1):
             found += await _blocked_limit(store, keys, limit, now_ms)
@@ -471,13 +475,13 @@ async def _blocked_limit(store: Store, keys: Keys, limit: LimitState, now_ms: in
     if dead := [holder for holder in held if holder.state == "dead"]:
         id, key = dead[0].id, dead[0].key
         text = f"{limit.name}: {_waiting(len(dead), 'key')} for a dead task, such as {key} for {id}"
-        cure = f"streammesh task retry {id}, or streammesh limits skip {limit.name} {key}"
+        cure = f"{command_line('task retry', id)}, or {command_line('limits skip', limit.name, key)}"
         return [Finding("limit", "fault", text, cure)]
     long = [holder for holder in held if holder.since and now_ms - holder.since > LONG_HOLD_MS]
     if len(limit.holders) == 1 and limit.waiting and long:
         since = duration((now_ms - long[0].since) / 1000)
         text = f"{limit.name}: {_waiting(limit.waiting, 'task')} for {long[0].id}, which has held it for {since}"
-        return [Finding("limit", "note", text, f"streammesh task explain {long[0].id}")]
+        return [Finding("limit", "note", text, command_line("task explain", long[0].id))]
     return []
 
 
@@ -496,7 +500,9 @@ async def _topics(store: Store, keys: Keys) -> list[Finding]:
             whole(fields_of(member).get("idle")) > MEMBER_IDLE_MS for member in list_of(members)
         ):
             text = f"{_waiting(waiting, 'message')} in topic {topic} for the group {group}, which has no live member"
-            cure = f"start an agent that reads it, or delete the group: redis-cli XGROUP DESTROY '{stream}' {group}"
+            cure = (
+                f"start an agent that reads it, or delete the group: {redis_line('XGROUP', 'DESTROY', stream, group)}"
+            )
             found.append(Finding("topic", "fault", text, cure))
         elif members is not None and waiting > TOPIC_LAG:
             text = f"{_waiting(waiting, 'message')} in topic {topic} for the group {group}, which lags behind"
@@ -546,7 +552,8 @@ async def _streams(store: Store, keys: Keys, overview: Overview, brief: bool) ->
                         "group",
                         "note" if known[stream] in offered else "fault",
                         f"{stream} has no group {GROUP!r}",
-                        f"redis-cli XGROUP CREATE '{stream}' {GROUP} 0 (an agent with the capability also creates it)",
+                        f"{redis_line('XGROUP', 'CREATE', stream, GROUP, '0')} (an agent with the capability "
+                        "also creates it)",
                     )
                 )
             continue

@@ -8,6 +8,7 @@ from streammesh.registry.agent_info import queues_of
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import Store
 from streammesh.tasks.chosen_agent import awaited_agent, names_in_record
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 from streammesh.wire.reserved_entry_fields import BIDDERS
 
@@ -36,7 +37,7 @@ async def examine_named_agents(store: Store, keys: Keys, overview: Overview) -> 
             "absent agent",
             "fault",
             f"{len(tasks)} or more waiting for {agent}, and none is running",
-            f"start such an agent, or cancel the tasks, as in streammesh task cancel {tasks[0]}",
+            f"start such an agent, or cancel the tasks, as in {command_line('task cancel', tasks[0])}",
         )
         for agent, tasks in sorted(waiting.items())
     ]

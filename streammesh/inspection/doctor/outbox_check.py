@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 
 from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.outbox_reports import STALE_S, OutboxReport, OutboxStatus, read_outboxes
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 from streammesh.wire.sent_rows import SENT_TABLE
 from streammesh.wire.times import duration
@@ -34,7 +34,7 @@ def _problems(outbox: OutboxStatus) -> Iterator[Finding]:
     report, name = outbox.report, outbox.report.name
     if outbox.silent_s > STALE_S:
         text = f"{name}: no relay has reported for {duration(outbox.silent_s)}, so rows may be piling up"
-        forget = f"streammesh outbox forget {shlex.quote(name)}"
+        forget = command_line("outbox forget", name)
         fix = f"start an agent with agent.lifespan(db.relay); if the outbox is retired, run {forget}"
         yield Finding("outbox", "fault", text, fix)
         return
@@ -72,7 +72,7 @@ def _losses(outbox: OutboxStatus) -> Iterator[Finding]:
         yield Finding("outbox", "fault" if outbox.rewound_s else "note", f"{name}: {outbox.rewind}", fix)
     if report.lost:
         text = f"{name}: {report.lost} sent rows are lost or went to another mesh, and wait until you decide"
-        yield Finding("outbox", "fault", text, f"streammesh outbox recover {shlex.quote(name)} --dry-run")
+        yield Finding("outbox", "fault", text, command_line("outbox recover --dry-run", name))
     if outbox.resent_age_s is not None and outbox.resent_age_s < RESENT_S:
         text = f"{name}: Redis lost writes {duration(outbox.resent_age_s)} ago, and the relay sent its rows again"
         yield Finding("outbox", "note", text, "work that bypassed the outbox may be lost: see docs/guarantees.md")

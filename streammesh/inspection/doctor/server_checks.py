@@ -17,6 +17,7 @@ from streammesh.store.redis_py_versions import MAJOR_VERSIONS
 from streammesh.store.server_fitness import known_bugs
 from streammesh.store.store import Store
 from streammesh.store.topology.topology_url import Address
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 Verdict = Literal["ok", "note", "fault"]
@@ -178,7 +179,7 @@ def _memory_use(memory: ServerMemory, config: dict[str, str]) -> Finding:
         text += ", unless a provider has a hidden limit"
         return Finding("memory", "note", text, how_to_set(config, "maxmemory", "a limit"))
     verdict: Verdict = "fault" if memory.share > FULL_SHARE else "note" if memory.high else "ok"
-    cure = "free finished work with streammesh prune, finish or remove waiting work, or raise maxmemory"
+    cure = f"free finished work with {command_line('prune')}, finish or remove waiting work, or raise maxmemory"
     text = f"{used} of {memory_text(memory.limit)} used ({memory.share:.0%})"
     return Finding("memory", verdict, text, cure if memory.high else "")
 

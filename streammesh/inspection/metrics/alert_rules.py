@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from streammesh.text.commands import with_commands
 from streammesh.wire.times import duration
 
 #: How long a task may wait if its capability has no threshold of its own.
@@ -39,7 +40,7 @@ class Alert:
             "expr": self.expr.replace("{}", "{mesh}").replace("{mesh", f"{{mesh={json.dumps(mesh)}"),
             "for": self.lasts,
             "labels": {"severity": self.severity, **own},
-            "annotations": {"summary": self.summary, "cure": self.cure},
+            "annotations": {"summary": self.summary, "cure": with_commands(self.cure, mesh)},
         }
 
 
@@ -52,7 +53,7 @@ ALERTS = (
         "2m",
         "critical",
         "Tasks are waiting for {{ $labels.capability }}, but no live agent offers it",
-        "start an agent that offers the capability; see streammesh info",
+        "start an agent that offers the capability; see $(info)",
     ),
     Alert(
         "StreammeshBacklogGrows",
@@ -62,7 +63,7 @@ ALERTS = (
         "15m",
         "warning",
         "The backlog of {{ $labels.capability }} exceeds 30 minutes of work and is growing",
-        "start more agents, or check for a full limit with streammesh limits ls",
+        "start more agents, or check for a full limit with $(limits ls)",
     ),
     Alert(
         "StreammeshTasksFail",
@@ -73,7 +74,7 @@ ALERTS = (
         "10m",
         "warning",
         "More than 5% of {{ $labels.capability }} tasks are failing",
-        "streammesh task ls -c {{ $labels.capability }} -s failed -s expired -s dead",
+        "$(task ls -c {{ $labels.capability }} -s failed -s expired -s dead)",
     ),
     Alert(
         "StreammeshDeadLetters",
@@ -81,7 +82,7 @@ ALERTS = (
         "0m",
         "warning",
         "{{ $labels.capability }} has new dead letters",
-        "streammesh dead ls -c {{ $labels.capability }}; replay them after fixing the cause",
+        "$(dead ls -c {{ $labels.capability }}); replay them after fixing the cause",
     ),
     Alert(
         "StreammeshAgentsDie",
@@ -89,7 +90,7 @@ ALERTS = (
         "0m",
         "warning",
         "Agents are crashing while running {{ $labels.capability }} tasks",
-        "streammesh agents members; check for out-of-memory kills",
+        "$(agents members); check for out-of-memory kills",
     ),
     Alert(
         "StreammeshNothingRuns",
@@ -97,7 +98,7 @@ ALERTS = (
         "5m",
         "critical",
         "Work is due, but no agent is alive",
-        "start an agent; see streammesh doctor",
+        "start an agent; see $(doctor)",
     ),
     Alert(
         "StreammeshNoWorkflowAgent",
@@ -105,7 +106,7 @@ ALERTS = (
         "2m",
         "critical",
         "Runs of {{ $labels.workflow }} are waiting, but no live agent has their version",
-        "start an agent that has that version; see streammesh doctor",
+        "start an agent that has that version; see $(doctor)",
     ),
     Alert(
         "StreammeshRunsLate",
@@ -113,7 +114,7 @@ ALERTS = (
         "2m",
         "warning",
         "A run of {{ $labels.workflow }} has been queued for more than 5 minutes",
-        "streammesh run ls -w {{ $labels.workflow }} --state queued, then streammesh run explain ID",
+        "$(run ls -w {{ $labels.workflow }} --state queued), then $(run explain ID)",
     ),
     Alert(
         "StreammeshTimersLate",
@@ -121,7 +122,7 @@ ALERTS = (
         "2m",
         "critical",
         "A timer, delayed task or schedule is more than 2 minutes overdue",
-        "streammesh doctor; timers need a live agent, and wait for the backlog of an SQL outbox",
+        "$(doctor); timers need a live agent, and wait for the backlog of an SQL outbox",
     ),
     Alert(
         "StreammeshTopicLate",
@@ -129,7 +130,7 @@ ALERTS = (
         "2m",
         "warning",
         "{{ $labels.subscription }} has left a message on {{ $labels.topic }} unread for more than 5 minutes",
-        "start its agent; streammesh doctor shows how to delete a subscription that you have removed",
+        "start its agent; $(doctor) shows how to delete a subscription that you have removed",
     ),
     Alert(
         "StreammeshRoutedTasksLate",
@@ -137,7 +138,7 @@ ALERTS = (
         "2m",
         "warning",
         "A task has waited in an agent's inbox for more than 5 minutes",
-        "streammesh task ls --state queued, then streammesh task explain ID",
+        "$(task ls --state queued), then $(task explain ID)",
     ),
     Alert(
         "StreammeshMetricsIncomplete",
@@ -154,7 +155,7 @@ ALERTS = (
         "1h",
         "warning",
         "{{ $labels.capability }} has been paused for an hour with tasks waiting",
-        "streammesh caps resume {{ $labels.capability }}",
+        "$(caps resume {{ $labels.capability }})",
     ),
     Alert(
         "StreammeshRunsStuck",
@@ -162,7 +163,7 @@ ALERTS = (
         "5m",
         "warning",
         "Runs are stuck and need an operator",
-        "streammesh run ls --state stuck, then streammesh run explain ID",
+        "$(run ls --state stuck), then $(run explain ID)",
     ),
     Alert(
         "StreammeshArchiveLate",
@@ -171,7 +172,7 @@ ALERTS = (
         "5m",
         "warning",
         "Finished runs are not being archived, and stay in Redis",
-        "streammesh doctor",
+        "$(doctor)",
     ),
     Alert(
         "StreammeshRunsFail",
@@ -179,7 +180,7 @@ ALERTS = (
         "0m",
         "warning",
         "Runs of {{ $labels.workflow }} have failed",
-        "streammesh run ls -w {{ $labels.workflow }} --state failed; retry them after fixing the cause",
+        "$(run ls -w {{ $labels.workflow }} --state failed); retry them after fixing the cause",
     ),
     Alert(
         "StreammeshStorageFails",
@@ -188,7 +189,7 @@ ALERTS = (
         "5m",
         "critical",
         "Agents or clients cannot use the external storage",
-        "streammesh doctor names the agents and the cause; if it finds nothing, read the clients' errors",
+        "$(doctor) names the agents and the cause; if it finds nothing, read the clients' errors",
     ),
     Alert(
         "StreammeshEncryptionKeyMissing",
@@ -196,7 +197,7 @@ ALERTS = (
         "2m",
         "critical",
         "Tasks or runs are waiting for an encryption key that their agents lack",
-        "streammesh doctor names the key, the work and the agents; give them the key",
+        "$(doctor) names the key, the work and the agents; give them the key",
     ),
     Alert(
         "StreammeshOutboxNoRelay",
@@ -204,7 +205,7 @@ ALERTS = (
         "2m",
         "critical",
         "No relay is working for the outbox of {{ $labels.database }}",
-        "streammesh doctor names the cause; for a retired outbox, run streammesh outbox forget",
+        "$(doctor) names the cause; for a retired outbox, run $(outbox forget)",
     ),
     Alert(
         "StreammeshOutboxLate",
@@ -212,7 +213,7 @@ ALERTS = (
         "2m",
         "warning",
         "A row has waited in the outbox of {{ $labels.database }} for more than a minute",
-        "streammesh doctor; read the logs of the agents that run the relay",
+        "$(doctor); read the logs of the agents that run the relay",
     ),
     Alert(
         "StreammeshOutboxUndeliverable",
@@ -220,7 +221,7 @@ ALERTS = (
         "0m",
         "warning",
         "The outbox of {{ $labels.database }} has rows that cannot be sent",
-        "streammesh doctor shows the newest error, and how to retry or delete the row",
+        "$(doctor) shows the newest error, and how to retry or delete the row",
     ),
     Alert(
         "StreammeshOutboxLost",
@@ -228,7 +229,7 @@ ALERTS = (
         "0m",
         "critical",
         "Redis has lost work that the outbox of {{ $labels.database }} had sent",
-        "send it again or dismiss it with streammesh outbox recover",
+        "send it again or dismiss it with $(outbox recover)",
     ),
     Alert(
         "StreammeshDatabaseWentBack",
@@ -236,7 +237,7 @@ ALERTS = (
         "0m",
         "critical",
         "The database {{ $labels.database }} has gone back in time by about {{ $value | humanizeDuration }}",
-        "streammesh doctor shows the time span; reconcile the work of that time by hand",
+        "$(doctor) shows the time span; reconcile the work of that time by hand",
     ),
     Alert(
         "StreammeshLimitStarves",
@@ -248,7 +249,7 @@ ALERTS = (
         "5m",
         "warning",
         "Tasks are waiting for the limit {{ $labels.limit }}, and none has started in 15 minutes",
-        "streammesh limits show {{ $labels.limit }}; the limit may be 0 or throttled, or no agent may be running",
+        "$(limits show {{ $labels.limit }}); the limit may be 0 or throttled, or no agent may be running",
     ),
     Alert(
         "StreammeshQuestionsWait",
@@ -256,7 +257,7 @@ ALERTS = (
         "0m",
         "warning",
         "A run has waited for an answer for more than a day",
-        "streammesh inbox ls",
+        "$(inbox ls)",
     ),
     Alert(
         "StreammeshMemoryFills",
@@ -268,7 +269,7 @@ ALERTS = (
         "15m",
         "warning",
         "Redis at {{ $labels.server }} will reach maxmemory within 6 hours at its current growth",
-        "streammesh doctor names the largest users, and the retention or limit that would fit",
+        "$(doctor) names the largest users, and the retention or limit that would fit",
     ),
     Alert(
         "StreammeshMemoryFull",
@@ -277,7 +278,7 @@ ALERTS = (
         "2m",
         "critical",
         "Redis at {{ $labels.server }} uses more than 90% of maxmemory, and rejects new work at 100%",
-        "raise maxmemory, or free finished work with streammesh prune; streammesh doctor names the largest users",
+        "raise maxmemory, or free finished work with $(prune); $(doctor) names the largest users",
     ),
     Alert(
         "StreammeshReplicaMissing",
@@ -285,7 +286,7 @@ ALERTS = (
         "2m",
         "critical",
         "Redis at {{ $labels.server }} lacks a replica, so work has stopped, or can stop at the next failure",
-        "restart or replace the replica; streammesh doctor shows whether work continues",
+        "restart or replace the replica; $(doctor) shows whether work continues",
     ),
     Alert(
         "StreammeshKeysUnreadable",
@@ -293,7 +294,7 @@ ALERTS = (
         "5m",
         "warning",
         "Some Redis keys of the mesh have the wrong type",
-        "streammesh doctor",
+        "$(doctor)",
     ),
     Alert(
         "StreammeshNoNumbers",
@@ -337,6 +338,6 @@ def _wait_time_alerts(late: Mapping[str, float]) -> Iterator[Alert]:
             "2m",
             "warning",
             f"A {{{{ $labels.capability }}}} task has waited for more than {duration(seconds)}",
-            "streammesh task ls -c {{ $labels.capability }} --state queued, then streammesh task explain ID",
+            "$(task ls -c {{ $labels.capability }} --state queued), then $(task explain ID)",
             name,
         )

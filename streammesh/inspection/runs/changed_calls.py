@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from streammesh.inspection.runs.run_history import RunSteps
 from streammesh.inspection.runs.step_inputs import full_input
-from streammesh.runs.engine.journal_records import ACCEPT_COMMAND
+from streammesh.runs.engine.journal_records import ACCEPT_OFFER
 from streammesh.serialization import codec
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -31,7 +31,7 @@ class ChangedCalls(NamedTuple):
 async def changed_calls(store: Store, keys: Keys, run: RunSteps) -> ChangedCalls | None:
     """Return the changed calls, or None unless accepting them lets the run continue."""
     fields = run.head.fields
-    if run.head.state != "stuck" or f"{ACCEPT_COMMAND} {run.head.id}" not in fields.get("error", ""):
+    if run.head.state != "stuck" or ACCEPT_OFFER not in fields.get("error", ""):
         return None
     stored = codec.decode_object(fields.get("changes", "{}"))
     steps, calls = {step.path: step for step in run.steps}, []

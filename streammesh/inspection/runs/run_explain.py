@@ -23,6 +23,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.scheduling.timers import Timers
 from streammesh.store.lenient_replies import entries_of, fields_of, number
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.voting.record import role_tasks
 from streammesh.wire.keys import Keys
 from streammesh.wire.text_checks import truncated
@@ -88,12 +89,12 @@ class RunExplainer:
                 word, text = await self._queued(head, run, now)
             case "stuck":
                 word, text = "stuck", head.fields.get("error", "")
-                if "streammesh run resume" not in text:
-                    text += f"; fix the code, then: streammesh run resume {head.id}"
+                if " run resume " not in text:
+                    text += f"; fix the code, then: {command_line('run resume', head.id)}"
             case "paused":
                 since = await self._since(head, now)
                 by = head.fields.get("paused", "an operator")
-                word, text = "paused", f"paused by {by}{since}; streammesh run resume {head.id}"
+                word, text = "paused", f"paused by {by}{since}; {command_line('run resume', head.id)}"
             case _:
                 word, text = await self._parked(run, now)
         if not head.state.final:
@@ -118,7 +119,7 @@ class RunExplainer:
         names = ", ".join(sorted(name for name, time in lagging.items() if time < due))
         return names and (
             f"; {path} is held, because the outbox {names} may still have an earlier signal; check its relay with "
-            "`streammesh doctor`"
+            f"`{command_line('doctor')}`"
         )
 
     async def _running(self, run: RunSteps, now: int) -> tuple[str, str]:
@@ -133,7 +134,9 @@ class RunExplainer:
             text = f"on {holder} (activation {attempt}, last heartbeat {last_seen})"
             storing = await self._store.command("HGET", self._keys.agent(holder), "storing")
             if f"run/{run.head.id}" in (storing or "").split():
-                text += "; it waits to store or fetch a large value, so check the storage with `streammesh doctor`"
+                text += (
+                    f"; it waits to store or fetch a large value, so check the storage with `{command_line('doctor')}`"
+                )
             return "running", text
         able = await self._agents_with(stream_of(run.head))
         outlook = "another agent will take over the run" if able else f"no live agent has {_workflow_version(run.head)}"
@@ -295,7 +298,7 @@ def _cancellation_note(run: RunSteps, word: str, now: int) -> str:
     if word in ("stuck", "paused", "nobody") and (pending := run.pending_cancellation):
         return (
             f"; a cancellation {pending.name} is pending, and takes effect when the run continues; to end the run "
-            f"now, without cleanup: streammesh run terminate {run.head.id}"
+            f"now, without cleanup: {command_line('run terminate', run.head.id)}"
         )
     cancel = next((step for step in run.steps if step.what == "cancel"), None)
     if cancel is None or cancel.began is None or now - cancel.began < COMPENSATION_GRACE_MS:
@@ -303,7 +306,7 @@ def _cancellation_note(run: RunSteps, word: str, now: int) -> str:
     ago = duration((now - cancel.began) / 1000)
     return (
         f"; cancelled {cancel.name} {ago} ago but still open: it is compensating, or its code caught the "
-        f"cancellation; to force it to stop: streammesh run terminate {run.head.id}"
+        f"cancellation; to force it to stop: {command_line('run terminate', run.head.id)}"
     )
 
 

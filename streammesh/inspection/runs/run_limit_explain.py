@@ -8,11 +8,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from streammesh.inspection.doctor.server_checks import Finding
+from streammesh.inspection.limit_explain import raise_command
 from streammesh.limits.limit_store import LimitState
 from streammesh.limits.run_limits import HOLDING, WAITING, RunLimits
 from streammesh.runs.record import RunRecord
 from streammesh.store.lenient_replies import fields_of, list_of, number, whole
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 #: The key of runs that have none, as for tasks.
@@ -107,7 +109,7 @@ async def explain_wait(store: Store, keys: Keys, head: RunRecord) -> str:
     if (arrival := number(await store.look("ZSCORE", keys.run_line(bucket, shard), head.id))) > 0:
         text += f" at position {whole(await store.look('ZCOUNT', keys.run_line(bucket, shard), 0, int(arrival)))}"
     if await store.look("HGET", keys.limit(name), "concurrency") == "0":
-        return f"{text}; an operator has set the limit to 0: streammesh limits reset {name}"
+        return f"{text}; an operator has set the limit to 0: {command_line('limits reset', name)}"
     line = await line_of(store, keys, bucket, [shard])
     if not line.holders:
         return f"{text}; a slot is free, and a live agent will assign it"
@@ -126,7 +128,7 @@ async def examine_run_limits(store: Store, keys: Keys, limits: Sequence[LimitSta
     for limit in limits:
         if limit.workflows and limit.concurrency == 0:
             text = f"{limit.name} blocks all runs because {limit.by} set it to 0; {limit.runs_waiting} waiting"
-            cure = f"streammesh limits set {limit.name} --concurrency N, or streammesh limits reset {limit.name}"
+            cure = raise_command(limit.name)
             found.append(Finding("limit", "fault" if limit.runs_waiting else "note", text, cure))
         if limit.workflows and limit.capabilities:
             text = (
@@ -173,7 +175,7 @@ async def _deadlocks(store: Store, keys: Keys, limits: Sequence[LimitState]) -> 
             "fault",
             f"deadlock: run {id} holds a slot of {bucket_in_words(bucket)}, and needs a slot of "
             f"{bucket_in_words(min(awaited[id] & holders.keys()))}, whose holders all wait for slots too",
-            f"streammesh run explain {id}; then cancel one of the runs, or raise a limit",
+            f"{command_line('run explain', id)}; then cancel one of the runs, or raise a limit",
         )
         for bucket, (id, *_) in holders.items()
     ][:MAX_FINDINGS]
@@ -192,7 +194,7 @@ async def _halted_holders(store: Store, keys: Keys, shard: int) -> list[Finding]
             "limit",
             "fault",
             f"the {state} run {id} holds a slot of {bucket_in_words(bucket)}, with {count} waiting",
-            f"streammesh run explain {id}; then resume or terminate the run",
+            f"{command_line('run explain', id)}; then resume or terminate the run",
         )
         for (id, state, bucket), count in zip(held, map(whole, counts), strict=True)
         if count

@@ -11,6 +11,7 @@ from streammesh.runs.engine.journal_records import AWAITED, KINDS
 from streammesh.runs.record import RunRecord
 from streammesh.serialization import codec
 from streammesh.store.lenient_replies import legible, number, whole
+from streammesh.text.commands import command_line
 from streammesh.wire.times import duration
 
 #: Display order. The first two waits have no journal record.
@@ -119,7 +120,7 @@ def waited(wait: Wait, now: float) -> str:
             return f"child {wait.name} (run {wait.id}){since}"
         case "ask":
             assignee = f" from {wait.to}" if wait.to else ""
-            return f"an answer{assignee}{since}: {wait.name} (streammesh inbox show {wait.id})"
+            return f"an answer{assignee}{since}: {wait.name} ({command_line('inbox show', wait.id)})"
         case "vote" | "collect" | "auction":
             return f"{wait.kind} {wait.name} ({wait.id}){since}"
         case _:

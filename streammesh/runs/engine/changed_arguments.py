@@ -14,9 +14,10 @@ from typing import Any
 
 from streammesh.runs.engine.earlier_calls import RecordedCall
 from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import ACCEPT_COMMAND, ACCEPT_MARK, COMMANDS, Kind, Record, kind_of
+from streammesh.runs.engine.journal_records import ACCEPT_MARK, ACCEPT_OFFER, COMMANDS, Kind, Record, kind_of
 from streammesh.runs.engine.shown_arguments import described
 from streammesh.serialization import codec
+from streammesh.text.commands import command_line
 
 #: How many changes the record of a stuck run describes, and the size of each call's arguments there.
 MAX_SHOWN, MAX_SHOWN_BYTES = 5, 8 * 1024
@@ -103,7 +104,7 @@ class ArgumentChanges:
     def message(self, run: str) -> str:
         """Describe the first change. Name the way to accept it, unless ``run`` is ''."""
         first = self.unaccepted[0]
-        accept = f", or keep the stuck run's recorded results: {ACCEPT_COMMAND} {run}" if run else ""
+        accept = ACCEPT_OFFER + command_line("run resume --accept-changes", run) if run else ""
         return f"{first.reason}; guard the change with run.patched(…){accept}{first.where}"
 
     def report(self) -> bytes:

@@ -42,6 +42,7 @@ from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
 from streammesh.serialization.value_builders import Shape
+from streammesh.text.commands import command_line
 from streammesh.wire.error_text import error_text
 
 _NOTHING_SHARED = frozenset[int]()
@@ -252,11 +253,10 @@ class Commands:
             )
 
     def _stop_retry(self, reason: str) -> NoReturn:
-        id = self.cursor.id
+        fork = command_line("run fork --from STEP", self.cursor.id)
         self.mismatch(
             f"the retry cannot continue safely: {reason}",
-            f"check which steps still need to run, then terminate the run and start a fork: streammesh run fork {id} "
-            "--from STEP",
+            f"check which steps still need to run, then terminate the run and start a fork: {fork}",
         )
 
     def _unfinished_scopes(self) -> set[str]:

@@ -366,8 +366,8 @@ OLD_WAY = "unpatched/"
 #: The paths of marks that no workflow code issues. A replay detects a retry by the first. The journals of wide retries
 #: and forks from releases 0.5 to 0.7 have the second, which readers skip. For the third, see `changed_arguments`.
 RETRY_MARK, PIECES_MARK, ACCEPT_MARK = FENCES = "retry/2", "resend/", "accepted/"
-#: A mismatch names this command, followed by the run's ID, only if that would let the run continue.
-ACCEPT_COMMAND = "streammesh run resume --accept-changes"
+#: A mismatch has these words, followed by the command, only if that would let the run continue.
+ACCEPT_OFFER = ", or keep the stuck run's recorded results: "
 #: The names of the marks that the engine and the adapters record for themselves. Only theirs can have a space.
 _ENGINE_MARK = re.compile(
     r"undo-(after-calls|as-step|as-stored|checked|fits|in-closed-generators|of-a-module-as-step|without-result)"

@@ -17,6 +17,7 @@ from operator import attrgetter
 from streammesh.runs.engine.call_digest import Match, compare, is_provable, main_part
 from streammesh.runs.engine.earlier_calls import RecordedCall
 from streammesh.runs.engine.journal_records import Record, only
+from streammesh.text.commands import command_line
 
 #: The record fields that this module writes.
 _FIELDS = ("nth", "keyless")
@@ -37,7 +38,7 @@ def keyless_reason(run: str, fields: Record) -> str:
     return (
         f"the retry cannot tell whether this step repeats the unfinished step {fields['keyless']}: an argument "
         "cannot be compared, or may differ only by a time, a random value, a default or a module name. Check whether "
-        f"that step took effect, then start a fork: streammesh run fork {run} --from STEP"
+        f"that step took effect, then start a fork: {command_line('run fork --from STEP', run)}"
     )
 
 

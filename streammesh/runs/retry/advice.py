@@ -5,7 +5,6 @@ A recommended command is safe, or the advice says what it repeats.
 
 from __future__ import annotations
 
-import shlex
 from dataclasses import dataclass
 
 from streammesh.errors import RunNotFound
@@ -17,6 +16,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.retry.fork_preview import MAX_LISTED, ForkPreview, fork_start, preview_fork
 from streammesh.runs.retry.plan import UnsafeRetry
 from streammesh.runs.run_store import Journal
+from streammesh.text.commands import command_line
 
 
 @dataclass(slots=True)
@@ -42,7 +42,7 @@ class Advice:
     def paragraphs(self, limit: int | None = MAX_LISTED) -> list[tuple[str, str]]:
         """Return the advice as texts, each with the command that follows it or ''. ``limit`` shortens lists."""
         paragraphs = [(f"{self.rejection}.", "")] if self.rejection else []
-        retry, fork = shlex.join(["streammesh", "run", "retry", self.retry]), self.fork
+        retry, fork = command_line("run retry", self.retry), self.fork
         if self.parent:
             paragraphs.append(
                 (f"Its parent {self.parent} will not get a new result, and may have handled the failure.", "")
@@ -59,7 +59,7 @@ class Advice:
             paragraphs.append(("To start the fork:", fork.command))
         if self.skip:
             when = "When the fork has succeeded, supply its result" if fork else "Supply the child's result"
-            paragraphs.append((f"{when}:", shlex.join(["streammesh", "run", "skip", *self.skip, "--result", "RESULT"])))
+            paragraphs.append((f"{when}:", command_line("run skip --result RESULT", *self.skip)))
             paragraphs.append(("Then retry:", retry))
         elif not (fork or self.retry):
             paragraphs.append(("The run has no step to fork from, so start a new run.", ""))

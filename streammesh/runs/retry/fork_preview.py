@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
@@ -16,6 +15,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.retry.failures import JournalIndex, failures_to_retry
 from streammesh.runs.retry.plan import may_have_compensated
 from streammesh.serialization import codec
+from streammesh.text.commands import command_line
 
 #: The number of paths that a sentence names. `run fork --dry-run` names all.
 MAX_LISTED = 10
@@ -54,7 +54,7 @@ class ForkPreview:
 
     @property
     def command(self) -> str:
-        return shlex.join(["streammesh", "run", "fork", self.id, "--from", self.path])
+        return command_line("run fork", self.id, options=["--from", self.path])
 
     def sentences(self, limit: int | None = MAX_LISTED) -> list[str]:
         """Describe the fork, dangers first, with at most ``limit`` paths in a sentence."""

@@ -23,6 +23,7 @@ from streammesh.store.storage.inventory import expects_objects, has_objects
 from streammesh.store.storage.marker import Marker, RedisServer
 from streammesh.store.storage.timeouts import TimedStorage
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line
 from streammesh.wire.keys import Keys
 
 CLAIM = "claim.txt"
@@ -30,7 +31,6 @@ CLAIM = "claim.txt"
 CLAIM_WAIT_S = 30.0
 #: If the process that creates the marker crashes, another one does it after this many seconds.
 CREATION_LOCK_S = 15.0
-_ADOPT = "`streammesh storage adopt`"
 
 
 class StorageAccess(IntEnum):
@@ -57,6 +57,7 @@ class StorageOwnership:
         self._read_only = read_only
         self._embedded = embedded
         self._keys = Keys(storage.namespace)
+        self._adopt = command_line("storage adopt", mesh=storage.namespace)
         #: The server that owned the storage when this process last reached the owner.
         self._last_owner = ""
 
@@ -110,7 +111,7 @@ class StorageOwnership:
         except MeshError:
             raise self._storage.unavailable(
                 f"the marker file {self._storage.folder}/{MARKER}, which identifies the mesh's storage, is damaged. "
-                f"To replace the file, run {_ADOPT}"
+                f"To replace the file, run `{self._adopt}`"
             ) from None
 
     async def require_marker(self) -> None:
@@ -167,7 +168,7 @@ class StorageOwnership:
         return self._storage.unavailable(
             f"it lacks this mesh's marker file, {self._storage.folder}/{MARKER}. Either the volume is not mounted, or "
             "this is the wrong storage. Mount the volume, or correct STREAMMESH_STORAGE_URL. After a move or a "
-            f"restore, run {_ADOPT}"
+            f"restore, run `{self._adopt}`"
         )
 
     def _foreign(self, marker: Marker, *, moved: bool) -> StorageUnavailable:
@@ -177,7 +178,7 @@ class StorageOwnership:
             )
         return self._storage.unavailable(
             f"it belongs to another mesh, which uses the Redis at {marker.addresses[-1]}. Give this mesh a separate "
-            f"storage or prefix. If this mesh replaces that one, or has lost its Redis data, run {_ADOPT}"
+            f"storage or prefix. If this mesh replaces that one, or has lost its Redis data, run `{self._adopt}`"
         )
 
     # -- a new owner
@@ -213,5 +214,5 @@ class StorageOwnership:
         return self._storage.unavailable(
             f"it belongs to another Redis server, at {marker.addresses[-1]}, and this Redis has a copy of that "
             f"server's data. Give the copy a separate storage. If Redis has only restarted, start an agent. If it has "
-            f"moved, run {_ADOPT}"
+            f"moved, run `{self._adopt}`"
         )
