@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import signal
 import sys
 import threading
@@ -24,6 +25,11 @@ LINE = "%(asctime)s %(levelname)s %(message)s"
 #: Maximum characters of one traceback line, and of a whole traceback, in a log.
 _MAX_LINE_CHARS = 4096
 _MAX_TRACEBACK_CHARS = 65536
+#: `str.isprintable` rejects these spaces, joiners, tags of a flag, and emoji that are newer than Python.
+_NEEDED = (
+    "[\xa0\u1680\u180e\u2000-\u200d\u202f\u205f\u2060\u3000]|🏴[\U000e0030-\U000e007a]{3,6}\U000e007f|[🀀-\U0001faff]"
+)
+_SUSPECT = re.compile(rf"({_NEEDED})|[^ -~\w]")
 
 
 def clean(value: Any, *, lines: bool = False) -> str:
@@ -31,7 +37,7 @@ def clean(value: Any, *, lines: bool = False) -> str:
     text = value if isinstance(value, str) else "" if value is None else str(value)
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() or (lines and c == "\n") else "⏎" if c == "\n" else repr(c)[1:-1] for c in text)
+    return _escaped(text, lambda c: repr(c)[1:-1] if c != "\n" else c if lines else "⏎")
 
 
 def json_text(value: Any, *, indent: int | None = None) -> str:
@@ -39,7 +45,19 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
     text = json.dumps(value, ensure_ascii=False, indent=indent, default=str)
     if text.isprintable():
         return text
-    return "".join(c if c.isprintable() or c == "\n" else json.dumps(c)[1:-1] for c in text)
+    return _escaped(text, lambda c: c if c == "\n" else json.dumps(c)[1:-1])
+
+
+def _escaped(text: str, escape: Callable[[str], str]) -> str:
+    return _SUSPECT.sub(lambda found: found[0] if found[1] or found[0].isprintable() else escape(found[0]), text)
+
+
+def pasteable(command: str) -> str:
+    """Rewrite a `shlex.join` command so that it survives display and copying. Return '' if no shell can express it."""
+    if re.search("[\0\ud800-\udfff]", command):
+        return ""
+    octal = {c: "".join(f"\\{byte:03o}" for byte in c.encode()) for c in command if not c.isprintable() and c != "\n"}
+    return "".join(f"'\"$(printf '{octal[c]}')\"'" if c in octal else c for c in command)
 
 
 class OneLine(logging.Formatter):
