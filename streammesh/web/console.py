@@ -1,12 +1,13 @@
 """The state that the console's pages share, and template rendering.
 
 All mesh data is untrusted. It reaches a page only through the templates, which escape HTML and show control and
-bidirectional characters as escape codes.
+bidirectional characters as escape codes, except in a form's values (see `form_text`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 import time
 from collections import deque
@@ -35,10 +36,12 @@ from streammesh.inspection.runs.run_listing import WorkflowCounts
 from streammesh.runs.record import RunRecord, is_generation
 from streammesh.runs.token_usage import usage_text
 from streammesh.serialization.large_reference import LargeValue
+from streammesh.store.connections import redacted as without_password
 from streammesh.store.shared_reads import SHARED, SharedReads
 from streammesh.text.commands import command_line
-from streammesh.text.printable import clean, json_text
+from streammesh.text.printable import clean, json_text, pasteable
 from streammesh.web.access import Access
+from streammesh.web.form_text import ExactFormText, exact
 from streammesh.web.guard import base_of, current_user, is_viewer
 from streammesh.web.outcomes import DONE
 from streammesh.web.redaction import redacted
@@ -88,6 +91,7 @@ class Console:
             autoescape=True,
             undefined=StrictUndefined,
             finalize=_sanitize,
+            extensions=[ExactFormText],
             trim_blocks=True,
             lstrip_blocks=True,
             auto_reload=False,
@@ -97,6 +101,7 @@ class Console:
             "brief": lambda value: truncated(json_text(redacted(value)), MAX_PREVIEW_CHARS),
             "cut": _cut,
             "decoded": sized_field,
+            "exact": exact,
             "json": _json,
             "ms": ms_of,
             "part": lambda id: quote(str(id), safe="~:"),
@@ -108,6 +113,7 @@ class Console:
             "unwrapped": root_error,
         }
         environment.tests["large"] = lambda value: isinstance(value, LargeValue)
+        environment.tests["matching"] = lambda text, pattern: bool(re.fullmatch(pattern, text, re.ASCII))
         environment.filters["agent_version"] = version_of
         environment.filters["run_path"] = run_path
         environment.globals["command_line"] = command_line
@@ -229,9 +235,10 @@ class Console:
             read_only=self.access.read_only or is_viewer(request),
             can_log_out=self.access.identify is None,
             done=DONE.get(request.query_params.get("done", ""), ""),
-            command=command,
-            acting=acting,
-            redis=f"{cli} {shlex.join(redis)}" if cli and redis else "",
+            command=pasteable(command),
+            acting=pasteable(acting),
+            redis_url=without_password(self.mesh.url),
+            redis=pasteable(f"{cli} {shlex.join(redis)}") if cli and redis else "",
             auth=redis_auth(self.mesh.url),
             **data,
         )

@@ -29,6 +29,8 @@ DONE = {
     "skipped": "Skipped. The next task with that key can start.",
     "some": "Only some of the runs were changed. The others had ended or were already in that state.",
     "started": "Started.",
+    "started-paused": "Enqueued, but the capability is paused. The task waits until you resume the capability.",
+    "started-unserved": "Enqueued, but no live agent has the capability or workflow. The work waits for an agent.",
     "stopped": "Stopped. The remaining items were not processed.",
     "terminated": "Terminated.",
     "unchanged": "Nothing was changed: it was already in that state.",

@@ -326,12 +326,12 @@ async def test_answer_form_accepts_plain_text_without_json_quotes(mesh: Mesh, se
     await browser.submit("/inbox/r-1/ask.0", answer="card")
     await parked(mesh, "r-1", "ask.1")
     form = (await browser.get("/inbox/r-1/ask.1")).text
-    assert "<option>drop</option>" in form
+    assert '<option value="drop">drop</option>' in form
     assert "JSON" not in form
-    assert 'name="field.price" value="" inputmode="decimal"' in form
+    assert 'name="field.price" value="" type="number"' in form
     fields = {"action": "drop", "price": "12.5", "note": "too dark", "title": ""}
     await browser.submit("/inbox/r-1/ask.1", *((f"field.{name}", said) for name, said in fields.items()))
-    assert await run.result(20) == ["CARD", "drop", "12.5", "too dark", "untitled"]
+    assert await run.result(20) == ["CARD", "drop", "12.5", "too dark", ""]
 
 
 @pytest.mark.full

@@ -48,10 +48,10 @@ async def test_form_shows_defaults_and_keeps_decimals_exact(
     assert 'name="field.fee" value="1.50"' in form
     assert "JSON" not in form
 
-    # The box that was cleared stays cleared when the form comes back with an error.
-    incomplete = await browser.submit("/inbox/r-1/ask.0", ("field.amount", ""))
+    # The choice stays when the form comes back with an error.
+    incomplete = await browser.submit("/inbox/r-1/ask.0", ("field.amount", ""), ("field.notify", "false"))
     assert incomplete.status == 400
-    assert " checked" not in incomplete.text
+    assert 'value="false" checked' in incomplete.text
 
     await browser.submit("/inbox/r-1/ask.0", ("field.amount", "12345678901234567.10"), ("field.notify", "true"))
     assert await run.result(20) == ["12345678901234567.10", "1.50", True]

@@ -60,7 +60,7 @@ async def test_start_form_uses_the_schema_of_the_newest_workflow_version(mesh: M
     assert 'name="field.count" value="3"' in form.text
     assert 'action="/start?workflow=order@2"' in form.text
 
-    url, entered = "/start?workflow=order@2", [("field.items", '["lamp"]'), ("field.note", "")]
+    url, entered = "/start?workflow=order@2", [("field.items", '["lamp"]'), ("field.note", ""), ("field.fast", "false")]
     rejected = await browser.submit(url, *entered, ("field.count", "many"), id="o-1")
     assert (rejected.status, "count: expected an integer" in rejected.words) == (400, True)
     assert 'value="many"' in rejected.text

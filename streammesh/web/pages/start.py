@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import reduce
+from operator import getitem
 from typing import Any
 
 from starlette.requests import Request
@@ -16,6 +18,7 @@ from streammesh.serialization import codec
 from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.text.commands import command_line
+from streammesh.text.printable import json_text
 from streammesh.web.console import Console
 from streammesh.web.guard import form_of
 from streammesh.web.schema_form import Field, fields_of_schema, value_of_form
@@ -23,7 +26,9 @@ from streammesh.wire.names import check_name
 from streammesh.wire.roles import without_roles
 
 
-async def show(console: Console, request: Request, problem: str = "", status: int = 200) -> Response:
+async def show(
+    console: Console, request: Request, problem: str = "", status: int = 200, given: Mapping[str, str] | None = None
+) -> Response:
     overview = await console.overview()
     if not any(request.query_params.get(kind, "").strip() for kind in ("workflow", "capability")):
         return await console.page(
@@ -41,7 +46,9 @@ async def show(console: Console, request: Request, problem: str = "", status: in
     interface = await _interface(console, kind, name, version)
     fields = _fields(interface)
     versions = await _live_versions(console, name)
-    offered = any(name in agent.capabilities for agent in overview.agents)
+    given = given or (dict(form_of(request)) if request.method == "POST" else {})
+    # The CLI rejects this placeholder. Without one, the command would start work that has no input.
+    options = [] if fields == [] else ["-p", "INPUT_JSON"]
     return await console.page(
         request,
         "start.html",
@@ -50,16 +57,16 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         name=name,
         chosen=version,
         versions=versions,
-        offered=version in versions if kind == "workflow" else offered,
+        outcome=await _outcome(console, kind, name, version),
         interface=interface,
         fields=fields,
-        raw=fields is None or "raw" in request.query_params,
-        given=dict(form_of(request)) if request.method == "POST" else {},
+        raw=fields is None or ("input" in given if given else "raw" in request.query_params),
+        given=given,
         problem=problem,
         status=status,
-        command=command_line("run start", name, options=["--version", version])
+        command=command_line("run start", name, options=[*options, "--version", version])
         if kind == "workflow"
-        else command_line("enqueue", name),
+        else command_line("enqueue", name, options=options),
         redis=["HGETALL", console.mesh.keys.interface(kind, interface.name)],
     )
 
@@ -69,17 +76,22 @@ async def submit(console: Console, request: Request) -> Response:
     kind, name, version = await _target(console, request)
     id = form.get("id", "").strip() or None
     try:
-        input = _input(await _interface(console, kind, name, version), form)
-        headers = _headers(form.get("headers", ""))
+        interface = await _interface(console, kind, name, version)
+        if "tab" in form:
+            return await show(console, request, given=_in_other_tab(_fields(interface) or [], form))
+        if id in (".", ".."):
+            raise InvalidName(f"a browser cannot open the page of the ID {id!r}; choose another ID")
+        input, headers = _input(interface, form), _headers(form.get("headers", ""))
+        outcome = await _outcome(console, kind, name, version)
         if kind == "workflow":
             run = await mesh.start(name, input, id=id, version=version, headers=headers)
             if run.created:
                 await mesh.registry.record_act("start", run=run.id, workflow=name, by=by)
-            return console.done(request, "started" if run.created else "duplicate", f"/runs/{run.id}")
+            return console.done(request, outcome if run.created else "duplicate", f"/runs/{run.id}")
         task = await mesh.enqueue(name, input, id=id, headers=headers)
         if task.created:
             await mesh.registry.record_act("enqueue", task=task.id, capability=name, by=by)
-        return console.done(request, "started" if task.created else "duplicate", f"/tasks/{task.id}")
+        return console.done(request, outcome if task.created else "duplicate", f"/tasks/{task.id}")
     except (PayloadConflict, RunConflict) as error:
         return await show(console, request, str(error), 409)
     except (PayloadError, InvalidName) as error:
@@ -101,6 +113,16 @@ async def _target(console: Console, request: Request) -> tuple[Kind, str, int]:
 async def _live_versions(console: Console, workflow: str) -> list[int]:
     offers = (offer.partition("@") for agent in (await console.overview()).agents for offer in offered_by(agent))
     return sorted({int(version) if version.isdecimal() else 1 for name, _, version in offers if name == workflow})
+
+
+async def _outcome(console: Console, kind: Kind, name: str, version: int) -> str:
+    """Return the key of the message that says what happens to new work."""
+    if kind == "capability" and await console.mesh.registry.paused([name]):
+        return "started-paused"
+    wanted = name if version == 1 else f"{name}@{version}"
+    agents = (agent for agent in (await console.overview()).agents if agent.state != "draining")
+    offered = any(wanted in (offered_by(agent) if kind == "workflow" else agent.capabilities) for agent in agents)
+    return "started" if offered else "started-unserved"
 
 
 async def _interface(console: Console, kind: Kind, name: str, version: int) -> Interface:
@@ -133,11 +155,29 @@ def _input(interface: Interface, form: Mapping[str, str]) -> dict[str, Any]:
     return value
 
 
+def _in_other_tab(fields: list[Field], form: Mapping[str, str]) -> dict[str, str]:
+    """Convert the submitted fields to JSON, or the reverse. Raises `InvalidPayload` if input would be lost."""
+    given = {name: text for name, text in form.items() if name != "input"}
+    if "input" not in form:
+        # A field that still needs a value must not block the change.
+        needed = [f for f in fields if f.default is None and f.kind != "string" and not f.nullable]
+        filled = [f for f in fields if f not in needed or form.get(f"field.{f.name}")]
+        return {**given, "input": json_text(value_of_form(filled, form), indent=2)}
+    value = codec.decode_object(form["input"], what="input")
+    for field in fields:
+        with suppress(KeyError, TypeError):
+            given[f"field.{field.name}"] = field.text_of(reduce(getitem, field.path, value))
+    kept = value_of_form(fields, given)
+    if lost := [name for name in value if name not in kept or kept[name] != value[name]]:
+        raise InvalidPayload(f"the form cannot hold the value of {', '.join(lost)}; remove it, or continue in JSON")
+    return given
+
+
 def _headers(text: str) -> dict[str, str] | None:
     """Parse one `name=value` per line. Raises `InvalidPayload`."""
     headers = {}
-    for number, line in enumerate(text.splitlines(), 1):
-        name, equals, value = (part.strip() for part in line.partition("="))
+    for number, line in enumerate(text.split("\n"), 1):
+        name, equals, value = (part.strip(" \t\r") for part in line.partition("="))
         if name and equals:
             headers[name] = value
         elif line.strip():
