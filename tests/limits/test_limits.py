@@ -11,7 +11,6 @@ import pytest
 
 from streammesh import Agent, Mesh, Run, TaskContext, Throttled
 from streammesh.errors import ConfigError, InvalidName, RunFailed, TaskDead
-from streammesh.inspection.doctor import mesh_checks as doctor
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.limit_explain import explain_line
 from streammesh.inspection.task_explain import TaskExplainer
@@ -135,9 +134,7 @@ async def test_operator_can_skip_a_dead_task_to_unblock_later_tasks_with_the_sam
         assert begun == [0, 1]
 
 
-async def test_doctor_reports_a_long_running_task_that_blocks_others_on_a_concurrency_limit(
-    mesh: Mesh, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_doctor_reports_a_long_running_task_that_blocks_others_on_a_concurrency_limit(mesh: Mesh) -> None:
     agent, begun, go_on = Agent("ann"), asyncio.Event(), asyncio.Event()
     agent.limit("ledger", concurrency=1)
 
@@ -148,15 +145,15 @@ async def test_doctor_reports_a_long_running_task_that_blocks_others_on_a_concur
 
     async def told() -> list[tuple[str, str]]:
         found = await examine_mesh(mesh.store, mesh.keys)
-        return [(one.text.partition(", which")[0], one.cure) for one in found if one.subject == "limit"]
+        return [(one.text.partition(" for ")[0], one.cure) for one in found if one.subject == "limit"]
 
     async with at_work(mesh, agent), asyncio.timeout(20):
         first = await mesh.enqueue("book", id="t0")
         await begun.wait()
         second = await mesh.enqueue("book", id="t1")
-        assert await told() == []
-        monkeypatch.setattr(doctor, "LONG_HOLD_MS", -1)
-        assert await told() == [("ledger: 1 task waits for t0", "streammesh task explain t0")]
+        ((text, cure),) = await told()
+        assert text == "ledger has reached its concurrency, and 1 task waits; t0 has held a slot"
+        assert "streammesh limits show ledger" in cure
         go_on.set()
         await mesh.results([first, second])
 

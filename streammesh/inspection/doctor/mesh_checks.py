@@ -18,7 +18,7 @@ from streammesh.inspection.doctor.outbox_check import examine_outboxes
 from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
 from streammesh.inspection.doctor.storage_check import examine_storage
-from streammesh.inspection.limit_explain import holders_of, raise_command
+from streammesh.inspection.limit_explain import backlog_of, holders_of, raise_command
 from streammesh.inspection.overview import MeshOverview, Overview
 from streammesh.inspection.runs.run_limit_explain import examine_run_limits
 from streammesh.inspection.runs.run_listing import MAX_WORKFLOWS, RunListing, RunNumbers
@@ -42,8 +42,6 @@ INCIDENT_WINDOW_MS = 3_600_000
 SKIPPED_SIGNALS_WINDOW_MS = 7 * 86_400_000
 #: A key with more waiting tasks than this is reported if other keys wait behind it.
 STARVATION_BACKLOG = 100
-#: A task that is the only holder of a full limit for this long is reported.
-LONG_HOLD_MS = 300_000
 #: A member of a topic's consumer group counts as gone after being idle for this long.
 MEMBER_IDLE_MS = 60_000
 #: A group with more unread messages is reported even if it has members.
@@ -448,7 +446,7 @@ async def _schedules(store: Store, keys: Keys, overview: Overview) -> list[Findi
 
 
 async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
-    """Find limits that are missing or that block tasks or runs indefinitely."""
+    """Find limits that are missing, hold a backlog, or block tasks or runs indefinitely."""
     found = []
     states = await Limits(store, keys).all()
     for limit in states:
@@ -456,7 +454,7 @@ async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
             text = f"{limit.name} blocks all tasks because {limit.by} set it to 0; {_waiting(limit.waiting, 'task')}"
             cure = raise_command(limit.name)
             found.append(Finding("limit", "fault" if limit.waiting else "note", text, cure))
-        if limit.stops or (limit.waiting and limit.full and len(limit.holders) == 1):
+        if limit.stops or limit.waiting or limit.runs_waiting:
             found += await _blocked_limit(store, keys, limit, now_ms)
     known = {limit.name for limit in states}
     for capability, gates in fields_of(await store.look("HGETALL", keys.gated)).items():
@@ -470,19 +468,23 @@ async def _limits(store: Store, keys: Keys, now_ms: int) -> list[Finding]:
 
 
 async def _blocked_limit(store: Store, keys: Keys, limit: LimitState, now_ms: int) -> list[Finding]:
-    """Find an ordered key blocked by a dead task, or a single task that has held a full limit for a long time."""
-    held = await holders_of(store, keys, limit.holders[:MAX_EVENTS])
+    """Find an ordered key blocked by a dead task, or a backlog. Holding a backlog is a limit's job, so it is a note."""
+    held = await holders_of(store, keys, limit.holders[: MAX_EVENTS if limit.stops else 2])
     if dead := [holder for holder in held if holder.state == "dead"]:
         id, key = dead[0].id, dead[0].key
         text = f"{limit.name}: {_waiting(len(dead), 'key')} for a dead task, such as {key} for {id}"
         cure = f"{command_line('task retry', id)}, or {command_line('limits skip', limit.name, key)}"
         return [Finding("limit", "fault", text, cure)]
-    long = [holder for holder in held if holder.since and now_ms - holder.since > LONG_HOLD_MS]
-    if len(limit.holders) == 1 and limit.waiting and long:
-        since = duration((now_ms - long[0].since) / 1000)
-        text = f"{limit.name}: {_waiting(limit.waiting, 'task')} for {long[0].id}, which has held it for {since}"
-        return [Finding("limit", "note", text, command_line("task explain", long[0].id))]
-    return []
+    blocked = next((entry for entry in await backlog_of(store, keys, limit) if entry.blocked_by), None)
+    if limit.concurrency == 0 or not (blocked or limit.runs_waiting):
+        return []
+    waiting = _waiting(limit.waiting, "task") if blocked else _waiting(limit.runs_waiting, "run")
+    key = f" for keys such as {blocked.key}" if blocked and limit.each else ""
+    text = f"{limit.name} has reached its {blocked.blocked_by if blocked else 'concurrency'}{key}, and {waiting}"
+    if limit.concurrency == len(held) == 1 and held[0].since:
+        text += f"; {held[0].id} has held a slot for {duration(max(0, now_ms - held[0].since) / 1000)}"
+    cure = f"if the work should start sooner, raise the limit; see {command_line('limits show', limit.name)}"
+    return [Finding("limit", "note", text, cure)]
 
 
 async def _topics(store: Store, keys: Keys) -> list[Finding]:

@@ -43,13 +43,20 @@ async def _examine(mesh: Mesh) -> tuple[list[Finding], list[Finding]]:
 
 async def overview(console: Console, request: Request) -> Response:
     store, keys = console.mesh.store, console.mesh.keys
-    current, counts, memory, history = await asyncio.gather(
+    current, counts, limits, memory, history = await asyncio.gather(
         console.with_rates(),
         console.run_counts(),
+        console.read("limits", console.mesh.limits.all),
         console.looks.soon("memory", lambda: read_server_memory(store, keys), CHECK_INTERVAL_S),
         task_chart(console, request),
     )
-    checked = await console.looks.soon("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
+    workflows = _workflows(current, counts)
+    # The checks run again as soon as these change, so that they agree with the tables below them.
+    stalled = [cap.capability for cap in current.capabilities if cap.waiting and (cap.paused or not cap.agents)]
+    stalled += [f"{row.workflow}@{row.version}" for row, agents in workflows if row.open and not agents]
+    full = sorted(limit.full for limit in limits if limit.waiting or limit.runs_waiting)
+    key = "doctor", bool(current.agents), *stalled, *full
+    checked = await console.looks.soon(key, lambda: _examine(console.mesh), CHECK_INTERVAL_S)
     server, mesh = checked or ([], [])
     return await console.page(
         request,
@@ -62,7 +69,8 @@ async def overview(console: Console, request: Request) -> Response:
         memory=fullest(memory or []),
         memory_text=memory_text,
         history=history,
-        workflows=_workflows(current, counts),
+        workflows=workflows,
+        limits=limits,
         most_workflows=MAX_WORKFLOWS,
         checked=checked is not None,
         server=next((finding.text for finding in server if finding.subject == "server"), console.mesh.store.where),
@@ -116,7 +124,7 @@ def _chart(past: Sequence[Overview]) -> dict[str, Any]:
 
 
 async def doctor(console: Console, request: Request) -> Response:
-    server, mesh = await console.read("doctor", lambda: _examine(console.mesh), CHECK_INTERVAL_S)
+    server, mesh = await console.read("checks", lambda: _examine(console.mesh), 5.0)
     store, keys = console.mesh.store, console.mesh.keys
     memory = await console.read("memory need", lambda: examine_memory(store, keys, brief=True), 60.0)
     found = sorted([*mesh, *server, *memory], key=lambda finding: ("fault", "note", "ok").index(finding.verdict))
