@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 
 from streammesh.store.lenient_replies import entries_of, number
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
-#: The maximum number of entries that one list reads per stream.
-LOOKED_AT = 5000
+#: The maximum number of entries that one list reads per stream. An event stream keeps about 10,000.
+LOOKED_AT = 11_000
 PAGE_SIZE = 1000
 #: Control stream entries that agents write for each other.
-_INTERNAL_EVENTS = frozenset(("beat", "vanished", "clock"))
+INTERNAL_EVENTS = frozenset(("beat", "vanished", "clock"))
 #: Events that record an action and who took it. The remaining actions are in the control stream.
 _OPERATOR_EVENTS = frozenset(
     (
-        *("agent.evicted", "ask.answered", "bulk.began", "limit.changed", "limit.skipped", "task.cancelled"),
+        *("agent.evicted", "ask.answered", "ask.declined", "bulk.began", "limit.changed", "limit.skipped"),
         *("run.cancel", "run.pause", "run.resume", "run.retried", "run.skip", "run.terminate"),
-        *("schedule.pause", "schedule.remove", "schedule.resume", "schedule.run"),
+        *("schedule.pause", "schedule.remove", "schedule.resume", "schedule.run", "task.cancelled"),
     )
 )
 #: Message suffixes of cancellations that no person requested.
@@ -40,63 +42,69 @@ class Event:
     more: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class EventFilter:
+    """Selects events for the console and the CLI. A `kind` that ends in a dot is a prefix."""
+
+    kind: str = ""
+    word: str = ""
+    only_actions: bool = False
+
+    def matches(self, fields: Mapping[str, str]) -> bool:
+        name = fields.get("type", "")
+        # The types of the control stream have no prefix, so `drain` gets `agent.` from its field `agent`.
+        is_control = "." not in name
+        subject = next((key for key in ("run", "task", "letter", "agent", "vote", "auction") if key in fields), "")
+        full_name = f"{subject.replace('letter', 'task')}.{name}" if is_control else name
+        by_person = name in _OPERATOR_EVENTS and not fields.get("msg", "").endswith(_AUTOMATIC_CANCELLATIONS)
+        return (
+            name not in INTERNAL_EVENTS
+            and (is_control or by_person or not self.only_actions)
+            and (full_name.startswith(self.kind) if self.kind.endswith(".") else self.kind in ("", name))
+            and (not self.word or any(self.word in value for key, value in fields.items() if key != "at"))
+        )
+
+
+def event_streams(keys: Keys) -> list[str]:
+    """Return the streams that together are the event log."""
+    return [*map(keys.events, range(keys.shards)), keys.control]
+
+
 class EventListing:
-    """Lists the events of event mesh."""
+    """Lists the events of one mesh."""
 
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
 
-    async def newest(self, limit: int = 100, kind: str = "", word: str = "") -> list[Event]:
-        """Return up to `limit` events, newest first, whose kind starts with `kind` and whose values contain `word`."""
-        found = await self._search_shards(limit, word, lambda event: event.kind.startswith(kind))
-        return found[:limit]
-
-    async def acts(self, limit: int = 100, word: str = "") -> list[Event]:
-        """Return up to `limit` operator actions, newest first, whose values contain `word`.
-
-        Consecutive task cancellations are folded into one action.
-        """
-        found = await self._search_stream(
-            self._keys.control, limit, word, lambda event: event.kind not in _INTERNAL_EVENTS
-        )
-        found += await self._search_shards(LOOKED_AT, word, _is_operator_action)
-        acts: list[Event] = []
-        for event in sorted(found, key=lambda event: -event.at):
-            if acts and event.kind == "task.cancelled" and _alike(acts[-1], event):
-                acts[-1] = replace(acts[-1], more=acts[-1].more + 1)
+    async def newest(self, limit: int, wanted: EventFilter) -> list[Event]:
+        """Return up to `limit` events, newest first. Among actions, consecutive task cancellations are folded."""
+        most = LOOKED_AT if wanted.only_actions else limit
+        found = await asyncio.gather(*(self._search(stream, most, wanted) for stream in event_streams(self._keys)))
+        events: list[Event] = []
+        for event in sorted(chain(*found), key=lambda event: -event.at):
+            if wanted.only_actions and events and event.kind == "task.cancelled" and _alike(events[-1], event):
+                events[-1] = replace(events[-1], more=events[-1].more + 1)
             else:
-                acts.append(event)
-        return acts[:limit]
+                events.append(event)
+        return events[:limit]
 
-    async def _search_shards(self, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
-        found: list[Event] = []
-        for shard in range(self._keys.shards):
-            found += await self._search_stream(self._keys.events(shard), limit, word, wanted)
-        return sorted(found, key=lambda event: -event.at)
-
-    async def _search_stream(self, stream: str, limit: int, word: str, wanted: Callable[[Event], bool]) -> list[Event]:
+    async def _search(self, stream: str, limit: int, wanted: EventFilter) -> list[Event]:
         found: list[Event] = []
         last = "+"
         for _ in range(LOOKED_AT // PAGE_SIZE):
             page = entries_of(await self._store.look("XREVRANGE", stream, last, "-", "COUNT", PAGE_SIZE))
             for entry, fields in page:
-                kind = fields.pop("type", "")
-                fields.pop("at", None)
-                if any(word in value for value in fields.values()) or not word:
-                    event = Event(number(entry.partition("-")[0]), kind, fields.pop("msg", ""), fields)
-                    if wanted(event):
-                        found.append(event)
+                if wanted.matches(fields):
+                    fields.pop("at", None)
+                    kind, text = fields.pop("type", ""), fields.pop("msg", "")
+                    found.append(Event(number(entry.partition("-")[0]), kind, text, fields))
                 if len(found) == limit:
                     return found
             if len(page) < PAGE_SIZE:
                 break
             last = f"({page[-1][0]}"
         return found
-
-
-def _is_operator_action(event: Event) -> bool:
-    return event.kind in _OPERATOR_EVENTS and not event.text.endswith(_AUTOMATIC_CANCELLATIONS)
 
 
 def _alike(event: Event, other: Event) -> bool:

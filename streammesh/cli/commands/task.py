@@ -252,10 +252,11 @@ async def tail(
 ) -> int:
     """Follow events such as retries and cancellations, or follow one task by ID."""
     from streammesh.cli.follow import events, until_ended
+    from streammesh.inspection.event_listing import EventFilter
 
     if id is not None:
         return await until_ended(mesh, out, id)
-    await events(mesh, out, capability, await start_of(mesh, since), follow)
+    await events(mesh, out, capability, await start_of(mesh, since), follow, EventFilter())
     return 0
 
 

@@ -112,6 +112,8 @@ def _complete_event_type(ctx: click.Context, param: click.Parameter, incomplete:
     help="Filter by type, such as task.dead. Use `task.` for all task events.",
     shell_complete=_complete_event_type,
 )
+@click.option("--contains", "word", metavar="TEXT", help="Filter by text in the type or in any value.")
+@click.option("--actions", is_flag=True, help="Print only the actions of operators.")
 @click.option("--correlation", metavar="ID", help="Filter by correlation ID.")
 @click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
 @since_option("Start with the events within this duration or since this time (default: all stored events).")
@@ -120,17 +122,21 @@ async def events(
     out: Output,
     follow: bool,
     kind: str | None,
+    word: str | None,
+    actions: bool,
     correlation: str | None,
     capability: str | None,
     since: float | datetime | None,
 ) -> None:
-    """Print the event log: agent deaths, retries, cancellations, votes and more.
+    """Print the event log: agent deaths, retries, operator actions, votes and more.
 
     The log keeps about 10,000 events. With --follow and without --since, only new events are printed.
     """
     from streammesh.cli.follow import events as tail
+    from streammesh.inspection.event_listing import EventFilter
 
-    await tail(mesh, out, capability, await start_of(mesh, since), follow, kind=kind, correlation=correlation)
+    wanted = EventFilter(kind or "", word or "", actions)
+    await tail(mesh, out, capability, await start_of(mesh, since), follow, wanted, correlation)
 
 
 trace_command = trace
