@@ -33,17 +33,17 @@ MAX_EXTENSION_S = 3600.0
 _log = logging.getLogger("streammesh.agent")
 
 
-async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: float) -> None:
-    """Finish running work within ``grace`` seconds and hand back the rest. Give up if Redis stays unavailable."""
+async def drain(mesh: Mesh, parts: Parts, loops: Loops, grace: float, lease: float) -> int | None:
+    """Finish work within ``grace`` seconds, and hand back and count the rest. Return None if Redis is unavailable."""
     ending, closed = unlisted(_finish_all(parts, loops, grace, lease)), unlisted(mesh.store.closed_event.wait())
     limit = grace + max(MIN_OUTAGE_WAIT_S, 3 * lease)
     await asyncio.wait({ending, closed}, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
     closed.cancel()
     if ending.done():
-        ending.result()
-    else:
-        await ended([ending])
-        await _abandon(parts, loops)
+        return ending.result()
+    await ended([ending])
+    await _abandon(parts, loops)
+    return None
 
 
 async def extend_grace(parts: Parts, loops: Loops, grace: float, stop: asyncio.Event) -> None:
@@ -75,7 +75,7 @@ async def extend_grace(parts: Parts, loops: Loops, grace: float, stop: asyncio.E
         await ended(waits)
 
 
-async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) -> None:
+async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) -> int | None:
     """Drain tasks and runs first, so that the agent keeps handling messages in the meantime."""
     mail = parts.mail
     try:
@@ -85,9 +85,9 @@ async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) ->
         clock = asyncio.get_running_loop()
         until = clock.time() + grace
         ending = [_finish(parts.id, claimer, grace, "tasks") for claimer in parts.task_claimers]
-        await asyncio.gather(*ending, *([_finish(parts.id, parts.runs, grace, "runs")] if parts.runs else []))
+        late = await asyncio.gather(*ending, *([_finish(parts.id, parts.runs, grace, "runs")] if parts.runs else []))
         await _stop_claiming([mail], loops)
-        await _finish(parts.id, mail, max(until - clock.time(), min(grace, 1.0)), "messages")
+        late_messages = await _finish(parts.id, mail, max(until - clock.time(), min(grace, 1.0)), "messages")
         for claimer in reversed(parts.claimers):
             await asyncio.sleep(0)
             await asyncio.wait_for(claimer.settler.flushed(), timeout=max(5.0, lease))
@@ -97,6 +97,8 @@ async def _finish_all(parts: Parts, loops: Loops, grace: float, lease: float) ->
             parts.id,
             error_text(error),
         )
+        return None
+    return sum(late) + late_messages
 
 
 async def _abandon(parts: Parts, loops: Loops) -> None:
@@ -130,8 +132,8 @@ async def _stop_claiming(claimers: Sequence[Claimer], loops: Loops) -> None:
         await claimer.hand_back()
 
 
-async def _finish(me: str, claimer: Claimer, grace: float, kind: str) -> None:
-    """Wait up to ``grace`` seconds for running work, and then stop the rest."""
+async def _finish(me: str, claimer: Claimer, grace: float, kind: str) -> int:
+    """Wait up to ``grace`` seconds for running work, and then stop and count the rest."""
 
     def running() -> dict[asyncio.Task[None], Claim]:
         held = claimer.settler.held.values()
@@ -147,13 +149,15 @@ async def _finish(me: str, claimer: Claimer, grace: float, kind: str) -> None:
         if late:
             _log.warning("agent=%s %d %s did not finish in time and are handed back", me, len(late), kind)
             await claimer.slots.unwound(late)
+        return len(late)
+    return 0
 
 
-async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
+async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float, unfinished: int | None = None) -> None:
     """Leave the registry so that no new work is addressed to this agent, and then reassign its inbox."""
     try:
         async with asyncio.timeout(max(5.0, lease)):
-            await mesh.registry.leave(parts.id, card)
+            await mesh.registry.leave(parts.id, card, unfinished)
             sweep = Sweep(mesh.store, mesh.keys, mesh.registry, lease)
             for shard in range(mesh.keys.shards):
                 await sweep.drain(shard, parts.id)
@@ -163,12 +167,12 @@ async def leave(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
         _log.warning("agent=%s could not deregister: %s", parts.id, error_text(error))
 
 
-async def close(mesh: Mesh, parts: Parts, card: Card, lease: float) -> None:
+async def close(mesh: Mesh, parts: Parts, card: Card, lease: float, unfinished: int | None) -> None:
     """Leave the registry and close threads and processes. The heartbeat must already be stopped."""
     try:
         await in_own_thread(partial(parts.heartbeat.join, 5.0))
         if not mesh.store.closed:
-            await leave(mesh, parts, card, lease)
+            await leave(mesh, parts, card, lease, unfinished)
     finally:
         for claimer in parts.claimers:
             await claimer.close()

@@ -119,9 +119,10 @@ class Registry:
         args = [id, card.name, id.rpartition(".")[2], card.boot, int(card.lease * 1000), number, counted]
         return "agent_beat", self._shard0, [*args, *card.args()]
 
-    async def leave(self, id: str, card: Card) -> None:
-        """Remove an agent's registration. Drain its inbox first."""
-        await self._store.run("agent_leave", self._shard0, [id, card.boot, *card.capabilities])
+    async def leave(self, id: str, card: Card, unfinished: int | None = None) -> None:
+        """Remove an agent's registration. ``unfinished`` counts the work that its drain has interrupted."""
+        args = [id, card.boot, "" if unfinished is None else unfinished, *card.capabilities]
+        await self._store.run("agent_leave", self._shard0, args)
 
     async def expire(self, limit: int = 50, *, spare: float = 0.0, stall: float = 1e6) -> Expired:
         """Expire up to ``limit`` agents whose leases have run out. Concurrent calls are safe.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 EVENTS = {
     "agent.joined": "an agent started serving",
-    "agent.left": "an agent drained and left",
+    "agent.left": "an agent drained and left; `unfinished` counts the work that outlasted its grace period",
     "agent.died": "an agent's lease expired or all its connections closed; other agents take over its work",
     "agent.back": "an agent that was declared dead sent a heartbeat again",
     "agent.evicted": "an operator evicted an agent",

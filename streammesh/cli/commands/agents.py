@@ -272,8 +272,8 @@ async def evict(mesh: Mesh, out: Output, ids: tuple[str, ...]) -> None:
 async def drain(mesh: Mesh, out: Output, agents: tuple[str, ...], waits: bool, timeout: float | None) -> int:
     """Shut agents down gracefully.
 
-    The agents finish their running tasks, and work that has not started is reassigned immediately. AGENT is an ID such
-    as reader.7, or a name such as reader, which selects all agents with that name.
+    Running tasks have the agent's grace period to finish, and work that has not started is reassigned immediately.
+    AGENT is an ID such as reader.7, or a name such as reader, which selects all agents with that name.
     """
     from streammesh.cli.follow import entries_after, last_of
 
@@ -294,6 +294,8 @@ async def drain(mesh: Mesh, out: Output, agents: tuple[str, ...], waits: bool, t
                 async for _, event in entries_after(mesh, members, last):
                     if event.get("type") in ("left", "died") and event.get("agent") in ids:
                         left[event["agent"]] = event["type"]
+                        if (late := event.get("unfinished", "")) not in ("", "0"):
+                            out.warn(f"{event['agent']} ran out of time; unfinished work handed back: {late}")
                     if len(left) == len(set(ids)):
                         break
         except TimeoutError:

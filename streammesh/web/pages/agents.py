@@ -9,7 +9,7 @@ from streammesh.errors import UnknownAgent
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
-from streammesh.store.lenient_replies import entries_of, number
+from streammesh.store.lenient_replies import entries_of, number, whole
 from streammesh.tasks.record import TaskState
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
@@ -21,7 +21,9 @@ LIMIT = 100
 EVENTS_SEARCHED = 1000
 #: The message for each departure reason.
 DEPARTURE_MESSAGES = {
-    "left": "It left {} ago, after finishing its tasks.",
+    "left": "It left {} ago.",
+    "finished": "It left {} ago, after finishing its tasks.",
+    "late": "It left {} ago. Its grace period ran out, so it handed back {} of its tasks or runs unfinished.",
     "expired": "It was declared dead {} ago, because its lease expired.",
     "vanished": "It was declared dead {} ago, because all its connections closed.",
     "evicted": "An operator evicted it {} ago.",
@@ -44,10 +46,12 @@ async def show(console: Console, request: Request) -> Response:
     mesh, id = console.mesh, request.path_params["id"]
     try:
         agent = await mesh.registry.resolve(id)
-    except UnknownAgent:
-        if message := await _departure(console, id):
-            raise UnknownAgent(message) from None
-        raise
+    except UnknownAgent as error:
+        # An error page would leave an open tab with the agent's last state.
+        why = await _departure(console, id)
+        return await console.page(
+            request, "agent_gone.html", title=f"Agent {id}", id=id, why=why or str(error), status=200 if why else 404
+        )
 
     async def running() -> list[str]:
         listing, held = TaskListing(mesh.store, mesh.keys), []
@@ -69,13 +73,18 @@ async def show(console: Console, request: Request) -> Response:
 
 async def _departure(console: Console, id: str) -> str:
     """Describe when and why the agent left, or return an empty string if no recent event mentions it."""
-    feed = await console.mesh.store.look("XREVRANGE", console.mesh.keys.members, "+", "-", "COUNT", EVENTS_SEARCHED)
+    mesh, now = console.mesh, await console.mesh.status.now_ms()
+    if heartbeat := number(await mesh.store.look("ZSCORE", mesh.keys.agents, id)):
+        return f"Its lease has expired. Its last heartbeat was {duration((now - heartbeat) / 1000)} ago."
+    feed = await mesh.store.look("XREVRANGE", mesh.keys.members, "+", "-", "COUNT", EVENTS_SEARCHED)
     for entry, fields in entries_of(feed):
         event = Membership.read(entry, fields)
         if event.agent == id and event.type in ("left", "died"):
-            ago = duration((await console.mesh.status.now_ms() - number(entry.partition("-")[0])) / 1000)
-            message = DEPARTURE_MESSAGES.get(event.reason, "It exited {} ago.")
-            return f"Agent {id} is no longer running. {message.format(ago)}"
+            # An agent of 0.7 does not say how its drain ended.
+            late = fields.get("unfinished")
+            reason = "late" if whole(late) else "finished" if late else event.reason
+            ago = duration(max(0, now - number(entry.partition("-")[0])) / 1000)
+            return DEPARTURE_MESSAGES.get(reason, "It exited {} ago.").format(ago, late)
     return ""
 
 
