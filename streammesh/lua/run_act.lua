@@ -39,6 +39,10 @@ elseif action == 'resume' or action == 'accept' then
     action, by = 'resume', by .. ', accepting changed arguments'
   end
   redis.call('HDEL', key, 'paused', 'error', 'changes', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
+  -- The journal has no record of a resume, so a history needs `<journal length>:<time>` of the latest ones.
+  local resumes = string.match(string.sub(redis.call('HGET', key, 'resumes') or '', -400), ' .*') or ''
+  local length = soft('LLEN', TAG .. 'journal:' .. id) or 0
+  redis.call('HSET', key, 'resumes', resumes .. ' ' .. text(length) .. ':' .. text(now))
   local begins = finite(redis.call('HGET', key, 'begins'))
   if begins and begins > now and soft('ZADD', TAG .. 'due', text(begins), 'wake ' .. id) then
     -- The run has a delayed start.

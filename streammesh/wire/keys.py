@@ -36,7 +36,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:attached:mcp-<digest>   HASH    the call, cancellation or form outcome of an MCP request; TTL up to 1 day
     {mesh}:inboxes                 ZSET    agent ID -> ms at which its inbox or mail stream in this shard was created
     {mesh}:runs:<workflow>         STREAM  group `agents`: wake-ups of its runs; `<workflow>@2` for version 2
-    {mesh}:run:<id>                HASH    the metadata of a run; like a task's, may have `chunks_from`; TTL once ended
+    {mesh}:run:<id>                HASH    the metadata of a run; may have `chunks_from` and `resumes`; TTL once ended
     {mesh}:journal:<run>           LIST    the run's history, as JSON records or packed; TTL once it has ended
     {mesh}:large:<run>             HASH    records over 16 KiB; large values; late outcomes; attempts; journal's TTL
     {mesh}:large:~<value>          HASH    the tasks, runs, dead letters and auctions that hold a value over 1 MiB
@@ -133,7 +133,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:cap:<capability>:agents SET     IDs of the agents that offer the capability
     {mesh}:cap:<name>:<kind>       HASH    schemas and docstring of a `capability`, or of a `workflow` version
     {mesh}:cap:~on_failure         HASH    failure hooks, and retentions of tasks and runs; copied to all shards
-    {mesh}:members                 STREAM  joins, deaths, leaves, in order, bounded
+    {mesh}:members                 STREAM  joins, deaths, leaves (with the `unfinished` count), in order, bounded
     {mesh}:broadcast               STREAM  messages for all agents, bounded, kept for at most a week
     {mesh}:gossip:<agent>          STREAM  gossip frames for one agent, bounded; TTL
     {mesh}:topic:<topic>           STREAM  a topic's messages, kept for at most a week; one group per subscriber group
