@@ -159,14 +159,14 @@ async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set
 
     assert f"Version {__version__}" in (await browser.get(f"/agents/{agent}")).words
     assert f"ago {__version__}" in (await browser.get("/agents")).words
-    assert "finishes its tasks and exits" in (await browser.get(f"/agents/{agent}")).words
+    assert "outlast its grace period" in (await browser.get(f"/agents/{agent}")).words
     asked = await browser.submit(f"/agents/{agent}", act="drain")
     assert f"{agent} Drain this agent Go back" in asked.words
     assert [one.state for one in await mesh.agents()] == ["ready"]
     assert "is draining" in (await browser.submit(f"/agents/{agent}", *asked.hidden)).text
     await eventually(lambda: _no_agents(mesh))
     gone = await browser.get(f"/agents/{agent}")
-    assert (gone.status, "ago, after finishing its tasks." in gone.words) == (404, True)
+    assert (gone.status, "ago, after finishing its tasks." in gone.words) == (200, True)
 
 
 async def _reads(browser: Browser, path: str, words: str) -> bool:
@@ -207,9 +207,6 @@ async def test_operator_can_find_inspect_cancel_and_retry_a_task(mesh: Mesh, bro
 async def test_capabilities_and_schedules_can_be_paused_and_resumed(mesh: Mesh, browser: Browser) -> None:
     await mesh.enqueue("read", id="t-1")
     await browser.get("/capabilities/read")
-    task = await browser.submit("/capabilities/read", act="enqueue", payload='{"text": "by hand"}')
-    assert '"text": "by hand"' in task.words
-    await browser.get("/capabilities/read")
     assert "paused by ada via web" in (await browser.submit("/capabilities/read", act="pause")).words
     assert "read paused by ada via web" in (await browser.get("/")).words
     assert await mesh.registry.paused(["read"]) == {"read"}
@@ -246,12 +243,8 @@ async def test_stopped_schedule_shows_its_cause(mesh: Mesh, browser: Browser) ->
     assert "schedule.stopped schedule morning" in (await browser.get("/events?kind=schedule.")).words
 
 
-async def test_operator_can_start_pause_resume_cancel_and_terminate_a_run(mesh: Mesh, browser: Browser) -> None:
-    await browser.get("/runs")
-    started = await browser.submit("/runs", act="start", start="digest", input='{"folder": "docs"}', id="d-1")
-    assert '"folder": "docs"' in started.words
-    broken = await browser.submit("/runs", act="start", start="digest", input="{", id="d-2")
-    assert (broken.status, '<nav aria-label="Pages"' in broken.text) == (400, True)
+async def test_operator_can_pause_resume_cancel_and_terminate_a_run(mesh: Mesh, browser: Browser) -> None:
+    await mesh.start("digest", id="d-1")
     assert "queued digest" in (await browser.get("/runs?state=open")).words.partition("d-1 ")[2]
     await browser.get("/runs/d-1")
     assert "paused by ada via web" in (await browser.submit("/runs/d-1", act="pause")).words
@@ -432,8 +425,8 @@ async def test_console_shows_which_task_holds_a_limit_slot_and_can_skip_a_dead_t
         "/limits", limit="ledger", act="set", concurrency="1", rate="500", per="60", burst=""
     )
     assert "1 of 1 in use · 500 in 60 s" in changed.words
-    nothing = await browser.submit("/limits", limit="ledger", act="set", concurrency="", rate="")
-    assert (nothing.status, "enter a concurrency or a rate" in nothing.words) == (400, True)
+    nothing = await browser.submit("/limits", limit="ledger", act="set", concurrency="", was_concurrency="1")
+    assert (nothing.status, "enter Concurrency again" in nothing.words) == (400, True)
 
     await mesh.results([await mesh.enqueue("say", n=0, key="ada", id="s-0")], raising=False)
     last = await mesh.enqueue("say", n=1, key="ada", id="s-1")

@@ -207,8 +207,8 @@ def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
     from streammesh.inspection.runs.run_waits import waits_summary
 
     detail = head.fields.get("error", "")
-    if head.state == "paused":
-        detail = f"by {head.fields.get('paused', '?')}"
+    if head.state == "paused" or (head.state in ("running", "queued") and "paused" in head.fields):
+        detail = f"{'by' if head.state == 'paused' else 'pause pending, by'} {head.fields.get('paused', '?')}"
     elif head.state == "parked":
         begins = head.fields.get("begins")
         detail = f"starts {out.moment(begins, now)}" if begins else waits_summary(head, now)

@@ -97,6 +97,9 @@ class RunExplainer:
                 word, text = "paused", f"paused by {by}{since}; {command_line('run resume', head.id)}"
             case _:
                 word, text = await self._parked(run, now)
+        if is_pausing(head):
+            undo = command_line("run resume", head.id)
+            text += f"; a pause by {head.fields['paused']} is pending until its local steps finish; to undo it: {undo}"
         if not head.state.final:
             text += await self._held_note(run, now)
             text += _cancellation_note(run, word, now)
@@ -249,6 +252,11 @@ class RunExplainer:
             return f"{oldest.name} (task {oldest.id}), {why}"
         counts = ", ".join(f"{count} {name}" for name, count in Counter(wait.name for wait in calls).items())
         return f"{len(calls)} tasks ({counts}); the first, {oldest.id}, {why}"
+
+
+def is_pausing(head: RunRecord) -> bool:
+    """Return whether an operator has paused the run while an agent executed it, and it has not stopped yet."""
+    return "paused" in head.fields and head.state in ("running", "queued")
 
 
 def _lookup_note(run: RunSteps) -> str:

@@ -1,4 +1,4 @@
-"""The capability list and detail pages, with pause, resume and enqueue."""
+"""The capability list and detail pages, with pause and resume."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from starlette.responses import Response
 
 from streammesh.errors import NoCapableAgent
 from streammesh.registry.agent_info import queues_of
-from streammesh.serialization import codec
 from streammesh.text.commands import command_line
 from streammesh.web.console import CAPABILITIES, Console, unknown_action
 from streammesh.web.guard import form_of
@@ -60,11 +59,6 @@ async def act(console: Console, request: Request) -> Response:
     match form.get("act"):
         case "pause":
             return console.done(request, "paused" if await console.mesh.pause(name, by=by) else "unchanged")
-        case "enqueue":
-            payload = codec.decode_object(form.get("payload", ""))
-            task = await console.mesh.enqueue(name, payload)
-            await console.mesh.registry.record_act("enqueue", task=task.id, capability=name, by=by)
-            return console.done(request, "started", f"/tasks/{task.id}")
         case "resume":
             return console.done(request, "resumed" if await console.mesh.resume(name, by=by) else "unchanged")
         case other:

@@ -69,6 +69,8 @@ async def close_vote(console: Console, request: Request) -> Response:
     if action != "cancel":
         raise unknown_action(action)
     id, by = request.path_params["id"], console.by(request)
+    if (await console.mesh.votes.record(id)).state != "open":
+        return console.done(request, "closed")
     state = await console.mesh.votes.cancel(id, by=by)
     if state == "cancelled":
         await console.mesh.registry.record_act("cancel", vote=id, by=by)

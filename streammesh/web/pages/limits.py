@@ -8,7 +8,7 @@ import math
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.errors import InvalidPayload
+from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.limit_explain import Holder, backlog_of, holders_of
 from streammesh.inspection.runs.run_limit_explain import holder_states, lines_of
 from streammesh.limits.limit_store import LimitState
@@ -18,9 +18,11 @@ from streammesh.web.guard import form_of
 
 #: How many holders of each limit a page reads.
 MAX_HOLDERS = 100
+#: The label of each form field. The hidden field `was_NAME` has the value that the form showed.
+_FIELDS = {"concurrency": "Concurrency", "rate": "Rate", "per": "Period", "burst": "Burst"}
 
 
-async def listing(console: Console, request: Request) -> Response:
+async def listing(console: Console, request: Request, problem: str = "") -> Response:
     mesh = console.mesh
     limits = await console.read("limits", mesh.limits.all)
     held = {limit.name: await _held(console, limit) if limit.stops else [] for limit in limits}
@@ -34,6 +36,9 @@ async def listing(console: Console, request: Request) -> Response:
         limits=limits,
         backlogs={limit.name: backlog for limit, backlog in zip(limits, backlogs, strict=True)},
         lines=lines,
+        given=dict(form_of(request)) if problem else {},
+        problem=problem,
+        status=400 if problem else 200,
         states=states,
         halted={id for id, state in states.items() if state in ("stuck", "paused")},
         dead={name: [holder for holder in holders if holder.state == "dead"] for name, holders in held.items()},
@@ -60,26 +65,45 @@ async def full_limits(console: Console, capability: str) -> list[tuple[LimitStat
 async def act(console: Console, request: Request) -> Response:
     form, mesh, by = dict(form_of(request)), console.mesh, console.by(request)
     name = form.get("limit", "")
+    if (limit := await mesh.limits.get(name)) is None:
+        return console.done(request, "missing")
     match form.get("act"):
         case "set":
-            concurrency, rate, per, burst = (_number(form, field) for field in ("concurrency", "rate", "per", "burst"))
-            if concurrency is None and rate is None:
-                raise InvalidPayload("nothing was changed: enter a concurrency or a rate")
-            await mesh.limits.set(
-                name,
-                concurrency=None if concurrency is None else int(concurrency),
-                rate=None if rate is None else (int(rate), per or 1.0),
-                burst=None if rate is None or burst is None else int(burst),
-                by=by,
-            )
+            try:
+                changed = await _set(console, limit, form, by)
+            except (InvalidPayload, ConfigError) as error:
+                return await listing(console, request, str(error))
         case "reset":
-            await mesh.limits.reset(name, by=by)
+            if changed := bool(limit.by):
+                await mesh.limits.reset(name, by=by)
         case "skip":
             skipped = await mesh.limits.skip(name, form.get("key", ""), by=by)
             return console.done(request, "skipped" if skipped else "missing")
         case other:
             raise unknown_action(other)
-    return console.done(request, "changed")
+    return console.done(request, "changed" if changed else "unchanged")
+
+
+async def _set(console: Console, limit: LimitState, form: dict[str, str], by: str) -> bool:
+    """Apply only the fields that the user has edited, and return whether there were any."""
+    edited = [name for name in _FIELDS if _number(form, name) != _number(form, f"was_{name}")]
+    new = {name: number for name in edited if (number := _number(form, name)) is not None}
+    if cleared := [_FIELDS[name] for name in edited if name not in new]:
+        raise InvalidPayload(
+            f"nothing was changed: an override cannot remove a value; enter {' and '.join(cleared)} again, or change "
+            "the limit in the code and reset it"
+        )
+    rate = burst = None
+    if new.keys() - {"concurrency"}:
+        if not limit.rate and "rate" not in new:
+            raise InvalidPayload("nothing was changed: Period and Burst apply only to a rate; enter a Rate too")
+        count, seconds = limit.rate or (0, 1.0)
+        rate = int(new.get("rate", count)), new.get("per", seconds)
+        burst = int(new["burst"]) if "burst" in new else limit.burst if limit.rate else None
+    if new:
+        concurrency = int(new["concurrency"]) if "concurrency" in new else None
+        await console.mesh.limits.set(limit.name, concurrency=concurrency, rate=rate, burst=burst, by=by)
+    return bool(new)
 
 
 def _number(form: dict[str, str], name: str) -> float | None:
@@ -89,7 +113,7 @@ def _number(form: dict[str, str], name: str) -> float | None:
         number = float(text) if text else None
     except ValueError:
         number = math.nan
-    if number is not None and not (0 <= number < 1e9 and (name == "per" or number == int(number))):
+    if number is not None and not (0 <= number < 1e9 and (name.endswith("per") or number == int(number))):
         raise InvalidPayload(
             f"nothing was changed: {text!r:.40} is not a valid value for the field {name!r}; enter "
             f"{'a number' if name == 'per' else 'an integer'} from 0 to 999,999,999"

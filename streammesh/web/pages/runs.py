@@ -5,25 +5,26 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
-from streammesh.errors import InvalidPayload, RunNotFound
+from streammesh.errors import InvalidPayload, PayloadError, ResultTimeout, RunError, RunNotFound, UpdateFailed
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.runs.changed_calls import changed_calls
-from streammesh.inspection.runs.run_explain import RunCause, RunExplainer
+from streammesh.inspection.runs.run_explain import RunCause, RunExplainer, is_pausing
 from streammesh.inspection.runs.run_history import RunHistory, RunSteps
 from streammesh.inspection.runs.run_limit_explain import places_of
-from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by
+from streammesh.inspection.runs.run_listing import WorkflowCounts, offered_by, stream_of
 from streammesh.inspection.runs.run_waits import Wait, waits_summary
 from streammesh.inspection.runs.step_inputs import step_inputs
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.model_steps import is_model_step
-from streammesh.runs.record import RunState, is_generation
+from streammesh.runs.record import RunRecord, RunState, is_generation
 from streammesh.runs.retry.reopen import recovery_advice
 from streammesh.serialization import codec
-from streammesh.store.lenient_replies import whole
+from streammesh.store.lenient_replies import fields_of, list_of, whole
 from streammesh.text.commands import command_line
 from streammesh.web.console import LOOKED_AT, Console, ms_of, run_path, unknown_action
 from streammesh.web.downloads import download
@@ -33,8 +34,11 @@ from streammesh.web.pages.failed_runs import retry_one
 from streammesh.web.pages.run_steps import generation_options, show_conversation, show_step
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
+from streammesh.wire.names import new_id
 
 LIMIT = 50
+#: How long a request waits for an update's answer. After that, the page shows the update as pending.
+UPDATE_WAIT_S = 2.0
 #: The key of the message for each action on an open run.
 _DONE = {"cancel": "asked", "terminate": "terminated", "pause": "paused", "resume": "resumed"}
 
@@ -99,10 +103,8 @@ async def known_workflows(console: Console) -> set[str]:
 
 
 async def act_on_list(console: Console, request: Request) -> Response:
-    """Start a run, or act on the selected runs."""
+    """Act on the selected runs."""
     action = dict(form_of(request)).get("act", "")
-    if action == "start":
-        return await _start(console, request)
     if action != "retry" and action not in _DONE:
         raise unknown_action(action)
     ids = list(dict.fromkeys(value for name, value in form_of(request) if name == "run"))
@@ -116,26 +118,13 @@ async def act_on_list(console: Console, request: Request) -> Response:
             outcomes.add(await _control(console, request, id, action))
         except RunNotFound:
             outcomes.add("missing")
-    changed = outcomes & {_DONE[action], "pending"}
-    outcome = "pending" if "pending" in changed else "some" if changed and outcomes - changed else max(outcomes)
+    if set() < outcomes & {"closed", "missing", "unchanged"} < outcomes:
+        outcomes.add("some")
+    outcome = next(key for key in ("pending", "some", "pausing", "unserved", "asked", max(outcomes)) if key in outcomes)
     return console.done(request, outcome, query=ListFilter({**request.query_params, "done": ""}).link())
 
 
-async def _start(console: Console, request: Request) -> Response:
-    form = dict(form_of(request))
-    workflow, _, version = form.get("start", "").strip().partition("@")
-    run = await console.mesh.start(
-        workflow,
-        codec.decode_object(form.get("input", ""), what="input"),
-        id=form.get("id", "").strip() or None,
-        version=int(version) if version.isdecimal() else 1,
-    )
-    if run.created:
-        await console.mesh.registry.record_act("start", run=run.id, workflow=workflow, by=console.by(request))
-    return console.done(request, "started" if run.created else "duplicate", f"/runs/{run.id}")
-
-
-async def show(console: Console, request: Request) -> Response:
+async def show(console: Console, request: Request, problem: str = "") -> Response:
     id, generation = request.path_params["id"], request.path_params.get("generation")
     mesh = console.mesh
 
@@ -152,7 +141,7 @@ async def show(console: Console, request: Request) -> Response:
         return await show_conversation(console, request, run)
     if wanted := request.query_params.get("download"):
         return await download(mesh, wanted, [run.input, run.result, *(step.value for step in run.steps)])
-    await console.overview()
+    served, update = await _is_served(console, run.head), request.query_params.get("update")
     failed = run.head.state is RunState.FAILED
     advice = await console.read(("advice", id), lambda: recovery_advice(mesh.journal, id)) if failed else None
     ended = run.head.state.final
@@ -170,6 +159,13 @@ async def show(console: Console, request: Request) -> Response:
         run=run,
         cause=cause,
         ended=ended,
+        pausing=is_pausing(run.head),
+        served=served,
+        outcome=request.query_params.get("done"),
+        update=update and fields_of(await mesh.store.look("HGETALL", mesh.keys.update(id, update))),
+        given=dict(form_of(request)) if problem else {},
+        problem=problem,
+        status=400 if problem else 200,
         drawn=drawn,
         has_conversation=any(map(is_model_step, run.records)),
         inputs=await step_inputs(mesh.store, mesh.keys, run, drawn.steps),
@@ -198,14 +194,13 @@ async def act(console: Console, request: Request) -> Response:
     form, by = dict(form_of(request)), console.by(request)
     run = console.mesh.run(request.path_params["id"])
     match form.get("act"):
-        case "signal":
-            payload = form.get("payload", "").strip()
-            reply = await run.signal(
-                form.get("name", "").strip(), codec.decode(payload, what="payload") if payload else None
-            )
-            if reply == "ok":
-                await console.mesh.registry.record_act("signal", run=run.id, name=form.get("name", ""), by=by)
-            return console.done(request, "signalled" if reply == "ok" else reply.partition(" ")[0])
+        case "signal" | "update" as kind:
+            if not form.get("name" if kind == "signal" else "update", "").strip():
+                return await show(console, request, f"nothing was sent: enter the name of the {kind}")
+            try:
+                return await (_signal if kind == "signal" else _update)(console, request, run.id, form)
+            except (PayloadError, RunError) as error:
+                return await show(console, request, str(error))
         case "retry":
             return await retry_one(console, request, run.id)
         case "accept":
@@ -217,11 +212,44 @@ async def act(console: Console, request: Request) -> Response:
             raise unknown_action(other)
 
 
+async def _signal(console: Console, request: Request, id: str, form: dict[str, str]) -> Response:
+    mesh, name, payload = console.mesh, form.get("name", "").strip(), form.get("payload", "").strip()
+    awaited = list_of(codec.decode((await mesh.journal.head(id)).fields.get("waits", "[]")))
+    if name.startswith("update ") or (f"update {name}" in awaited and name not in awaited):
+        raise InvalidPayload(f"nothing was sent: {name!r:.80} is an update and not a signal; use Send an update")
+    reply = await mesh.run(id).signal(name, codec.decode(payload, what="payload") if payload else None)
+    if reply == "ok":
+        await mesh.registry.record_act("signal", run=id, name=name, by=console.by(request))
+    return console.done(request, "signalled" if reply == "ok" else reply)
+
+
+async def _update(console: Console, request: Request, id: str, form: dict[str, str]) -> Response:
+    mesh, name, update = console.mesh, form.get("update", "").strip(), new_id()
+    given = codec.decode_object(form.get("arguments", ""), what="input")
+    # Only the update's record tells a rejection from a run that has ended.
+    with suppress(ResultTimeout, UpdateFailed):
+        await mesh.run(id).update(name, given, id=update, timeout=UPDATE_WAIT_S)
+    if record := fields_of(await mesh.store.command("HGETALL", mesh.keys.update(id, update))):
+        await mesh.registry.record_act("update", run=id, name=name, by=console.by(request))
+    if record.get("state") == "failed":
+        raise UpdateFailed(f"The update failed: {record['error']}", id=id)
+    return console.done(request, "", query=f"update={update}") if record else console.done(request, "closed")
+
+
+async def _is_served(console: Console, head: RunRecord) -> bool:
+    return any(stream_of(head) in offered_by(agent) for agent in (await console.overview()).agents)
+
+
 async def _control(console: Console, request: Request, id: str, action: str) -> str:
     """Apply an action of `_DONE`, and return the key of its message."""
     run = console.mesh.run(id)
     perform = {"cancel": run.cancel, "terminate": run.terminate, "pause": run.pause, "resume": run.resume}[action]
     verdict = (await perform(by=console.by(request))).partition(" ")[0]
-    if verdict != "ok":
-        return verdict
-    return "pending" if action == "cancel" and (await run.head()).state in ("stuck", "paused") else _DONE[action]
+    if action == "pause" and is_pausing(await console.mesh.journal.head(id)):
+        return "pausing"
+    if verdict != "ok" or action in ("pause", "terminate"):
+        return _DONE[action] if verdict == "ok" else verdict
+    head = await console.mesh.journal.head(id)
+    if action == "resume":
+        return "resumed" if await _is_served(console, head) else "unserved"
+    return {"cancelled": "cancelled", "stuck": "pending", "paused": "pending"}.get(head.state, "asked")

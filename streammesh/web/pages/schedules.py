@@ -12,6 +12,8 @@ from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 
 UPCOMING_TIMES = 5
+#: The key of the message for the state in which a pause or a resume leaves a schedule.
+_DONE = {"paused": "paused", "active": "resumed", "ended": "exhausted", "stopped": "undeclared"}
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -49,12 +51,15 @@ async def act(console: Console, request: Request) -> Response:
     schedule, by = console.mesh.schedules.named(request.path_params["name"]), console.by(request)
     match dict(form_of(request)).get("act"):
         case "run-now":
-            id = await schedule.run_now(by=by)
-            kind = (await schedule.record()).kind
-            return console.done(request, "started", f"/{'runs' if kind == 'workflow' else 'tasks'}/{id}")
-        case "pause":
-            return console.done(request, "paused" if await schedule.pause(by=by) == "ok" else "unchanged")
-        case "resume":
-            return console.done(request, "resumed" if await schedule.resume(by=by) == "ok" else "unchanged")
+            before, id = await schedule.record(), await schedule.run_now(by=by)
+            if before.kind == "workflow":
+                return console.done(request, "started", f"/runs/{id}")
+            is_new = id != before.last and id.startswith(f"{console.mesh.keys.id_stem(before.name)}~")
+            return console.done(request, "enqueued" if is_new else "merged", f"/tasks/{id}")
+        case "pause" | "resume" as action:
+            reply = await (schedule.pause if action == "pause" else schedule.resume)(by=by)
+            state = (await schedule.record()).state
+            is_same = reply != "ok" and state in ("active", "paused")
+            return console.done(request, "unchanged" if is_same else _DONE[state])
         case other:
             raise unknown_action(other)
