@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shlex
+from contextlib import closing
 from html import unescape
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from streammesh.registry.registry import Card
 from streammesh.voting.motion import Motion
 from streammesh.web.outcomes import DONE
 from tests.cli.conftest import Cli
+from tests.support.acl_users import Users
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 from tests.web.browser import Browser
@@ -206,3 +208,10 @@ def test_every_reply_that_a_page_passes_on_has_a_message() -> None:
         replies = set(re.findall(r"\B'([a-z]+)[ ']", returns[1]))
         assert "ok" in replies
         assert replies - translated <= DONE.keys(), script
+
+
+async def test_events_command_works_for_a_role_that_cannot_read_the_control_stream(mesh: Mesh) -> None:
+    await (await mesh.enqueue("echo")).cancel()
+    with closing(Users(mesh.url)) as users:
+        printed = await asyncio.to_thread(Cli(users.role("producer", mesh.namespace), mesh.namespace).ok, "events")
+    assert ("task.cancelled" in printed.out, "actions are left out" in printed.err) == (True, True)
