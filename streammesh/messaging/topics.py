@@ -9,7 +9,6 @@ moves to the next one, and is reassigned if its lease expires. A reader that mis
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 from collections import deque
 from collections.abc import AsyncIterator, Mapping
@@ -25,6 +24,8 @@ from streammesh.runtime.protected_tasks import background_task, run_to_completio
 from streammesh.store.confirmations import CONFIRM_TIMEOUT_S
 from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.pending_write import PendingWrite
+from streammesh.store.reply_listener import ended
+from streammesh.store.shared_tail import SharedTail
 from streammesh.store.store import LONGEST_READ_S, Store
 from streammesh.store.stream_tail import Tail
 from streammesh.text.printable import logger
@@ -54,6 +55,8 @@ class Topics:
         self.store = store
         self.keys = keys
         self.messages = messages
+        #: The blocking read of the open subscriptions. All topics are in shard 0.
+        self.reader: SharedTail | None = None
 
     async def names(self) -> list[str]:
         """Return the names of all topics that have been published to."""
@@ -202,7 +205,8 @@ class Subscription:
         self._ready: deque[Message | BroadcastGap] = deque()
         self._held: dict[str, None] = {}
         self._current: Message | None = None
-        self._stopping = asyncio.Event()
+        self._stream = topics.keys.topic(topic)
+        self._stopping = False
         self._renewer: asyncio.Task[None] | None = None
         self._outer: Lineage | None = None
 
@@ -211,12 +215,15 @@ class Subscription:
             raise ConfigError("this subscription was already started; call subscribe() again for a new one")
         self._outer = lineage.get()
         status, cursor, before = await self._topics.open(self.topic, self.group, self.who, self.cursor)
-        self._read_cursor = self.cursor = cursor
+        self.cursor = cursor
         if status == "gap":
             self._ready.append(self._gap(None, before))
         else:
             self._number = int(before)
-        self._tail = Tail(self._store, "topic", {self._topics.keys.topic(self.topic): cursor})
+        bell = self._topics.keys.replies(secrets.token_hex(6), 0)
+        self._reader = self._topics.reader = self._topics.reader or SharedTail(self._store, "topic", bell)
+        self._tail = Tail(self._store, self._reader.link, {self._stream: cursor})
+        self._reader.tails.add(self._tail)
         self._renewer = background_task(self._renew_loop())
         return self
 
@@ -250,11 +257,17 @@ class Subscription:
         except (MeshError, TimeoutError) as failure:
             _log.warning("subscriber=%s could not unsubscribe from %s: %s", self.who, self.topic, error_text(failure))
         finally:
-            await self._store.drop(self._tail.link)
+            self._reader.tails.discard(self._tail)
+            if not self._reader.tails and self._topics.reader is self._reader:
+                self._topics.reader = None
+                await ended(self._reader.tasks.values())
+                await self._store.drop(self._reader.link)
 
     def stop(self) -> None:
         """Stop iterating after the current message. This method does not wait."""
-        self._stopping.set()
+        self._stopping = True
+        if self._renewer is not None:
+            self._reader.answer(self._tail, [])
 
     def __aiter__(self) -> AsyncIterator[Message]:
         return self
@@ -264,7 +277,7 @@ class Subscription:
             raise ConfigError("the subscription has not started; use `async with mesh.subscribe(...) as messages`")
         await self._finish()
         lineage.set(self._outer)
-        while not self._stopping.is_set():
+        while not self._stopping:
             if self._ready:
                 item = self._ready.popleft()
                 if isinstance(item, BroadcastGap):
@@ -313,8 +326,9 @@ class Subscription:
                 self._ready.append(self._message(entry, flat, deliveries))
             except InvalidPayload as error:
                 await self._done(entry, str(error))
-        if not items:
-            await self._wait(newest, min(LONGEST_READ_S, self._lease / 3))
+        if not (items or self._stopping):
+            self._tail.cursors[self._stream] = newest
+            await self._reader.next(self._tail, min(LONGEST_READ_S, self._lease / 3))
 
     async def _confirmed(
         self, items: list[tuple[str, int, list[str]]], pending: PendingWrite
@@ -323,7 +337,7 @@ class Subscription:
         self._held.update(dict.fromkeys(entry for entry, _, _ in items))
         try:
             confirmed = None
-            while confirmed is None and not self._stopping.is_set():
+            while confirmed is None and not self._stopping:
                 confirmed = await pending.wait(CONFIRM_TIMEOUT_S)
             return items if confirmed else []
         finally:
@@ -332,16 +346,13 @@ class Subscription:
 
     async def _read(self) -> None:
         """Read the next messages by cursor, without a consumer group."""
-        entries = await self._wait(self._read_cursor, LONGEST_READ_S)
-        # The tail may have rewound its cursor.
-        (self._read_cursor,) = self._tail.cursors.values()
-        for _, entry, flat in entries:
+        for _, entry, flat in await self._reader.next(self._tail, LONGEST_READ_S):
             fields = dict(zip(flat[::2], flat[1::2], strict=True))
             number = int(fields.get("number") or -1)
             if number > self._number + 1 and self._number >= 0:
                 await self._note_missing(self._number + 1, number - 1, entry)
             self._number = number if number >= 0 else self._number
-            self._read_cursor = entry
+            self._tail.cursors[self._stream] = entry
             try:
                 self._ready.append(self._message(entry, flat))
             except InvalidPayload as error:
@@ -349,25 +360,9 @@ class Subscription:
 
     async def _note_missing(self, first: int, last: int, entry: str) -> None:
         """Report the numbers before ``entry`` as a gap, except those of erased messages."""
-        erased = await self._store.command("ZCOUNT", self._topics.keys.topic(f"{self.topic}:erased"), first, last)
+        erased = await self._store.command("ZCOUNT", f"{self._stream}:erased", first, last)
         if lost := last - first + 1 - erased:
             self._ready.append(self._gap(lost, entry))
-
-    async def _wait(self, after: str, seconds: float) -> list[tuple[str, str, list[str]]]:
-        """Wait up to ``seconds`` for entries newer than ``after``. Return early if the subscription is stopped."""
-        self._tail.cursors = {self._topics.keys.topic(self.topic): after}
-        read = background_task(self._tail.next(100, seconds))
-        stopped = background_task(self._stopping.wait())
-        try:
-            await asyncio.wait({read, stopped}, return_when=asyncio.FIRST_COMPLETED)
-            if not read.done():
-                return []
-            return read.result()
-        finally:
-            for task in (read, stopped):
-                task.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.wait({read, stopped})
 
     def _message(self, entry: str, flat: list[str], delivery: int = 1) -> Message:
         fields = dict(zip(flat[::2], flat[1::2], strict=True))

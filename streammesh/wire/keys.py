@@ -118,7 +118,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:corr:<flow>             HASH    what a flow or step execution has sent, and limits reached; TTL an hour
     {mesh}:flow:<flow>             LIST    the flow's trace of sent and received work, as JSON; TTL an hour
     {mesh}:refused                 HASH    flow limit -> number of rejections
-    {mesh}:replies:<client>        STREAM  results pushed to a waiting client; TTL
+    {mesh}:replies:<client>        STREAM  results pushed to a waiting client, or the wakeup of its topic read; TTL
     {mesh}:sweep                   HASH    when this shard was last swept, its grace period after a stall, and cursors
     {mesh}:events                  STREAM  the event log, bounded
     {mesh}:agents                  ZSET    agent ID -> ms of its last heartbeat

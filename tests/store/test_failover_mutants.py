@@ -79,7 +79,7 @@ async def test_failover_tests_fail_if_a_stream_reader_keeps_its_cursor_from_the_
     async def stay(self: Tail, _: object) -> None:
         self._checked = self.link.since
 
-    monkeypatch.setattr(Tail, "_rewind", stay)
+    monkeypatch.setattr(Tail, "check", stay)
     with pytest.raises(AssertionError, match=r"assert \[\] == \['2'\]"):
         await test_stream_tail.test_stream_reader_misses_no_new_entries_after_a_failover_to_a_lagging_replica(pair)
 
