@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
@@ -133,37 +134,6 @@ class Topics:
         """Unsubscribe and release pending messages to other members. Return False if some could not be released."""
         return bool(await self.store.run("topic_leave", [self.keys.prefix()], [topic, group, who]) == "ok")
 
-    def subscribe(
-        self,
-        topic: str,
-        group: str | None = None,
-        start: str = "tail",
-        *,
-        lease: float | timedelta = 10.0,
-        prefetch: int = 1,
-        mesh: Any = None,
-        who: str = "",
-        by_hand: bool = False,
-    ) -> Subscription:
-        """Create a subscription, which starts when you enter it with ``async with``.
-
-        ``who`` names the subscriber. With ``by_hand``, only ``message.done()`` acknowledges a message. Raises
-        `ConfigError` for invalid options.
-        """
-        topic, group = check_name(topic, "topic"), None if group is None else check_name(group, "group")
-        if start not in ("tail", "head") and not start.replace("-", "", 1).isdecimal():
-            raise ConfigError(
-                f"invalid start={start!r}: expected 'tail', 'head', or a stream entry ID from message.entry"
-            )
-        lease, prefetch = seconds(lease, "lease"), whole(prefetch, "prefetch")
-        if not 0.1 <= lease < 86_400 or not 1 <= prefetch <= 1000:
-            raise ConfigError(
-                f"invalid lease={lease!r} or prefetch={prefetch!r}: lease must be at least 0.1 s and less than a day, "
-                "and prefetch must be from 1 to 1000"
-            )
-        who = who or f"{self.messages.source}.{secrets.token_hex(3)}"
-        return Subscription(self, topic, group or "", start, lease, prefetch, mesh, who, by_hand)
-
 
 class Subscription:
     """An async iterator over a topic's messages. Use it from one asyncio task at a time.
@@ -180,18 +150,29 @@ class Subscription:
         self,
         topics: Topics,
         topic: str,
-        group: str,
-        start: str,
-        lease: float,
-        prefetch: int,
-        mesh: Any,
-        who: str,
-        by_hand: bool,
+        group: str | None = None,
+        start: str = "tail",
+        *,
+        lease: float | timedelta = 10.0,
+        prefetch: int = 1,
+        mesh: Any = None,
+        by_hand: bool = False,
     ) -> None:
-        self.topic = topic
-        self.group = group
+        """With ``by_hand``, only ``message.done()`` acknowledges a message. Invalid options raise `ConfigError`."""
+        self.topic = check_name(topic, "topic")
+        self.group = "" if group is None else check_name(group, "group")
+        if start not in ("tail", "head") and not start.replace("-", "", 1).isdecimal():
+            raise ConfigError(
+                f"invalid start={start!r}: expected 'tail', 'head', or a stream entry ID from message.entry"
+            )
+        lease, prefetch = seconds(lease, "lease"), whole(prefetch, "prefetch")
+        if not 0.1 <= lease < 86_400 or not 1 <= prefetch <= 1000:
+            raise ConfigError(
+                f"invalid lease={lease!r} or prefetch={prefetch!r}: lease must be at least 0.1 s and less than a day, "
+                "and prefetch must be from 1 to 1000"
+            )
         #: The subscriber's name, which is also its consumer name in the group.
-        self.who = who
+        self.who = f"{topics.messages.source}.{secrets.token_hex(3)}"
         self.cursor = start
         #: The number of messages that were handled twice because another member took them over during handling.
         self.lost = 0
@@ -205,7 +186,7 @@ class Subscription:
         self._ready: deque[Message | BroadcastGap] = deque()
         self._held: dict[str, None] = {}
         self._current: Message | None = None
-        self._stream = topics.keys.topic(topic)
+        self._stream = topics.keys.topic(self.topic)
         self._stopping = False
         self._renewer: asyncio.Task[None] | None = None
         self._outer: Lineage | None = None
@@ -372,18 +353,8 @@ class Subscription:
         line = Lineage.of_message(fields, fields.get("id") or entry, self._topics.messages.source)
         line = line._replace(deadline=None)
         message = Message.of(fields, line, self._mesh, entry)
-
-        async def settle(failure: str = "") -> None:
-            await self._done(entry, failure)
-
-        return replace(
-            message,
-            id=message.id or entry,
-            type=message.type or self.topic,
-            delivery=delivery,
-            settle=settle,
-            line=line,
-        )
+        id, type, settle = message.id or entry, message.type or self.topic, partial(self._done, entry)
+        return replace(message, id=id, type=type, delivery=delivery, settle=settle, line=line)
 
     def _gap(self, lost: int | None, first: str) -> BroadcastGap:
         subject = f"{lost} messages" if lost is not None else "messages"
