@@ -10,6 +10,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.runs.record import RunState
 from streammesh.tasks.record import TaskState
 from streammesh.wire.option_checks import several, whole
+from streammesh.wire.text_checks import shown
 from streammesh.wire.times import iso
 
 State = TypeVar("State", TaskState, RunState)
@@ -28,8 +29,8 @@ def states_of(given: str | Collection[str] | None, kind: type[State]) -> frozens
         if name != "open" and name not in known:
             what = kind.__name__.removesuffix("State").lower()
             raise InvalidPayload(
-                f"{name!r} is not a {what} state; expected one of: {', '.join(known)}. Use 'open' for all unfinished "
-                f"{what}s"
+                f"{shown(name)} is not a {what} state; expected one of: {', '.join(known)}. Use 'open' for all "
+                f"unfinished {what}s"
             )
     return frozenset(state for state in known if state in names or ("open" in names and not state.final))
 

@@ -34,7 +34,7 @@ from streammesh.routing.strategies import STRATEGIES, affine, least_loaded, two_
 from streammesh.tasks.chosen_agent import Chosen
 from streammesh.wire.names import check_name
 from streammesh.wire.option_checks import seconds_left, switch, whole
-from streammesh.wire.text_checks import check_text
+from streammesh.wire.text_checks import check_text, shown
 
 _REASON_TEXTS = {
     "none_registered": "no agent offers it",
@@ -114,8 +114,8 @@ class Router:
             strategy, affinity = "affinity", check_text(affinity, "affinity")
         if strategy not in STRATEGIES[1:] or (strategy == "affinity" and affinity is None):
             raise ConfigError(
-                f"invalid strategy={strategy!r} for choosing an agent: expected one of {', '.join(STRATEGIES[1:])}; "
-                "'affinity' also requires affinity=KEY"
+                f"invalid strategy={shown(strategy)} for choosing an agent: expected one of "
+                f"{', '.join(STRATEGIES[1:])}; 'affinity' also requires affinity=KEY"
             )
         offering: list[AgentInfo] = []
         for fresh in (True,) if strategy == "least-loaded" else (False, True):

@@ -16,6 +16,7 @@ from streammesh.errors import (
     InvalidPayload,
     MeshError,
     PayloadConflict,
+    PayloadTooLarge,
     RunConflict,
     RunNotFound,
     StepNotFound,
@@ -58,8 +59,8 @@ from streammesh.wire.text_checks import check_text
 
 _log = logger("streammesh.mesh")
 
-#: A journal with this many records accepts no more signals.
-MAX_RECORDS_FOR_SIGNALS = 100_000
+#: A journal with this many records, or bytes of signals, accepts no more signals. See also run_deliver.lua.
+MAX_RECORDS_FOR_SIGNALS, MAX_SIGNAL_BYTES = 100_000, 16 * 1024 * 1024
 #: Matches the placeholder of a large record, whose content is stored separately.
 _LARGE_RECORD_SUFFIX = re.compile(r',"large":(\d+),"bytes":(\d+)\}\Z')
 #: The number of records, and the bytes of large records, that one round trip reads.
@@ -182,6 +183,9 @@ class Journal:
             )
         shard = self._keys.shard_of(id)
         records = [await record_text(self.values, _signal_record(signal), shard) for signal in signals]
+        if (size := sum(map(len, records))) > MAX_SIGNAL_BYTES:
+            await self.values.release(*records)
+            raise PayloadTooLarge(f"signals= has {size} bytes, over the limit of {MAX_SIGNAL_BYTES}; send less data")
         if len(body) > codec.MAX_BYTES:
             body = await self.values.stored(body, shard)
         origin = inherited(SHARED_RUN if records else START)

@@ -18,7 +18,10 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from streammesh.errors import InvalidSchedule
+from streammesh.wire.text_checks import shown
 
+#: Agents parse an expression on their event loop for every occurrence. Only writing a schedule checks this.
+MAX_CRON_CHARS = 1024
 _ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -37,7 +40,7 @@ def zone_of(name: str) -> ZoneInfo:
         return ZoneInfo(name)
     except (LookupError, ValueError, OSError, TypeError):
         raise InvalidSchedule(
-            f"tz={name!r} is not a known time zone; expected a name such as Europe/Berlin or UTC"
+            f"tz={shown(name)} is not a known time zone; expected a name such as Europe/Berlin or UTC"
         ) from None
 
 
@@ -62,6 +65,8 @@ class Recurrence:
         zone_of(self.tz)
         if bool(self.cron) == bool(self.every):
             raise InvalidSchedule("a schedule needs exactly one of cron= and every=")
+        if len(self.cron) > MAX_CRON_CHARS:
+            raise InvalidSchedule(f"cron={shown(self.cron)} has over {MAX_CRON_CHARS} characters; use ranges and steps")
         if self.cron:
             try:
                 found = next(CronSim(self._expression, _SAMPLE_DATE), None)

@@ -16,7 +16,7 @@ from streammesh.serialization import codec
 from streammesh.sql.placed_ids import id_in_first_shard, id_in_shard_of
 from streammesh.wire.inheritance import OUTBOX
 from streammesh.wire.lineage import inherited_headers, lineage, starter_of
-from streammesh.wire.names import check_id, check_name, check_run_id, known_id, new_id
+from streammesh.wire.names import MAX_VERSION, check_id, check_name, check_run_id, known_id, new_id
 from streammesh.wire.option_checks import known_only, priority_of, seconds, sent_headers, whole
 from streammesh.wire.passed_headers import with_inherited
 from streammesh.wire.sent_rows import header_digest, target_digest
@@ -74,6 +74,7 @@ class OutboxMessage:
         is_task = verb == "enqueue"
         name = check_name(name, "capability" if is_task else "workflow")
         checked, id = _checked_options(options), options.get("id")
+        whole(checked.get("version", 1), "version", least=1, most=MAX_VERSION)
         checked |= _with_inherited(checked.get("headers", {}))
         if id is not None:
             id = check_id(id, "task id") if is_task else check_run_id(id)

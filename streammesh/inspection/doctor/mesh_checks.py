@@ -14,6 +14,7 @@ from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.archive_check import examine_archive
 from streammesh.inspection.doctor.encryption_check import examine_encryption
 from streammesh.inspection.doctor.named_agents_check import examine_named_agents
+from streammesh.inspection.doctor.names_check import examine_names
 from streammesh.inspection.doctor.outbox_check import examine_outboxes
 from streammesh.inspection.doctor.packing_check import examine_packing
 from streammesh.inspection.doctor.server_checks import Finding
@@ -125,6 +126,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *sweep,
         *incidents,
         *_work(overview, await examine_named_agents(store, keys, overview)),
+        *examine_names(overview.known, len(await RunListing(store, keys).workflows(agents=()))),
         *roles,
         *runs,
         *storage,
