@@ -32,7 +32,7 @@ SETS = {
     "gate": """
         cli/test_info.py  cli/test_root.py
         conventions
-        docs/test_configuration.py  docs/test_pages.py  docs/test_reference.py
+        docs/test_configuration.py  docs/test_pages.py  docs/test_reference.py  docs/test_size_limits.py
         ops/test_budget.py
         releases/test_public_surface.py
     """.split(),  # noqa: SIM905
