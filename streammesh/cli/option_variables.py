@@ -8,6 +8,8 @@ from collections.abc import Iterable
 import click
 from click.core import ParameterSource
 
+from streammesh.wire.option_checks import reject_empty_filters
+
 
 def name_variables(command: click.Command, prefix: str) -> None:
     """Let ``<prefix>_<LONG_FLAG>`` set each option of a command. A subcommand adds its name to the prefix."""
@@ -37,6 +39,16 @@ def reject_unknown_variables(command: click.Command, context: click.Context) -> 
                 "after the option's long flag, or unset it",
                 context,
             )
+
+
+def check_filters(command: click.Command, context: click.Context) -> None:
+    """Raise UsageError for an empty filter of a command that asks for confirmation."""
+    for option in command.params if "yes" in context.params else ():
+        if option.name != "by" and not getattr(option, "is_flag", False):
+            value = context.params.get(option.name or "")
+            # Click ignores an empty variable.
+            variables = {name: os.environ.get(name) for name in _variables_of(option) if value in (None, ())}
+            reject_empty_filters({max(option.opts, key=len): value, **variables}, click.UsageError)
 
 
 def blame_variable(error: click.ClickException) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from streammesh.cli.name_completion import KnownName, kind_of
-from streammesh.cli.option_variables import reject_unknown_variables
+from streammesh.cli.option_variables import check_filters, reject_unknown_variables
 from streammesh.text.commands import DEFAULT_MESH, commands_for
 
 if TYPE_CHECKING:
@@ -180,6 +180,7 @@ class Command(click.Command):
 
     def invoke(self, ctx: click.Context) -> Any:
         reject_unknown_variables(self, ctx)
+        check_filters(self, ctx)
         return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

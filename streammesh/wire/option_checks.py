@@ -90,6 +90,14 @@ def whole(
     return int(value)
 
 
+def reject_empty_filters(filters: Mapping[str, object], error: type[Exception] = InvalidPayload) -> None:
+    """Raise if a filter of a destructive operation is blank, as from an unset variable. It would select too much."""
+    for name, given in filters.items():
+        values = given if isinstance(given, tuple) else (given,)
+        if any(isinstance(value, str) and not value.strip() for value in values):
+            raise error(f"{name} is empty, so nothing was selected; give it a value, or leave it out")
+
+
 def switch(value: object, what: str, *, error: type[MeshError] = ConfigError) -> bool:
     """Return a bool. Raises ``error`` for anything else, including 1 and 'yes'."""
     if isinstance(value, bool):
