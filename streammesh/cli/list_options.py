@@ -25,6 +25,7 @@ generation_option = click.option(
     help="Read an earlier generation of a run that has continued as new, from the archive. The first is 0.",
 )
 cursor_option = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
+cause_option = click.option("--cause", metavar="ID", help="Filter by a cause ID, as `ls` and the console show it.")
 
 
 def state_option(states: Sequence[str]) -> Callable[[F], F]:

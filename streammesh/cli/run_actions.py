@@ -87,6 +87,7 @@ async def apply_action(
 async def _matching(mesh: Mesh, action: RunAction, filters: Mapping[str, Any]) -> list[RunRecord]:
     """Return the runs that match the filters and are in a state that allows the action."""
     from streammesh.inspection.list_filters import states_of
+    from streammesh.inspection.runs.failed_run_groups import has_cause
     from streammesh.runs.record import RunState
 
     try:
@@ -95,7 +96,8 @@ async def _matching(mesh: Mesh, action: RunAction, filters: Mapping[str, Any]) -
         raise click.UsageError(f"--error {filters['error']!r} is not a valid regular expression: {problem}") from None
     wanted = states_of(filters["states"] or action.states, RunState) & set(action.states)
     pages = mesh.runlist.every(wanted, **await search_of(mesh, filters))
-    return [run async for page in pages for run in page if error.search(run.fields.get("error", ""))]
+    found = [run async for page in pages for run in page if has_cause(run, filters.get("cause"))]
+    return [run for run in found if error.search(run.fields.get("error", ""))]
 
 
 def _predicted(action: RunAction, run: RunRecord) -> str:

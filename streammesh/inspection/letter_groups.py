@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
-from dataclasses import dataclass
+from bisect import insort
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
 from hashlib import sha1
 from http import HTTPStatus
+from typing import Any
 
-from streammesh.tasks.dead_letters import DeadLetter
+from streammesh.tasks.dead_letters import DeadLetter, DeadLetters
 
 #: Words that contain a digit, such as numbers, IDs, addresses and times.
 _VARYING = re.compile(r"[\w.:~/@-]*\d[\w.:~/@-]*")
@@ -20,27 +22,22 @@ _HTTP_STATUS = re.compile(
     + "|".join(f"{status.value} {re.escape(status.phrase)}" for status in HTTPStatus if status >= 300)
     + r")\b"
 )
-_SPECIAL = re.compile(r"[\\.^$*+?{}()|\[\]]")
 #: How much of an error is compared.
 COMPARED_CHARS = 400
+#: How many dead letters a group keeps.
+KEPT = 100
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class LetterGroup:
-    """Dead letters with the same cause, oldest first. `id` depends only on the capability and the cause."""
+    """The `count` dead letters with one cause. `letters` has the newest of them, oldest first."""
 
     id: str
     capability: str
     cause: str
-    letters: tuple[DeadLetter, ...]
-
-    @property
-    def pattern(self) -> str:
-        return pattern_of(self.cause)
-
-    @property
-    def last(self) -> DeadLetter:
-        return self.letters[-1]
+    first_at: str
+    count: int = 0
+    letters: list[DeadLetter] = field(default_factory=list)
 
 
 def cause_of(letter: DeadLetter) -> str:
@@ -58,18 +55,29 @@ def generalized(error: str) -> str:
     return "".join(parts) + _VARYING.sub("…", text[start:])
 
 
-def pattern_of(cause: str) -> str:
-    """Build a regular expression for the `--error` option that matches the errors with this cause."""
-    return "^" + ".*".join(_SPECIAL.sub(r"\\\g<0>", part) for part in cause.split("…"))
+def digest_of(cause: str) -> str:
+    return sha1(cause.encode(errors="replace")).hexdigest()[:12]
 
 
-def grouped(letters: Iterable[DeadLetter]) -> list[LetterGroup]:
-    """Group `letters`, which must be sorted oldest first. The largest group comes first."""
-    groups: dict[tuple[str, str], list[DeadLetter]] = {}
-    for letter in letters:
-        groups.setdefault((letter.capability, cause_of(letter)), []).append(letter)
-    found = [
-        LetterGroup(sha1(" ".join(key).encode(errors="replace")).hexdigest()[:12], *key, tuple(members))
-        for key, members in groups.items()
-    ]
-    return sorted(found, key=lambda group: -len(group.letters))
+def cause_id_of(letter: DeadLetter) -> str:
+    """Return the ID that `--cause` takes. It depends only on the capability and the cause."""
+    return digest_of(f"{letter.capability} {cause_of(letter)}")
+
+
+def add_to_group(groups: dict[str, LetterGroup], letter: DeadLetter) -> None:
+    """Count a dead letter in the group of its cause."""
+    if (id := cause_id_of(letter)) not in groups:
+        groups[id] = LetterGroup(id, letter.capability, cause_of(letter), letter.at)
+    group = groups[id]
+    group.count, group.first_at = group.count + 1, min(group.first_at, letter.at)
+    insort(group.letters, letter, key=lambda kept: kept.at)
+    del group.letters[:-KEPT]
+
+
+async def selected_letters(
+    dead: DeadLetters, cause: str | None = None, until: str | None = None, **filters: Any
+) -> AsyncIterator[DeadLetter]:
+    """Yield those of `DeadLetters.letters` that have the cause with this ID, and are older than an ISO 8601 time."""
+    async for letter in dead.letters(**filters):
+        if (until is None or letter.at < until) and (cause is None or cause_id_of(letter) == cause):
+            yield letter

@@ -14,6 +14,7 @@
 --          error_type, top_level, header count, headers, fields: see index_search
 --        header_count  record field, value, most: see count_with_header
 --        letters   max dead letters, '1' to include payloads: see newest_letters
+--        bare_letters  key, first entry: see bare_letters
 --        stored    kind, name: see count_stored
 --        samples   kind, name, max records, bytes per hash table entry: see sample_stored
 --        journals  name, max records, bytes per hash table entry: see sample_journals
@@ -47,6 +48,27 @@ local function read_each(count, ...)
   return {members, rows}
 end
 
+-- Empties the payload among the fields `flat` of a dead letter, and returns its size.
+local function drop_payload(flat)
+  local size = 0
+  for n = 1, #flat, 2 do
+    if flat[n] == 'payload' then size, flat[n + 1] = #flat[n + 1], '' end
+  end
+  return size
+end
+
+-- Returns the entries of a dead-letter stream from `start` on, without payloads. Only an empty reply means the end.
+local function bare_letters(key, start)
+  local rows, bytes = {}, 0
+  repeat
+    local page = see('XRANGE', key, start, '+', 'COUNT', 25) or {}
+    for _, entry in ipairs(page) do
+      rows[#rows + 1], bytes, start = entry, bytes + drop_payload(entry[2]), '(' .. entry[1]
+    end
+  until #page == 0 or #rows >= 500 or bytes > BUDGET
+  return rows
+end
+
 -- Returns the total number of dead letters, the unreadable keys, and {capability, entry, fields} of the newest letters.
 -- Without `payloads`, the payloads are '', and the list ends early once they exceed BUDGET.
 local function newest_letters(most, payloads)
@@ -64,13 +86,7 @@ local function newest_letters(most, payloads)
     end
   end
   newest_first(sources, function(item)
-    local flat = item[3]
-    for n = 1, payloads and 0 or #flat, 2 do
-      if flat[n] == 'payload' then
-        bytes = bytes + #flat[n + 1]
-        flat[n + 1] = ''
-      end
-    end
+    bytes = bytes + (payloads and 0 or drop_payload(item[3]))
     rows[#rows + 1] = item
     return #rows >= most or bytes > BUDGET
   end)
@@ -88,6 +104,7 @@ end
 
 local VIEWS = {
   letters = function(most, payloads) return newest_letters(tonumber(most), payloads == '1') end,
+  bare_letters = bare_letters,
   each = read_each,
   stored = function(kind, name) return count_stored(kind, name) end,
   samples = function(kind, name, most, entry) return sample_stored(kind, name, tonumber(most), tonumber(entry)) end,

@@ -14,6 +14,7 @@ from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import new_id
+from streammesh.wire.option_checks import reject_empty_filters
 from streammesh.wire.text_checks import plain
 
 MAX_LETTERS_PER_CALL = 1000
@@ -59,29 +60,37 @@ class DeadLetters:
         return counts
 
     async def letters(
-        self, capability: str | None = None, *, error: str | None = None, since: str | None = None
+        self,
+        capability: str | None = None,
+        *,
+        error: str | None = None,
+        since: str | None = None,
+        payloads: bool = True,
     ) -> AsyncIterator[DeadLetter]:
         """Yield the readable dead letters, oldest first within each capability.
 
         ``error`` is a regular expression that is searched in the reason and error. ``since`` is an ISO 8601 time.
+        An empty filter raises `InvalidPayload`. With ``payloads=False``, payloads are empty.
         """
-        pattern = re.compile(error) if error else None
+        reject_empty_filters({"capability": capability, "error": error, "since": since})
+        pattern = re.compile(error or "")
         for shard in range(self._keys.shards):
             for name in [plain(capability)] if capability else await self._capabilities(shard):
                 start = "-"
-                while True:
-                    page = await self._store.look("XRANGE", self._keys.dead(name, shard), start, "+", "COUNT", 200)
-                    entries = entries_of(page)
+                while entries := entries_of(await self._page(shard, name, start, payloads)):
                     for entry, fields in entries:
                         letter = _letter(shard, name, entry, fields)
-                        if pattern and not pattern.search(f"{letter.reason}: {letter.error}"):
-                            continue
-                        if since and letter.at < since:
-                            continue
-                        yield letter
-                    if len(entries) < 200:
+                        if letter.at >= (since or "") and pattern.search(f"{letter.reason}: {letter.error}"):
+                            yield letter
+                    if payloads and len(entries) < 200:
                         break
                     start = "(" + entries[-1][0]
+
+    async def _page(self, shard: int, name: str, start: str, payloads: bool) -> Any:
+        key = self._keys.dead(name, shard)
+        if payloads:
+            return await self._store.look("XRANGE", key, start, "+", "COUNT", 200)
+        return await self._store.view("bare_letters", self._keys.prefix(shard), key, start)
 
     async def newest(
         self,

@@ -16,6 +16,7 @@ DONE = {
     "duplicate": "Nothing was changed: this was already done.",
     "enqueued": "Enqueued.",
     "exhausted": "The schedule has ended, because it has no more occurrences.",
+    "fewer": "Some items of the preview no longer matched, and are not part of this action.",
     "gateway": f"Nothing was changed: this task {FINAL_CALL}.",
     "merged": "No new task was started: the call was merged into this unique or debounced task.",
     "message": "Nothing was changed: only its sender can resend a message.",
@@ -41,6 +42,7 @@ DONE = {
     "unchanged": "Nothing was changed: it was already in that state.",
     "undeclared": "The schedule is stopped until an agent declares it again.",
     "unique": "Nothing was changed: another task holds this task's unique key. Try again when the key is free.",
+    "unmatched": "Nothing was changed: the items of the preview no longer match.",
     "unserved": "Resumed, but no live agent has the workflow. The run waits until such an agent starts.",
     "unwanted": "Nothing was changed: this task is a step of a run that no longer waits for it. "
     "If the run has failed, retry the run.",

@@ -37,7 +37,7 @@ def test_ls_filters_dead_letters(shop: Cli, letters: list[str]) -> None:
     assert (item["reason"], item["error"]) == ("failed", "ValueError: cannot do this: one")
     assert (item["payload"], item["attempts"] >= 1) == ({"text": "one"}, True)
     text = shop.ok("dead", "ls").out
-    assert text.split("\n")[0].split() == ["ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "ERROR"]
+    assert text.split("\n")[0].split() == ["ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "CAUSE", "ERROR"]
     limited = shop("dead", "ls", "--limit", "1")
     assert len(limited.lines) == 2
     assert "2 older entries are not shown" in limited.err

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from streammesh.inspection.letter_groups import cause_of, grouped
+from streammesh.inspection.letter_groups import LetterGroup, add_to_group, cause_id_of, cause_of
 from streammesh.tasks.dead_letters import DeadLetter
 
 
@@ -28,9 +28,12 @@ def letter(error: str) -> DeadLetter:
 def test_dead_letters_with_different_http_status_codes_go_into_separate_groups(template: str) -> None:
     failures = [(500, "Internal Server Error", 404), (500, "Internal Server Error", 17), (502, "Bad Gateway", 17)]
     letters = [letter(template.format(code=code, phrase=phrase, id=id)) for code, phrase, id in failures]
-    larger, smaller = grouped(letters)
-    assert (len(larger.letters), "500" in larger.cause, "502" in smaller.cause) == (2, True, True)
-    matches = [bool(re.search(larger.pattern, f"{dead.reason}: {dead.error}")) for dead in letters]
+    groups: dict[str, LetterGroup] = {}
+    for dead in letters:
+        add_to_group(groups, dead)
+    larger, smaller = groups.values()
+    assert (larger.count, "500" in larger.cause, "502" in smaller.cause) == (2, True, True)
+    matches = [cause_id_of(dead) == larger.id for dead in letters]
     assert matches == [True, True, False]
 
 

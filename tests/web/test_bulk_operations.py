@@ -17,6 +17,7 @@ import pytest
 from redis.asyncio import Redis
 
 from streammesh import Agent, Mesh
+from streammesh.inspection.letter_groups import digest_of
 from tests.support.eventually import eventually
 from tests.support.serving import Serve
 from tests.web.browser import Browser
@@ -44,7 +45,7 @@ sys.exit(run(["--url", URL, "--namespace", SPACE, "--json", "web", "--port", "0"
 def replay_all(link: str) -> str:
     """Do what a person does in the console; return the address of the act."""
     parts = urlsplit(link)
-    place = f"/bulk/new?{urlencode({'verb': 'replay', 'cause': 'failed: ValueError: order … is too large'})}"
+    place = f"/bulk/new?verb=replay&cause={digest_of('charge failed: ValueError: order … is too large')}"
     with closing(HTTPConnection(parts.hostname or "", parts.port, timeout=60)) as line:
 
         def ask(verb: str, path: str, body: str = "", **headers: str) -> tuple[str, str, str]:
@@ -55,7 +56,7 @@ def replay_all(link: str) -> str:
 
         cookie = ask("GET", f"{parts.path}?{parts.query}")[1].partition(";")[0]
         page, _, _ = ask("GET", place, cookie=cookie)
-        assert f"<b>at least {LETTERS}</b> match" in page
+        assert f"<b>{LETTERS}</b> match" in page
         fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page))
         return ask("POST", place, urlencode({**fields, "typed": str(LETTERS)}), cookie=cookie)[2]
 
@@ -105,7 +106,7 @@ async def test_bulk_operation_must_be_confirmed_by_typing_the_number_of_matching
     place = "/bulk/new?verb=cancel&state=queued&capability=read"
     assert "101 matches: capability read, state queued" in (await browser.get(place)).words
     assert "streammesh task cancel --state queued -c read" in browser.page.words
-    choice = {"verb": "cancel", "state": "queued", "capability": "read", "count": "101"}
+    choice = dict(browser.page.hidden)
     refused = await browser.submit(place, **choice)
     assert (refused.status, "type the number 101" in refused.words) == (400, True)
     await browser.get(place)

@@ -14,10 +14,11 @@ import pytest
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import RunFailed
 from streammesh.testing import run_until_idle
+from streammesh.web import previewed
 from streammesh.web.access import Access
 from streammesh.web.application import application_of
 from streammesh.web.console import Console
-from streammesh.web.pages import bulk_acts, failed_runs
+from streammesh.web.pages import failed_runs
 from tests.cli.conftest import Cli
 from tests.support.acl_users import Users
 from tests.support.payment_outage import Outage, outage
@@ -175,7 +176,7 @@ async def test_bulk_retry_is_limited_in_size_and_requires_typing_the_count(
     browser: Browser, outage: Outage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failed_runs, "MAX_RETRIED", 2)
-    monkeypatch.setattr(bulk_acts, "TYPED_CONFIRMATION_ABOVE", 1)
+    monkeypatch.setattr(previewed, "TYPED_CONFIRMATION_ABOVE", 1)
     ids = ["p-1", "p-2", "p-3"]
     for id in ids:
         await outage.start("payment", id)

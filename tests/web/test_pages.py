@@ -29,7 +29,6 @@ from tests.support.serving import Serve
 from tests.web.browser import Browser
 
 #: The cause of the dead letters of the shop, as a command takes it.
-PATTERN = "^failed: ValueError: order .* is too large"
 
 
 @dataclass
@@ -97,12 +96,12 @@ async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set
     assert "failed: ValueError: order … is too large charge" in causes.words
     group = causes.text.partition("/dead/")[2][:12]
     letters = await browser.get(f"/dead/{group}")
-    listed = [one.partition('"')[0] for one in letters.text.split('name="letter" checked value="')[1:]]
+    listed = [one.partition('"')[0] for one in letters.text.split('name="letter" value="')[1:]]
     places = {place.split()[-1]: place for place in listed}
     assert sorted(places) == ["a-1", "b-2", "c-3"]
     assert "Latest payload" in letters.words
     assert "order: 103" in letters.words or '"order": 103' in letters.words
-    assert f"streammesh dead ls -c charge --error '{PATTERN}' -N {mesh.namespace} streammesh" in letters.words
+    assert f"streammesh dead ls -c charge --cause {group} -N {mesh.namespace} streammesh" in letters.words
     asked = await browser.submit(f"/dead/{group}", ("letter", places["c-3"]), act="remove")
     assert (
         "Delete these dead letters? They are deleted permanently, and their tasks are not retried. c-3" in asked.words
@@ -113,7 +112,7 @@ async def test_operator_can_replay_dead_letters_answer_questions_signal_runs_set
     assert "c-3" not in kept.words
     assert "its dead letter was removed, but `streammesh task retry c-3 -N" in (await browser.get("/tasks/c-3")).words
     await browser.get(f"/dead/{group}")
-    await browser.submit(f"/dead/{group}", ("letter", places["a-1"]), ("letter", places["b-2"]), act="replay", last="1")
+    await browser.submit(f"/dead/{group}", ("letter", places["a-1"]), ("letter", places["b-2"]), act="replay")
     assert (await mesh.queue.record("a-1")).attempt >= 1
     acts = (await browser.get("/events?kind=acts")).words
     assert "replay letters 2 letter a-1 b-2 capability charge by ada via web" in acts

@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
-from streammesh.cli.list_options import full_option, limit_option, since_option, start_of
+from streammesh.cli.list_options import cause_option, full_option, limit_option, since_option, start_of
 from streammesh.cli.output import Output
+from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import key_is_taken, unwanted
 from streammesh.text.commands import command_line
@@ -37,38 +37,42 @@ def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
         [
             click.option("--capability", "-c", metavar="NAME", help="Filter by capability. Use inbox for messages."),
             click.option("--error", metavar="REGEX", help="Filter by a regular expression on 'reason: error'."),
+            cause_option,
             since_option(),
+            click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only entries older than this."),
         ]
     ):
         function = option(function)
     return function
 
 
-async def _validated_since(mesh: Mesh, error: str | None, since: float | datetime | None) -> str | None:
-    """Validate --error, and return --since as an ISO 8601 timestamp."""
-    if error is not None:
-        try:
-            re.compile(error)
-        except re.error as regex_error:
-            raise click.UsageError(f"--error {error!r} is not a valid regular expression: {regex_error}") from None
-    start = await start_of(mesh, since)
-    return start.astimezone(UTC).isoformat(timespec="milliseconds")[:-6] if start is not None else None
+async def _search_of(mesh: Mesh, filters: dict[str, Any]) -> dict[str, Any]:
+    """Validate the filters, and return those that are set as arguments of `selected_letters`."""
+    from streammesh.inspection.list_filters import since_text
+
+    try:
+        re.compile(filters.get("error") or "")
+    except re.error as problem:
+        raise click.UsageError(f"--error {filters['error']!r} is not a valid regular expression: {problem}") from None
+    times = {name: since_text(await start_of(mesh, filters.get(name))) for name in ("since", "until")}
+    return {name: value for name, value in (filters | times).items() if value}
 
 
-async def _find_letters(
-    mesh: Mesh, ids: tuple[str, ...], capability: str | None, error: str | None, since: float | datetime | None
-) -> list[DeadLetter]:
+async def _find_letters(mesh: Mesh, ids: tuple[str, ...], payloads: bool, **filters: Any) -> list[DeadLetter]:
     """Return the dead letters that match the IDs and filters. Raises Missing if an ID has no dead letter."""
-    iso = await _validated_since(mesh, error, since)
-    if ids and not (capability or error or since):
+    from streammesh.inspection.letter_groups import selected_letters
+
+    search = await _search_of(mesh, filters)
+    if ids and not search:
         named = [await mesh.dead.letter(id) for id in ids]
         if all(named):
             return [letter for letter in named if letter]
+    matches = selected_letters(mesh.dead, payloads=payloads, **search)
     if not ids:
-        return [letter async for letter in mesh.dead.letters(capability, error=error, since=iso)]
+        return [letter async for letter in matches]
     wanted: list[DeadLetter] = []
     absent = set(ids)
-    async for letter in mesh.dead.letters(capability, error=error, since=iso):
+    async for letter in matches:
         if letter.id in ids:
             wanted.append(letter)
             absent.discard(letter.id)
@@ -82,12 +86,14 @@ async def _find_letters(
 
 def _json(letter: DeadLetter) -> dict[str, Any]:
     from streammesh.cli.views.task_json import decoded
+    from streammesh.inspection.letter_groups import cause_id_of
 
     return {
         "id": letter.id,
         "capability": letter.capability,
         "reason": letter.reason,
         "error": letter.error,
+        "cause_id": cause_id_of(letter),
         "attempts": letter.attempts,
         "agent": letter.agent,
         "at": letter.at,
@@ -98,6 +104,8 @@ def _json(letter: DeadLetter) -> dict[str, Any]:
 
 
 def _print_letters(out: Output, letters: list[DeadLetter], now: int) -> None:
+    from streammesh.inspection.letter_groups import cause_id_of
+
     if not out.listed(letters, _json, lambda letter: letter.id) and letters:
         rows = [
             (
@@ -106,11 +114,12 @@ def _print_letters(out: Output, letters: list[DeadLetter], now: int) -> None:
                 letter.reason,
                 str(letter.attempts),
                 out.moment(letter.at, now),
+                cause_id_of(letter),
                 letter.error,
             )
             for letter in letters
         ]
-        out.table(("ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "ERROR"), rows, right=["ATTEMPTS"])
+        out.table(("ID", "CAPABILITY", "REASON", "ATTEMPTS", "AT", "CAUSE", "ERROR"), rows, right=["ATTEMPTS"])
 
 
 @command(dead_command, looks=True, name="ls")
@@ -118,14 +127,17 @@ def _print_letters(out: Output, letters: list[DeadLetter], now: int) -> None:
 @limit_option(100, 1_000_000)
 async def ls(mesh: Mesh, out: Output, limit: int, **filters: Any) -> None:
     """List dead letters, oldest first."""
-    capability, error, since = filters["capability"], filters["error"], filters["since"]
-    since = await _validated_since(mesh, error, since)
-    letters, older, unreadable = await mesh.dead.newest(limit, capability, error=error, since=since)
+    search = await _search_of(mesh, filters)
+    if search.keys() & {"cause", "until"}:
+        letters = sorted(await _find_letters(mesh, (), out.json, **filters), key=lambda letter: letter.at)
+        letters, older, unreadable = letters[-limit:], max(0, len(letters) - limit), list[str]()
+    else:
+        letters, older, unreadable = await mesh.dead.newest(limit, **search)
     _print_letters(out, letters, await mesh.status.now_ms())
     for key in unreadable:
         out.warn(f"the dead letters in {key} cannot be read because the key has the wrong type; inspect it and DEL it")
     if older and len(letters) == limit:
-        filtered = error is not None or since is not None
+        filtered = search.keys() & {"error", "since"}
         hidden = f"up to {older} older or non-matching entries" if filtered else f"{older} older entries"
         out.note(f"{hidden} are not shown; --limit {older + limit} shows all")
     elif not letters:
@@ -141,7 +153,7 @@ async def show(mesh: Mesh, out: Output, id: str, full: bool) -> None:
     from streammesh.errors import TaskNotFound
     from streammesh.serialization.large_reference import reference_in
 
-    letters = await _find_letters(mesh, (id,), None, None, None)
+    letters = await _find_letters(mesh, (id,), True)
     if full:
         letters = [replace(letter, payload=await mesh.queue.values.inline(letter.payload)) for letter in letters]
     now = await mesh.status.now_ms()
@@ -187,9 +199,9 @@ async def _select_letters(
     """Return the selected dead letters, asking for confirmation unless they were selected by ID."""
     if not ids and not everything and not any(value is not None for value in filters.values()):
         raise click.UsageError(
-            f"select the dead letters to {verb}: give their IDs, a filter (--capability, --error or --since), or --all"
+            f"select the dead letters to {verb}: give their IDs, a filter (such as --capability or --cause), or --all"
         )
-    letters = await _find_letters(mesh, ids, **filters)
+    letters = await _find_letters(mesh, ids, dry_run and out.json, **filters)
     if dry_run:
         _print_letters(out, letters, await mesh.status.now_ms())
         out.note(f"{len(letters)} would be {verb}ed" if verb == "replay" else f"{len(letters)} would be removed")
@@ -202,26 +214,21 @@ async def _select_letters(
 
 
 async def _apply(
-    mesh: Mesh,
-    out: Output,
-    verb: str,
-    letters: list[DeadLetter],
-    ids: tuple[str, ...],
-    keep_records: bool = True,
-    **filters: Any,
+    mesh: Mesh, out: Output, verb: str, letters: list[DeadLetter], options: dict[str, Any], keep_records: bool = True
 ) -> AsyncIterator[tuple[str, str]]:
     """Replay or remove the dead letters, and yield each ID and outcome.
 
     A filter starts a bulk operation, which completes even if this command exits.
     """
-    if ids:
+    if options["ids"]:
         for letter in letters:
             if verb == "replay":
                 yield letter.id, await mesh.dead.replay(letter)
             else:
                 yield letter.id, await mesh.dead._remove(letter, keep_records)
     elif letters:
-        choice = ", ".join(f"{name} {value}" for name, value in filters.items() if value is not None) or "all"
+        names = ("capability", "error", "cause", "since", "until")
+        choice = ", ".join(f"{name} {options[name]}" for name in names if options[name] is not None) or "all"
         if verb == "replay":
             act = await mesh.bulk.replay(letters, choice, by="cli")
         else:
@@ -236,7 +243,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
     """Run dead tasks again, with the same ID and payload and a new retry budget."""
     letters = await _select_letters(mesh, out, "replay", **choice)
     refused, done = [], 0
-    async for id, reply in _apply(mesh, out, "replay", letters, **_selectors(choice)):
+    async for id, reply in _apply(mesh, out, "replay", letters, choice):
         verdict, _, detail = reply.partition(" ")
         if verdict == "ok":
             done += 1
@@ -272,7 +279,7 @@ async def rm(mesh: Mesh, out: Output, free_records: bool | None, **choice: Any) 
     keep_records = not free_records
     letters = await _select_letters(mesh, out, "remove", **choice)
     removed = kept = 0
-    async for id, verdict in _apply(mesh, out, "remove", letters, keep_records=keep_records, **_selectors(choice)):
+    async for id, verdict in _apply(mesh, out, "remove", letters, choice, keep_records):
         if verdict != "missing":
             removed += 1
             kept += verdict == "ok kept"
@@ -286,8 +293,3 @@ async def rm(mesh: Mesh, out: Output, free_records: bool | None, **choice: Any) 
 async def _is_full(mesh: Mesh) -> bool:
     prefixes = map(mesh.keys.prefix, range(mesh.keys.shards))
     return any([await mesh.store.headroom(prefix).check() for prefix in prefixes])
-
-
-def _selectors(choice: dict[str, Any]) -> dict[str, Any]:
-    """Return only the options that select dead letters."""
-    return {name: choice[name] for name in ("ids", "capability", "error", "since")}

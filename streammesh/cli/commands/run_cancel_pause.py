@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.commands.runs import run_command as runs
+from streammesh.cli.list_options import cause_option
 from streammesh.cli.output import Output
 from streammesh.cli.run_actions import CANCEL, PAUSE, RESUME, RETRY, TERMINATE, RunAction, apply_action
 from streammesh.cli.run_filters import run_filters
@@ -72,6 +73,7 @@ async def resume(mesh: Mesh, out: Output, by: str, accept_changes: bool, **selec
 
 @_action_command(RETRY)
 @click.option("--error", metavar="REGEX", help="Filter by a regular expression on the error.")
+@cause_option
 async def retry(mesh: Mesh, out: Output, by: str, **selection: Any) -> None:
     """Continue failed runs under their IDs. Successful steps do not run again.
 

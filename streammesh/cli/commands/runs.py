@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from streammesh.cli.exit_codes import Ended, WrongState, code_of
-from streammesh.cli.list_options import cursor_option, full_option, generation_option, limit_option
+from streammesh.cli.list_options import cause_option, cursor_option, full_option, generation_option, limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, UNTIL, fields_argument, header_pairs, json_of, payload_of
 from streammesh.cli.run_filters import run_filters, search_of
@@ -161,6 +162,7 @@ async def _warn_if_no_agent(mesh: Mesh, out: Output, workflow: str, version: int
     epilog="To check whether any open run still uses version 1: streammesh run ls --state open -w NAME@1",
 )
 @run_filters(STATES)
+@cause_option
 @cursor_option
 @limit_option()
 @click.option("--all", "everything", is_flag=True, help="List every match, ignoring --limit.")
@@ -175,10 +177,19 @@ async def ls(
 ) -> None:
     """List runs, newest first."""
     from streammesh.inspection.list_filters import states_of
+    from streammesh.inspection.runs.failed_run_groups import has_cause
     from streammesh.runs.record import RunState
 
     wanted, search = states_of(states or None, RunState), await search_of(mesh, filters)
-    listed = await mesh.runlist.runs(wanted, limit=2**31 if everything else limit, cursor=cursor, **search)
+    if cause := filters["cause"]:
+        # Causes have no index.
+        listed = await mesh.runlist.runs(wanted & {RunState.FAILED}, limit=2**31, cursor=cursor, **search)
+        same = tuple(run for run in listed.runs if has_cause(run, cause))
+        listed = replace(listed, runs=same if everything else same[:limit])
+        if listed.runs != same:
+            out.note(f"showing the newest {limit} of {len(same)}; use --limit or --all for more")
+    else:
+        listed = await mesh.runlist.runs(wanted, limit=2**31 if everything else limit, cursor=cursor, **search)
     if out.json:
         from streammesh.cli.views.run import listed_json
 
@@ -203,11 +214,14 @@ async def ls(
 
 
 def _row(out: Output, head: RunRecord, now: int) -> tuple[str, ...]:
+    from streammesh.inspection.runs.failed_run_groups import group_id_of
     from streammesh.inspection.runs.run_listing import stream_of
     from streammesh.inspection.runs.run_waits import waits_summary
 
     detail = head.fields.get("error", "")
-    if head.state == "paused" or (head.state in ("running", "queued") and "paused" in head.fields):
+    if head.state == "failed":
+        detail = f"cause {group_id_of(head)}  {detail}"
+    elif head.state == "paused" or (head.state in ("running", "queued") and "paused" in head.fields):
         detail = f"{'by' if head.state == 'paused' else 'pause pending, by'} {head.fields.get('paused', '?')}"
     elif head.state == "parked":
         begins = head.fields.get("begins")

@@ -10,7 +10,7 @@ from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import full_option, limit_option, search_options, since_option, start_of, state_option
 from streammesh.cli.output import Output, milliseconds
-from streammesh.cli.param_types import DURATION, header_pairs
+from streammesh.cli.param_types import DURATION, UNTIL, header_pairs
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import key_is_taken, unwanted
 from streammesh.wire.gateway_calls import FINAL_CALL
@@ -169,6 +169,7 @@ async def wait(mesh: Mesh, out: Output, ids: tuple[str, ...], timeout: float | N
 @click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
 @click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable.")
 @since_option("Only tasks enqueued within this duration or since this time.")
+@click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only tasks enqueued earlier than this.")
 @click.option("--all", "everything", is_flag=True, help="Select all unfinished tasks that match the filters.")
 @click.option("--dry-run", is_flag=True, help="List the matching tasks without cancelling them.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
@@ -183,13 +184,13 @@ async def cancel(
     if bool(ids) == bool(active_filters or everything):
         raise click.UsageError(
             "to select the tasks to cancel, give exactly one of these: their IDs, a filter (--state, --capability, "
-            "--header or --since), or --all"
+            "--header, --since or --until), or --all"
         )
     meaning = {"ok": "cancelled", "running": "is running; asked", "closed": "has already finished"}
     if ids:
         _report_verdicts(out, ids, await mesh.queue.cancel(ids, by="cli"), meaning)
         return
-    found = await _unfinished(mesh, **filters)
+    found = await _unfinished(mesh, filters)
     if dry_run:
         for id in found:
             out.line(id)
@@ -209,25 +210,17 @@ async def cancel(
     out.note(f"{done} cancelled or asked to stop")
 
 
-async def _unfinished(
-    mesh: Mesh,
-    states: tuple[str, ...],
-    capability: str | None,
-    headers: tuple[str, ...],
-    since: float | datetime | None,
-) -> list[str]:
+async def _unfinished(mesh: Mesh, filters: dict[str, Any]) -> list[str]:
     """Return the IDs of the unfinished tasks that match the filters."""
     from streammesh.inspection.list_filters import states_of
-    from streammesh.inspection.task_listing import TaskListing
+    from streammesh.inspection.paging import Query
+    from streammesh.inspection.task_listing import FIELDS
     from streammesh.tasks.record import TaskState
 
-    every = TaskListing(mesh.store, mesh.keys).every(
-        states_of(states or "open", TaskState),
-        capability,
-        headers=header_pairs(headers),
-        since=await start_of(mesh, since),
-    )
-    return [id async for page in every for id in page]
+    states, headers = states_of(filters["states"] or "open", TaskState), header_pairs(filters["headers"])
+    since, until = [await start_of(mesh, filters[name]) for name in ("since", "until")]
+    query = Query.of("task", FIELDS[:3], states, filters["capability"], headers, None, since, until, None)
+    return [id async for batch in query.batches(mesh.store, mesh.keys) for id in batch]
 
 
 @command(task_command)

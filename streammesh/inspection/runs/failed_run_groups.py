@@ -6,9 +6,8 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from hashlib import sha1
 
-from streammesh.inspection.letter_groups import generalized, pattern_of
+from streammesh.inspection.letter_groups import digest_of, generalized
 from streammesh.runs.bulk_actions import belongs_to_parent
 from streammesh.runs.record import RunRecord
 
@@ -53,14 +52,14 @@ def cause_of_run(run: RunRecord) -> str:
     return generalized(root_error(run.fields.get("error", "")))
 
 
-def pattern_of_cause(cause: str) -> str:
-    """Build a regular expression for `run retry --error` that matches the errors with this root cause."""
-    return f"^{_WRAPPERS}{pattern_of(cause).removeprefix('^')}"
-
-
 def group_id_of(run: RunRecord) -> str:
-    """Return an ID that depends only on the cause."""
-    return sha1(cause_of_run(run).encode(errors="replace")).hexdigest()[:12]
+    """Return the ID that `--cause` takes. It depends only on the cause."""
+    return digest_of(cause_of_run(run))
+
+
+def has_cause(run: RunRecord, id: str | None) -> bool:
+    """Return whether the run has failed of the cause with this ID. None matches every run."""
+    return id is None or (run.state == "failed" and group_id_of(run) == id)
 
 
 def grouped_runs(runs: Iterable[RunRecord]) -> list[FailedRunGroup]:

@@ -2,138 +2,114 @@
 
 from __future__ import annotations
 
-import math
 import re
-from itertools import islice
+from collections.abc import AsyncIterator
+from typing import Any
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import InvalidPayload
-from streammesh.inspection.letter_groups import cause_of, pattern_of
-from streammesh.inspection.list_filters import states_of
-from streammesh.inspection.task_listing import TaskListing
-from streammesh.tasks.bulk_acts import BulkAct
-from streammesh.tasks.dead_letters import DeadLetter
+from streammesh.inspection.letter_groups import cause_of, selected_letters
+from streammesh.inspection.list_filters import since_text, states_of
+from streammesh.inspection.paging import Query
+from streammesh.inspection.task_listing import FIELDS
+from streammesh.store.shared_reads import SHARED
 from streammesh.tasks.record import TaskState
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
+from streammesh.web.list_filter import ListFilter
+from streammesh.web.previewed import confirmed_ids, marks_of, must_type
+from streammesh.wire.option_checks import reject_empty_filters
+from streammesh.wire.times import iso
 
-#: The preview stops counting here and shows "at least".
-MAX_COUNTED = 10_000
-#: For more matches than this, the user must type the count to confirm.
-TYPED_CONFIRMATION_ABOVE = 100
-MAX_ITEMS = 1_000_000
-#: The maximum number of 1,000-record pages that a task preview reads.
-MAX_PREVIEW_PAGES = 50
+#: The most items of one action. Their marks must fit into a form.
+MAX_ITEMS = 100_000
 VERBS = {"replay": "Replay dead letters", "remove": "Delete dead letters", "cancel": "Cancel tasks"}
-#: The query parameters that define an action and its filter.
-_FIELDS = ("verb", "capability", "cause", "state")
+#: The query parameters of a filter, with their command-line options.
+_FILTERS = {"state": "--state", "capability": "-c", "cause": "--cause", "until": "--until"}
+#: Finds the capability in a filter description, which the CLI writes in the same format.
 _CAPABILITY = re.compile(r"(?:^|, )capability ([^\s,]+)")
 
 
-def must_type(count: int) -> bool:
-    return count > TYPED_CONFIRMATION_ABOVE
+def _choice(params: dict[str, str]) -> tuple[str, dict[str, str]]:
+    """Return the verb and the filters. Raises InvalidPayload."""
+    verb, filters = params.get("verb", ""), {name: params[name].strip() for name in _FILTERS if name in params}
+    if verb not in VERBS:
+        raise InvalidPayload(f"invalid verb {verb!r:.40} for a bulk operation; expected one of: {', '.join(VERBS)}")
+    if (foreign := "cause" if verb == "cancel" else "state") in filters:
+        raise InvalidPayload(f"the bulk operation {verb} has no filter {foreign}; leave it out")
+    reject_empty_filters(filters)
+    return verb, filters
 
 
-def check_typed_count(form: dict[str, str]) -> None:
-    """Raise InvalidPayload unless the form comes from a preview, and the user has typed a large count."""
-    counted = form.get("count", "")
-    if not counted.isdecimal() or (must_type(int(counted[:9])) and form.get("typed", "").strip() != counted):
-        raise InvalidPayload(
-            f"nothing was done, because the number of affected items was not confirmed; type the number {counted[:9]} "
-            "to confirm"
-        )
-
-
-def _choice(params: dict[str, str]) -> dict[str, str]:
-    found = {name: text for name in _FIELDS if (text := params.get(name, "").strip())}
-    if found.get("verb") not in VERBS:
-        raise InvalidPayload(
-            f"invalid verb {found.get('verb')!r:.40} for a bulk operation; expected one of: {', '.join(VERBS)}"
-        )
-    return found
-
-
-def _describe(choice: dict[str, str]) -> str:
+def _describe(filters: dict[str, str]) -> str:
     """Describe the filter for the bulk action's record."""
-    return ", ".join(f"{name} {text}" for name, text in choice.items() if name != "verb") or "all"
+    return ", ".join(f"{name} {text}" for name, text in sorted(filters.items()) if name != "until") or "all"
 
 
-def _command(choice: dict[str, str]) -> str:
-    """Return the equivalent CLI command."""
-    subcommand = {"replay": "dead replay", "remove": "dead rm", "cancel": "task cancel"}[choice["verb"]]
-    options = [
-        *(["--state", choice["state"]] if "state" in choice else []),
-        *(["-c", choice["capability"]] if "capability" in choice else []),
-        *(["--error", pattern_of(choice["cause"])] if "cause" in choice else []),
-    ]
-    return command_line(subcommand, options=options or ["--all"])
-
-
-async def _letters(console: Console, choice: dict[str, str], limit: int) -> list[DeadLetter]:
-    found: list[DeadLetter] = []
-    async for letter in console.mesh.dead.letters(choice.get("capability")):
-        if "cause" not in choice or cause_of(letter) == choice["cause"]:
-            found.append(letter)
-            if len(found) == limit:
-                break
+async def _matches(console: Console, verb: str, filters: dict[str, str]) -> list[tuple[str, Any]]:
+    """Return the ID and the item for `BulkActs` of each match. The search stops beyond `MAX_ITEMS`."""
+    mesh, capability, until = console.mesh, filters.get("capability"), ListFilter(filters).arguments()["until"]
+    matches: AsyncIterator[tuple[str, Any]]
+    if verb == "cancel":
+        states = [state for state in states_of(filters.get("state", "open"), TaskState) if not state.final]
+        query = Query.of("task", FIELDS[:3], states, capability, None, None, None, until, None)
+        matches = ((id, id) async for batch in query.batches(mesh.store, mesh.keys) for id in batch)
+    else:
+        cause = filters.get("cause")
+        letters = selected_letters(mesh.dead, cause, since_text(until), capability=capability, payloads=False)
+        matches = ((letter.id, letter) async for letter in letters)
+    found = []
+    async for match in matches:
+        found.append(match)
+        if len(found) > MAX_ITEMS:
+            break
     return found
-
-
-async def _tasks(
-    console: Console, choice: dict[str, str], limit: int, pages: float = math.inf
-) -> tuple[list[str], bool]:
-    """Return the IDs of matching unfinished tasks, and whether the list is complete."""
-    states = frozenset(state for state in states_of(choice.get("state", "open"), TaskState) if not state.final)
-    found: list[str] = []
-    async for batch in TaskListing(console.mesh.store, console.mesh.keys).every(states, choice.get("capability")):
-        found += batch
-        pages -= 1
-        if len(found) >= limit or pages < 0:
-            return found[:limit], False
-    return found, True
 
 
 async def choose(console: Console, request: Request) -> Response:
     """Preview the number of matching items and a few examples."""
-    choice = _choice({"verb": "replay", **request.query_params})
-    if choice["verb"] == "cancel":
-        ids, complete = await console.read(
-            ("choice", *choice.items()), lambda: _tasks(console, choice, MAX_COUNTED, MAX_PREVIEW_PAGES), 5.0
-        )
-    else:
-        letters = await console.read(("choice", *choice.items()), lambda: _letters(console, choice, MAX_COUNTED), 5.0)
-        ids, complete = [letter.id for letter in letters], True
+    # The cache would keep refreshing every part of the search.
+    SHARED.set(None)
+    params = {"verb": "replay", **request.query_params, "until": iso(await console.mesh.status.now_ms() + 1)}
+    if params["verb"] == "cancel" and params.get("capability") == "":
+        # This is how the Tasks page links to all capabilities.
+        del params["capability"]
+    verb, filters = _choice(params)
+    found = await _matches(console, verb, filters)
+    ids = [id for id, _ in found[:MAX_ITEMS]]
+    subcommand = {"replay": "dead replay", "remove": "dead rm", "cancel": "task cancel"}[verb]
     return await console.page(
         request,
         "bulk_preview.html",
-        title=VERBS[choice["verb"]],
-        choice=choice,
-        words=_describe(choice),
-        count=len(ids),
-        at_least=len(ids) == MAX_COUNTED or not complete,
+        title=VERBS[verb],
+        choice={"verb": verb, **filters, "seen": marks_of(ids)},
+        words=_describe(filters),
+        cause=cause_of(found[0][1]) if found and "cause" in filters else "",
+        ids=ids,
+        more=len(found) > MAX_ITEMS,
         typed=must_type(len(ids)),
-        examples=list(islice(ids, 10)),
-        command=_command(choice),
+        command=command_line(
+            subcommand, options=[word for name in filters for word in (_FILTERS[name], filters[name])]
+        ),
         redis=["ZRANGE", console.mesh.keys.bulks(), "0", "-1", "WITHSCORES"],
     )
 
 
 async def begin(console: Console, request: Request) -> Response:
-    """Record the items that match now, and start the action."""
-    form = dict(form_of(request))
-    choice, by = _choice(form), console.by(request)
-    check_typed_count(form)
-    mesh, description = console.mesh, _describe(choice)
-    if choice["verb"] == "cancel":
-        id = await mesh.bulk.cancel((await _tasks(console, choice, MAX_ITEMS))[0], description, by=by)
-    else:
-        letters = await _letters(console, choice, MAX_ITEMS)
-        id = await (mesh.bulk.replay if choice["verb"] == "replay" else mesh.bulk.remove)(letters, description, by=by)
+    """Start the action on the previewed items that still match."""
+    form, bulk = dict(form_of(request)), console.mesh.bulk
+    verb, filters = _choice(form)
+    count, was_seen = confirmed_ids(form, "until")
+    items = [item for id, item in await _matches(console, verb, filters) if was_seen(id)]
+    if not items:
+        return console.done(request, "unmatched", "/bulk")
+    start = bulk.cancel if verb == "cancel" else bulk.replay if verb == "replay" else bulk.remove
+    id = await start(items, _describe(filters), by=console.by(request))
     console.carry_out(id)
-    return console.done(request, "", f"/bulk/{id}")
+    return console.done(request, "fewer" if len(items) < count else "", f"/bulk/{id}")
 
 
 async def listing(console: Console, request: Request) -> Response:
@@ -151,21 +127,16 @@ async def listing(console: Console, request: Request) -> Response:
 async def show(console: Console, request: Request) -> Response:
     id = request.path_params["id"]
     action = await console.read(("bulk", id), lambda: console.mesh.bulk.get(id))
+    named = _CAPABILITY.search(action.choice)
     return await console.page(
         request,
         "bulk_act.html",
         title=f"Bulk action {id}",
         action=action,
-        capability=_capability_of(action),
+        capability=named[1] if named else "",
         command=command_line("bulk show", id),
         redis=["HGETALL", console.mesh.keys.bulk(id)],
     )
-
-
-def _capability_of(act: BulkAct) -> str:
-    """Extract the capability from the filter description, which the CLI writes in the same format. Empty means all."""
-    match = _CAPABILITY.search(act.choice)
-    return match[1] if match else ""
 
 
 async def act(console: Console, request: Request) -> Response:

@@ -5,27 +5,30 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.client.mesh import Mesh
-from streammesh.errors import InvalidPayload, RunNotFound
-from streammesh.inspection.runs.failed_run_groups import cause_of_run, group_id_of, grouped_runs, pattern_of_cause
+from streammesh.errors import RunNotFound
+from streammesh.inspection.runs.failed_run_groups import cause_of_run, grouped_runs, has_cause
 from streammesh.inspection.runs.run_listing import RunsListed
 from streammesh.runs.bulk_actions import belongs_to_parent, oldest_first, retry_each
 from streammesh.runs.record import RunRecord, RunState
 from streammesh.runs.retry.reopen import check_retry, retry_run
+from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 from streammesh.web.guard import form_of
-from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
-from streammesh.web.pages.bulk_acts import check_typed_count, must_type
+from streammesh.web.list_filter import RUN_CONDITIONS, SEARCH_PARAMETERS, ListFilter
+from streammesh.web.previewed import confirmed_ids, marks_of, must_type
+from streammesh.wire.option_checks import reject_empty_filters
 from streammesh.wire.times import iso
 
-#: How many of the newest failed runs are grouped.
-LOOKED_AT = 500
+#: With more failed runs than this, a page counts them once and does not refresh.
+LIVE_UP_TO = 500
 #: How many runs a group's page shows.
 LIMIT = 100
 #: The most runs that one request checks or retries. Each costs a read of its journal.
@@ -50,30 +53,39 @@ def _filters(parameters: Mapping[str, str], *names: str) -> ListFilter:
     return ListFilter.of({**parameters, "cursor": ""}, "workflow", *RUN_CONDITIONS, *names)
 
 
-def _options(filters: ListFilter, cause: str = "") -> list[str]:
-    """Return the command-line options that select the same runs."""
+def _selection(parameters: Mapping[str, str]) -> ListFilter:
+    """Return the filters of a retry. Raises InvalidPayload for an empty one."""
+    names = ("group", "ids", "workflow", *RUN_CONDITIONS, *SEARCH_PARAMETERS)
+    reject_empty_filters({name: parameters.get(name) for name in names})
+    return _filters(parameters, "group", "ids")
+
+
+def _options(filters: ListFilter, cause: str | None = None) -> list[str]:
+    """Return the command-line options that select the same runs. `cause` is an ID."""
     workflow = ["-w", filters.values["workflow"]] if "workflow" in filters.values else []
-    return [*workflow, *filters.options(), *(["--error", pattern_of_cause(cause)] if cause else [])]
+    return [*workflow, *filters.options(), *(["--cause", cause] if cause else [])]
 
 
-async def _newest(console: Console, filters: ListFilter) -> RunsListed:
+async def _failed(console: Console, filters: ListFilter) -> tuple[RunsListed, bool]:
+    """Return all matching failed runs, and whether reading them was expensive."""
     search = filters.arguments() | {"conditions": filters.conditions()}
-    return await console.read(
-        ("failed runs", *filters.values.items()),
-        lambda: console.mesh.runlist.runs({RunState.FAILED}, filters.values.get("workflow"), LOOKED_AT, **search),
-        1.5,
-    )
+    if final := sum(counts.failed for counts in await console.run_counts()) > LIVE_UP_TO:
+        # The cache would keep refreshing every part of the search.
+        SHARED.set(None)
+    read = partial(console.mesh.runlist.runs, {RunState.FAILED}, filters.values.get("workflow"), 2**31, **search)
+    return await (read() if final else console.read(("failed runs", *filters.values.items()), read, 1.5)), final
 
 
 async def listing(console: Console, request: Request) -> Response:
     filters = _filters(request.query_params)
-    listed = await _newest(console, filters)
-    groups = grouped_runs(listed.runs)
+    listed, final = await _failed(console, filters)
     return await console.page(
         request,
         "failed_runs.html",
         title="Failed runs",
-        groups=groups,
+        groups=grouped_runs(listed.runs),
+        start=max(0, whole(request.query_params.get("start"))),
+        final=final,
         listed=listed,
         filters=filters,
         known=sorted({run.workflow for run in listed.runs}),
@@ -84,7 +96,7 @@ async def listing(console: Console, request: Request) -> Response:
 
 async def show(console: Console, request: Request) -> Response:
     filters = _filters(request.query_params)
-    listed = await _newest(console, filters)
+    listed, final = await _failed(console, filters)
     group = next((group for group in grouped_runs(listed.runs) if group.id == request.path_params["id"]), None)
     return await console.page(
         request,
@@ -92,10 +104,9 @@ async def show(console: Console, request: Request) -> Response:
         title="Failed runs by cause",
         group=group,
         limit=LIMIT,
-        listed=listed,
+        final=final,
         filters=filters,
-        status=200 if group else 404,
-        command=command_line("run retry", options=[*_options(filters, group.cause), "--dry-run"]) if group else "",
+        command=command_line("run retry", options=[*_options(filters, group.id), "--dry-run"]) if group else "",
     )
 
 
@@ -122,7 +133,7 @@ async def _retry_matches(mesh: Mesh, filters: ListFilter, retry: Callable[[RunRe
     async with aclosing(_matches(mesh, filters)) as pages:
         async for page in pages:
             for run in page:
-                if group is None or group_id_of(run) == group:
+                if has_cause(run, group):
                     (report.children if belongs_to_parent(run) else found).append(run)
             if len(found) > MAX_RETRIED:
                 # The oldest runs go first, so that a second request keeps the order of each key.
@@ -140,57 +151,56 @@ async def _retry_matches(mesh: Mesh, filters: ListFilter, retry: Callable[[RunRe
 
 
 async def _report_page(
-    console: Console, request: Request, filters: ListFilter, report: RetryReport, pinned: ListFilter | None = None
+    console: Console, request: Request, filters: ListFilter, report: RetryReport, confirmed: int = 0
 ) -> Response:
-    """Render a report. A preview has `pinned`, the filters that its form sends."""
-    # Without its cause, a group's command would select other groups too.
-    known = report.cause or "group" not in filters.values
-    ids = [run.id for run in report.retried] if "ids" in filters.values else []
-    selection = (_options(filters, report.cause) or ["--all"]) if known and "ids" not in filters.values else []
-    command = command_line("run retry", *ids, options=[*selection, *["--dry-run"] * bool(pinned)])
+    """Render a preview, or the report for a preview of `confirmed` runs."""
+    retried = [run.id for run in report.retried]
+    ids, options = (retried, []) if "ids" in filters.values else ([], _options(filters, filters.values.get("group")))
+    command = command_line("run retry", *ids, options=options if confirmed else [*options, "--dry-run"])
     return await console.page(
         request,
         "retry_report.html",
         title="Retry failed runs",
         report=report,
         filters=filters,
-        pinned=pinned,
+        confirmed=confirmed,
+        seen=marks_of(retried),
         typed=must_type(len(report.retried)),
         limit=MAX_RETRIED,
-        command=command if ids or selection else "",
+        command=command if ids or options else "",
         redis=["SMEMBERS", console.mesh.keys.workflows()],
     )
 
 
 async def preview(console: Console, request: Request) -> Response:
     """Show which runs a retry would reopen, reject or leave to their parents."""
-    mesh, filters = console.mesh, _filters(request.query_params, "group", "ids")
-
-    async def check() -> tuple[RetryReport, ListFilter]:
-        # The cache would keep refreshing every journal that the check reads.
-        SHARED.set(None)
-        # Later failures are not in the preview. This also keeps a form that is sent twice from retrying a run twice.
-        now = iso(await mesh.status.now_ms() + 1)
-        pinned = ListFilter({**filters.values, "ended_until": min(now, filters.conditions().ended_until or now)})
-        return await _retry_matches(mesh, pinned, lambda run: check_retry(mesh.journal, run.id)), pinned
-
-    return await _report_page(console, request, filters, *await console.read(("retry", *filters.values.items()), check))
+    mesh, filters = console.mesh, _selection(request.query_params)
+    # The cache would keep refreshing every journal that the check reads.
+    SHARED.set(None)
+    # Later failures are not in the preview. This also keeps a form that is sent twice from retrying a run twice.
+    now = iso(await mesh.status.now_ms() + 1)
+    pinned = ListFilter({**filters.values, "ended_until": min(now, filters.conditions().ended_until or now)})
+    report = await _retry_matches(mesh, pinned, lambda run: check_retry(mesh.journal, run.id))
+    return await _report_page(console, request, pinned, report)
 
 
 async def retry_all(console: Console, request: Request) -> Response:
     form, mesh, by = dict(form_of(request)), console.mesh, console.by(request)
-    check_typed_count(form)
-    filters = _filters(form, "group", "ids")
-    if "ended_until" not in filters.values:
-        raise InvalidPayload(
-            "nothing was done, because the retry was not confirmed from its preview page; open the preview, and "
-            "confirm the retry there"
-        )
+    filters = _selection(form)
+    count, was_seen = confirmed_ids(form, "ended_until")
+
+    async def retry(run: RunRecord) -> str:
+        if was_seen(run.id):
+            return await retry_run(mesh.journal, run.id, by)
+        # This raises a rejection that the report should list.
+        await check_retry(mesh.journal, run.id)
+        return "unseen"
+
     try:
-        report = await _retry_matches(mesh, filters, lambda run: retry_run(mesh.journal, run.id, by))
+        report = await _retry_matches(mesh, filters, retry)
     finally:
         console.forget()
-    return await _report_page(console, request, filters, report)
+    return await _report_page(console, request, filters, report, count)
 
 
 async def retry_one(console: Console, request: Request, id: str) -> Response:
