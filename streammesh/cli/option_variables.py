@@ -8,8 +8,6 @@ from collections.abc import Iterable
 import click
 from click.core import ParameterSource
 
-from streammesh.wire.option_checks import reject_empty_filters
-
 
 def name_variables(command: click.Command, prefix: str) -> None:
     """Let ``<prefix>_<LONG_FLAG>`` set each option of a command. A subcommand adds its name to the prefix."""
@@ -43,6 +41,8 @@ def reject_unknown_variables(command: click.Command, context: click.Context) -> 
 
 def check_filters(command: click.Command, context: click.Context) -> None:
     """Raise UsageError for an empty filter of a command that asks for confirmation."""
+    from streammesh.wire.option_checks import reject_empty_filters
+
     for option in command.params if "yes" in context.params else ():
         if option.name != "by" and not getattr(option, "is_flag", False):
             value = context.params.get(option.name or "")
