@@ -24,14 +24,14 @@ class _Server(uvicorn.Server):
         yield
 
 
-def listen(host: str, port: int, what: str = "console") -> socket.socket:
+def listen(host: str, port: int, what: str = "console", option: str = "--port") -> socket.socket:
     """Open a listening socket. Port 0 picks a free port. Raises `ConfigError`."""
     try:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][0]
         listening = socket.create_server((host, port), family=family)
     except OSError as error:
         raise ConfigError(
-            f"the {what} cannot listen on {host} port {port}: {error.strerror}; use --port 0 to pick a free port"
+            f"the {what} cannot listen on {host} port {port}: {error.strerror}; use {option} 0 to pick a free port"
         ) from None
     # Connections inherit this option, which asyncio does not set for a socket from `create_server`. Without it, a
     # response body waits about 40 ms for the client to acknowledge the headers.

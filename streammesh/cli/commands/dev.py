@@ -51,7 +51,13 @@ if TYPE_CHECKING:
     "--web/--no-web",
     default=True,
     show_default=True,
-    help="Serve the web console on port 8080 or a free port, if streammesh[web] is installed.",
+    help="Serve the web console, if streammesh[web] is installed.",
+)
+@click.option(
+    "--web-port",
+    cls=PortOption,
+    type=click.IntRange(0, 65535),
+    help="The console's port. 0 picks a free one. The default is 8080, or a free port if 8080 is in use.",
 )
 @click.option("--expose", multiple=True, metavar="PATTERN", help="Serve these names on a local gateway. Repeatable.")
 def dev(
@@ -62,6 +68,7 @@ def dev(
     ephemeral: bool,
     port: int,
     web: bool,
+    web_port: int | None,
     expose: tuple[str, ...],
     reload: bool,
     **options: Any,
@@ -84,8 +91,8 @@ def dev(
 
     async def main() -> int:
         # The embedded server stops when its last client leaves, so keep this client open.
-        async with session.mesh() as mesh, _console(mesh, web, folder) as link, _gateway(mesh, expose) as gateway:
-            _announce(session.output, mesh.url, namespace, folder, port, link, gateway)
+        async with session.mesh() as mesh, _console(mesh, web, web_port, folder) as link, _gateway(mesh, expose) as url:
+            _announce(session.output, mesh.url, namespace, folder, port, link, url)
             children = [
                 child_of(session, app, mesh.url, namespace, options, index=index)
                 for app in apps
@@ -101,7 +108,7 @@ def dev(
 
 
 @asynccontextmanager
-async def _console(mesh: Mesh, wanted: bool, folder: Path) -> AsyncIterator[str]:
+async def _console(mesh: Mesh, wanted: bool, port: int | None, folder: Path) -> AsyncIterator[str]:
     """Serve the console and yield its login link, or an empty string if it is disabled or not installed.
 
     The token is stored with the data, so that a browser stays logged in across restarts.
@@ -114,8 +121,10 @@ async def _console(mesh: Mesh, wanted: bool, folder: Path) -> AsyncIterator[str]
     from streammesh.web.server import listen
 
     try:
-        listening = listen("127.0.0.1", 8080)
+        listening = listen("127.0.0.1", 8080 if port is None else port, option="--web-port")
     except ConfigError:
+        if port is not None:
+            raise
         listening = listen("127.0.0.1", 0)
     token_file = folder / "console-token"
     if not token_file.exists():
