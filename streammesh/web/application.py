@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from hashlib import sha256
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -17,6 +20,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import (
     AuctionNotFound,
     ConfigError,
+    Forbidden,
     InvalidName,
     MeshError,
     NoCapableAgent,
@@ -36,11 +40,12 @@ from streammesh.inspection.paging import is_id_prefix
 from streammesh.runs.record import RunState
 from streammesh.tasks.record import TaskState
 from streammesh.text.commands import commands_for
-from streammesh.web.access import Access, Identify
+from streammesh.web.access import SESSION_LIFETIME_S, Access, Identify
 from streammesh.web.confirmation import confirmation
 from streammesh.web.console import Console
-from streammesh.web.guard import ANSWERS, Guard, base_of
+from streammesh.web.guard import ANSWERS, Guard, ask_for_login, base_of, resend_page
 from streammesh.web.list_filter import ListFilter
+from streammesh.web.once import apply_once
 from streammesh.web.pages import (
     agents,
     bulk_acts,
@@ -138,31 +143,63 @@ def application_of(console: Console) -> ASGIApp:
         async def endpoint(request: Request) -> Response:
             with commands_for(console.mesh.namespace):
                 if request.method == "POST":
-                    return await confirmation(console, request) or await page(console, request)
+                    await _check_session(console, request)
+                    return await confirmation(console, request) or await apply_once(console, request, page)
                 with console.shared_reads():
-                    return await page(console, request)
+                    # A GET changes nothing, so the check can share a Redis call with the page's reads.
+                    checking = asyncio.create_task(_check_session(console, request))
+                    try:
+                        return await page(console, request)
+                    finally:
+                        await checking
 
         return endpoint
-
-    async def login(request: Request, remark: str, status: int) -> Response:
-        return console.bare_page(request, "login.html", status, remark=remark, to=request.query_params.get("to", "/"))
-
-    async def fault(request: Request, error: Exception) -> Response:
-        return await _fault(console, request, error)
 
     routes: list[BaseRoute] = [Mount("/static", StaticFiles(directory=Path(__file__).parent / "static"))]
     for path, show, act in PAGES:
         routes.append(Route(path, served(show), methods=["GET"]))
         if act is not None:
             routes.append(Route(path, served(act), methods=["POST"]))
+    if console.access.identify is None:
+        routes.append(Route("/logout", partial(_log_out, console), methods=["POST"]))
     routes.append(Route("/find", served(_find), methods=["GET"]))
     routes.append(Route(f"{ANSWERS}{{id:path}}", served(inbox.show_linked), methods=["GET"]))
     routes.append(Route(f"{ANSWERS}{{id:path}}", served(inbox.answer_linked), methods=["POST"]))
+    fault = partial(_fault, console)
     app = Starlette(routes=routes, exception_handlers={MeshError: fault, HTTPException: fault})
-    return Guard(app, console.access, login)
+    return Guard(app, console.access, console.bare_page)
+
+
+async def _check_session(console: Console, request: Request) -> None:
+    """Raise `HTTPException` if the session has logged out. Every action asks, and so finds an outage before it acts."""
+    asks = request.method == "POST" or console.access.cookie in request.cookies
+    if asks and await console.mesh.store.command("EXISTS", _logout_key(console, request)):
+        raise HTTPException(401)
+    request.scope["streammesh.checked"] = True
+
+
+async def _log_out(console: Console, request: Request) -> Response:
+    """End the session in every console process. In an outage the cookie stays, so that its user can try again."""
+    response: Response = RedirectResponse(f"{base_of(request)}/login", 303)
+    try:
+        await console.mesh.store.command("SET", _logout_key(console, request), "1", "EX", SESSION_LIFETIME_S)
+    except Forbidden:
+        response = console.bare_page(request, "login.html", remark="", form=[], not_revoked=True)
+    except StoreUnavailable as error:
+        return resend_page(console.bare_page, request, "logout", str(error), 503)
+    console.forget()
+    response.delete_cookie(console.access.cookie, path=base_of(request) or "/")
+    return response
+
+
+def _logout_key(console: Console, request: Request) -> str:
+    """Return the key that exists once the request's session has logged out. An answer link has no session."""
+    cookie = request.cookies.get(console.access.cookie, "") if "streammesh.who" in request.scope else ""
+    return console.mesh.keys.console("logout", sha256(cookie.encode()).hexdigest())
 
 
 async def _fault(console: Console, request: Request, error: Exception) -> Response:
+    full = isinstance(error, ServerFull)
     if isinstance(error, HTTPException):
         status, message = error.status_code, "There is no such page." if error.status_code == 404 else error.detail
     elif isinstance(error, StoreUnavailable) and not isinstance(error, ServerFull | Unconfirmed):
@@ -171,13 +208,18 @@ async def _fault(console: Console, request: Request, error: Exception) -> Respon
         status, message = 404, str(error)
     else:
         status, message = 400 if isinstance(error, PayloadError | InvalidName | ConfigError) else 409, str(error)
-    # The layout shows mesh data, which users of an answer link must not see.
-    if status != 503 and "streammesh.who" in request.scope:
+    if status == 401:
+        return ask_for_login(console.bare_page, request)
+    if request.method == "POST" and isinstance(error, StoreUnavailable):
+        outcome = "unknown" if "streammesh.checked" in request.scope else "not sent"
+        return resend_page(console.bare_page, request, "full" if full else outcome, message, status)
+    # The layout shows mesh data, which users of an answer link or of an ended session must not see.
+    if status != 503 and "streammesh.who" in request.scope and "streammesh.checked" in request.scope:
         try:
             title = "Not found" if status == 404 else "Request failed"
             return await console.page(request, "fault.html", title=title, message=message, status=status)
         except StoreUnavailable as unavailable:
-            status, message = 503, str(unavailable)
+            return await _fault(console, request, unavailable)
     away = "The storage" if isinstance(error, StorageUnavailable) else "Redis"
     return console.bare_page(request, "bare_fault.html", status, message=message, away=status == 503 and away)
 

@@ -9,13 +9,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.web.console import Console
-from streammesh.web.guard import base_of, form_of
+from streammesh.web.guard import base_of, form_of, input_of
 
 #: The title and the effect of each action, by page section and action name.
 _PROMPTS = {
     ("agents", "drain"): (
         "Drain this agent",
-        "The agent stops claiming work, finishes its running tasks and exits. Other agents are not affected.",
+        "The agent stops claiming work and exits. Running tasks that outlast its grace period are handed back.",
     ),
     ("auctions", "cancel"): ("Cancel this auction", "It ends without a winner, or the winner's task is cancelled."),
     ("bulk", "stop"): ("Stop this bulk action", "Processed items are not reverted. Remaining items are skipped."),
@@ -39,8 +39,7 @@ _PROMPTS = {
 
 async def confirmation(console: Console, request: Request) -> Response | None:
     """Return the confirmation page for an unconfirmed destructive action, or None if the request may proceed."""
-    form = form_of(request)
-    fields = dict(form)
+    form, fields = input_of(request), dict(form_of(request))
     kind, _, id = request.scope["path"].removeprefix(base_of(request)).strip("/").partition("/")
     kind = "run list" if kind == "runs" and not id else kind
     prompt = _PROMPTS.get((kind, fields.get("act", "")))
@@ -54,5 +53,5 @@ async def confirmation(console: Console, request: Request) -> Response | None:
         title=title,
         effect=effect,
         ids=[id] if id and kind != "dead" else letters or [value for name, value in form if name == "run"],
-        form=[(name, text) for name, text in form if name != "word"],
+        form=form,
     )

@@ -42,7 +42,7 @@ from streammesh.text.commands import command_line
 from streammesh.text.printable import clean, json_text, pasteable
 from streammesh.web.access import Access
 from streammesh.web.form_text import ExactFormText, exact
-from streammesh.web.guard import base_of, current_user, is_viewer
+from streammesh.web.guard import base_of, current_user, hidden_fields, is_viewer
 from streammesh.web.outcomes import DONE
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
@@ -231,7 +231,8 @@ class Console:
                 "/dead": sum(status.dead for status in overview.capabilities),
             },
             who=who,
-            csrf_token=self.access.csrf_token(request, who),
+            csrf_token=hidden_fields(request),
+            posted=request.method == "POST",
             read_only=self.access.read_only or is_viewer(request),
             can_log_out=self.access.identify is None,
             done=DONE.get(request.query_params.get("done", ""), ""),

@@ -1,14 +1,15 @@
 """ASGI middleware that applies the access rules and security headers to every request.
 
-It rejects unknown hosts (421), requests without a session (401, or a redirect to the login page), cross-site actions
+It rejects unknown hosts (421), requests without a session (401, or the login page), cross-site actions
 (403), and actions without write access (403). GET and HEAD never change the mesh. Answer links carry a signed key and
 need no session.
 """
 
 from __future__ import annotations
 
+import secrets
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from html import escape
 from http import HTTPStatus
 from urllib.parse import parse_qsl, quote
@@ -34,7 +35,7 @@ HEADERS = {
 #: The path prefix of answer links. The rest of the path is the question ID.
 ANSWERS = "/answer/"
 MAX_FORM_BYTES = 1024 * 1024
-LoginPage = Callable[[Request, str, int], Awaitable[Response]]
+Render = Callable[..., Response]
 
 
 def base_of(request: Request) -> str:
@@ -59,18 +60,49 @@ def is_viewer(request: Request) -> bool:
 
 
 def form_of(request: Request) -> list[tuple[str, str]]:
-    """Return the fields of the submitted form, in order."""
-    found: list[tuple[str, str]] = request.scope["streammesh.form"]
+    """Return the fields of the submitted form, in order. Line breaks are LF."""
+    found: list[tuple[str, str]] = request.scope.get("streammesh.form", [])
     return found
 
 
-class Guard:
-    """Passes a request on to `app` or rejects it. `login(request, message, status)` renders the login page."""
+def input_of(request: Request) -> list[tuple[str, str]]:
+    """Return the submitted form without its CSRF token and its confirmation, which another page must not pass on."""
+    return [(name, text) for name, text in form_of(request) if name not in ("word", "sure")]
 
-    def __init__(self, app: ASGIApp, access: Access, login: LoginPage) -> None:
+
+def hidden_fields(request: Request) -> dict[str, str]:
+    """Return the session's CSRF token, if any, and a new ID with which a form applies once."""
+    return {"word": request.scope.get("streammesh.csrf", ""), "form_id": secrets.token_urlsafe(16)}
+
+
+def resend_page(render: Render, request: Request, outcome: str, why: str, status: int, to: str = "") -> Response:
+    """Show the submitted form and a button that sends it again, to `to` or the same address. See `resend.html`."""
+    form = input_of(request)
+    return render(request, "resend.html", status, outcome=outcome, why=why, to=to, form=form, **hidden_fields(request))
+
+
+def ask_for_login(render: Render, request: Request) -> Response:
+    """Answer a request that has no session. After the login, a browser returns to its page or form."""
+    path = request.scope["path"].removeprefix(base_of(request)) or "/"
+    to = "/" if path == "/logout" else path + (f"?{request.url.query}" if request.url.query else "")
+    if "text/html" not in request.headers.get("accept", ""):
+        response = _error(401, "send the console token in the header Authorization: Bearer …")
+    elif request.method == "POST" and path != "/logout":
+        form = [("to", to), *((f"kept.{name}", text) for name, text in input_of(request))]
+        response = render(request, "login.html", 401, remark="Your session has ended, so nothing was done.", form=form)
+    else:
+        return RedirectResponse(f"{base_of(request)}/login?to={quote(to, safe='')}", 303)
+    response.headers["www-authenticate"] = "Bearer"
+    return response
+
+
+class Guard:
+    """Passes a request on to `app` or rejects it. `app` checks for logouts. `render` needs no Redis."""
+
+    def __init__(self, app: ASGIApp, access: Access, render: Render) -> None:
         self._app = app
         self._access = access
-        self._login = login
+        self._render = render
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -125,23 +157,20 @@ class Guard:
         return None
 
     async def _check_user(self, request: Request, path: str) -> Response | None:
-        """Identify the user and handle a logout. Return None if the user may make this request."""
-        access = self._access
-        who = await access.who(request)
+        """Identify the user. Return None if the user may make this request."""
+        access, who = self._access, await self._access.who(request)
+        if who is None and access.identify is not None:
+            return _error(403, "you have no access to this console")
         if who is None:
-            return await self._unauthenticated(request, path)
-        request.scope["streammesh.who"] = who
-        if path == "/logout" and request.method == "POST":
-            response = RedirectResponse(f"{base_of(request)}/login", 303)
-            response.delete_cookie(access.cookie, path=base_of(request) or "/")
-            return response
-        if request.method == "POST":
+            return ask_for_login(self._render, request)
+        request.scope.update({"streammesh.who": who, "streammesh.csrf": access.csrf_token(request, who)})
+        if request.method == "POST" and path != "/logout":
             if access.read_only:
                 return _error(403, "this console is read-only: nothing was done")
             if is_viewer(request):
                 return _error(403, "you have read-only access; log in with the operator token to make changes")
             if dict(form_of(request)).get("word") != access.csrf_token(request, who):
-                return _error(403, "this form is from another session; reload the page and submit it again")
+                return resend_page(self._render, request, "not sent", "This form is from another session.", 403)
         return None
 
     def _check_link(self, request: Request, id: str) -> Response | None:
@@ -156,51 +185,49 @@ class Guard:
         request.scope["streammesh.link"] = link
         return None
 
-    async def _unauthenticated(self, request: Request, path: str) -> Response:
-        if self._access.identify is not None:
-            return _error(403, "you have no access to this console")
-        if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
-            query = f"?{request.url.query}" if request.url.query else ""
-            return RedirectResponse(f"{base_of(request)}/login?to={quote(path + query, safe='')}", 303)
-        response = _error(401, "send the console token in the header Authorization: Bearer …")
-        response.headers["www-authenticate"] = "Bearer"
-        return response
+    def _login(self, request: Request, remark: str, status: int) -> Response:
+        form = form_of(request) or [("to", request.query_params.get("to", "/"))]
+        return self._render(request, "login.html", status, remark=remark, form=form)
 
     async def _handle_login(self, request: Request) -> Response:
         """Show the login page, or log in with a token or a one-time code."""
         if request.method != "POST":
             code = request.query_params.get("code")
             if code is None:
-                return await self._login(request, "", 200)
+                return self._login(request, "", 200)
             cookie = self._access.redeem(code)
             if cookie:
-                return self._start_session(request, cookie, "/")
+                return await self._start_session(request, cookie, "/")
             if cookie is None:
-                return await self._login(
-                    request, "This link is for another console, or the console has restarted.", 403
-                )
-            return await self._login(request, "This link has been used. Enter the token, or create a new link.", 410)
+                return self._login(request, "This link is for another console, or the console has restarted.", 403)
+            return self._login(request, "This link has been used. Enter the token, or create a new link.", 410)
         address = request.client.host if request.client else ""
         if not self._access.tries_left(address):
-            return await self._login(request, "Too many failed logins from your address. Try again in a minute.", 429)
+            return self._login(request, "Too many failed logins from your address. Try again in a minute.", 429)
         form = dict(form_of(request))
         who = self._access.named(form.get("token", "").strip(), form.get("name", ""))
         if who is None:
             self._access.tries_left(address, failed=True)
-            return await self._login(request, "Invalid token.", 403)
+            return self._login(request, "Invalid token.", 403)
         to = form.get("to", "")
-        return self._start_session(request, self._access.session(who), to if _is_local(to) else "/")
+        return await self._start_session(request, self._access.session(who), to if _is_local(to) else "/")
 
-    def _start_session(self, request: Request, cookie: str, to: str) -> Response:
-        """Set the session cookie and redirect through an HTML page.
+    async def _start_session(self, request: Request, cookie: str, to: str) -> Response:
+        """Set the session cookie, and offer the form that the login interrupted or redirect through an HTML page.
 
         Browsers do not send a `SameSite=Strict` cookie after an HTTP redirect that started in an email or chat.
         """
         target = escape(base_of(request) + to, quote=True)
-        page = HTMLResponse(
+        page: Response = HTMLResponse(
             '<!doctype html><meta charset="utf-8"><title>streammesh</title><link rel="icon" href="data:,">'
             f'<meta http-equiv="refresh" content="0;url={target}"><p><a href="{target}">Continue to the console</a>'
         )
+        if kept := [(name.removeprefix("kept."), text) for name, text in form_of(request) if name.startswith("kept.")]:
+            # The form needs the CSRF token of the new session.
+            request.cookies[self._access.cookie] = cookie
+            csrf = self._access.csrf_token(request, await self._access.who(request) or "")
+            request.scope.update({"streammesh.form": kept, "streammesh.csrf": csrf})
+            page = resend_page(self._render, request, "not sent", "", 200, to)
         page.set_cookie(
             self._access.cookie,
             cookie,
@@ -229,4 +256,5 @@ async def _read_form(request: Request) -> list[tuple[str, str]] | None:
         body += part
         if len(body) > MAX_FORM_BYTES:
             return None
-    return parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
+    fields = parse_qsl(body.decode(errors="replace"), keep_blank_values=True)
+    return [(name.replace("\r\n", "\n"), text.replace("\r\n", "\n")) for name, text in fields]

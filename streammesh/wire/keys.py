@@ -108,6 +108,8 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:bulk:<act>              HASH    a bulk operation on tasks or dead letters; TTL once it has ended
     {mesh}:chosen:<act>            LIST    the operation's remaining items; TTL until it starts
     {mesh}:bulks                   ZSET    bulk operation of the last week -> ms at which it started
+    {mesh}:console:form:<digest>   STRING  the claim of a submitted console form, or its encrypted response; TTL a day
+    {mesh}:console:logout:<digest> STRING  exists if a console session has logged out; TTL 12 hours
     {mesh}:letters                 ZSET    capability -> ms of its last dead letter
     {mesh}:totals:<capability>     HASH    task counts and time histograms; `*` for all capabilities
     {mesh}:hour:<capability>:<hour> HASH   minute -> the totals before it, as JSON; every five minutes; TTL 26 hours
@@ -466,6 +468,9 @@ class Keys:
     @property
     def look(self) -> str:
         return f"{self.prefix()}look"
+
+    def console(self, kind: str, digest: str) -> str:
+        return f"{self.prefix()}console:{kind}:{digest}"
 
     def seen(self, server: str) -> str:
         return f"{self.prefix()}seen:{server}"

@@ -31,9 +31,9 @@ class Answer:
 
     @property
     def hidden(self) -> list[tuple[str, str]]:
-        """The hidden form fields, except the CSRF token (`word`)."""
+        """The hidden form fields, except the CSRF token (`word`) and the form ID."""
         found = re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', self.text)
-        return [(unescape(name), unescape(text)) for name, text in found if name != "word"]
+        return [(unescape(name), unescape(text)) for name, text in found if name not in ("word", "form_id")]
 
 
 @dataclass
