@@ -68,7 +68,8 @@ async def test_pages_update_live_and_fit_a_phone_screen(mesh: Mesh, place: str, 
     terminate = page.get_by_role("button", name="Terminate")
     await expect(terminate).to_be_hidden()
     await page.get_by_label("Select all").check()
-    await terminate.evaluate("button => (button.click(), button.click())")
+    await terminate.click()
+    await terminate.click()
     await expect(page.locator("td .state")).to_have_text("cancelled")
 
     await page.goto(f"{place}/tasks")
@@ -146,5 +147,6 @@ async def test_enter_in_a_note_chooses_no_option_and_the_question_can_be_decline
     await page.get_by_label("Note").press("Enter")
     await page.get_by_text("Decline this question").click()
     await page.get_by_label("Reason").fill("not mine")
-    await page.get_by_role("button", name="Decline").evaluate("button => (button.click(), button.click())")
+    await page.get_by_role("button", name="Decline").click()
+    await page.get_by_role("button", name="Decline").click()
     await expect(page.locator(".waterfall")).to_contain_text("by ada: not mine")
