@@ -10,7 +10,15 @@ import secrets
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable, MutableSequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    MutableSequence,
+)
 from contextlib import aclosing, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
@@ -32,6 +40,7 @@ IDLE_AFTER_S = 2.0
 MARKER = "mesh.json"
 #: The approximate size of the blocks that `ExternalStorage.read` yields.
 BLOCK_BYTES = 256 * 1024
+Content = bytes | Iterable[bytes] | AsyncIterable[bytes]
 
 
 class StoredObject(NamedTuple):
@@ -49,6 +58,11 @@ def safe_name(text: str) -> str:
     return f"{re.sub(r'[^a-z0-9_-]', '_', text.lower())[:100]}~{digest}"
 
 
+def has_start(name: str, starts: Collection[str]) -> bool:
+    """Return whether ``name``, followed by a slash, begins with one of ``starts``, which can be a large set."""
+    return any(f"{name}/"[:length] in starts for length in range(len(name) + 2))
+
+
 class ExternalStorage(ABC):
     """The objects of one mesh. Every method raises `StorageUnavailable` if the storage cannot be used."""
 
@@ -62,10 +76,11 @@ class ExternalStorage(ABC):
         self.marked = False
 
     @abstractmethod
-    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
-        """Write or replace an object, atomically and durably.
+    async def put(self, key: str, data: Content, *, replace: bool = True) -> None:
+        """Write an object, atomically and durably.
 
         An async iterable is streamed with bounded memory. If it raises, nothing is written and its error propagates.
+        Without ``replace``, an existing object makes the write fail, if the storage can check that atomically.
         """
 
     @abstractmethod
@@ -92,8 +107,8 @@ class ExternalStorage(ABC):
         """Delete an object if it exists."""
 
     @abstractmethod
-    def list(self, folder: str) -> AsyncIterator[StoredObject]:
-        """Yield the objects in ``folder`` and its subfolders, in any order."""
+    def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+        """Yield the objects below ``folder`` whose first path segment passes `has_start`, in any order."""
 
     async def remove_remains(self, folders: Iterable[str]) -> None:  # noqa: B027 (only a directory has any)
         """Remove what is not an object: those of ``folders`` that are empty, and the files of crashed writers."""
@@ -125,11 +140,11 @@ class DirectoryStorage(ExternalStorage):
         self._temporary = self._root / self.folder / ".tmp"
         self._next_cleanup = 0.0
 
-    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+    async def put(self, key: str, data: Content, *, replace: bool = True) -> None:
         path = self._root / self._path(key)
 
         def write(pieces: Iterable[bytes]) -> None:
-            self._checked(lambda: self._write(path, pieces))
+            self._checked(lambda: self._write(path, pieces, replace))
 
         if isinstance(data, AsyncIterable):
             await consume_in_thread(data, write)
@@ -153,8 +168,8 @@ class DirectoryStorage(ExternalStorage):
         path = self._root / self._path(key)
         await self._call(lambda: path.unlink(missing_ok=True))
 
-    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
-        folders = [self._root / self._path(folder)]
+    async def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+        folders = [(self._root / self._path(folder), starts)]
         while folders:
             for found in await self._call(lambda: self._scan(folders)):
                 yield found
@@ -193,7 +208,7 @@ class DirectoryStorage(ExternalStorage):
         except OSError as error:
             raise self.unavailable(str(error)) from None
 
-    def _write(self, path: Path, pieces: Iterable[bytes]) -> None:
+    def _write(self, path: Path, pieces: Iterable[bytes], replace: bool) -> None:
         self._make(path.parent)
         self._make(self._temporary)
         if time.monotonic() >= self._next_cleanup:
@@ -205,7 +220,13 @@ class DirectoryStorage(ExternalStorage):
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
-            unfinished.replace(path)
+            try:
+                (os.replace if replace else os.link)(unfinished, path)
+            except OSError:
+                if path.exists():
+                    raise
+                # Some network file systems have no hard links.
+                unfinished.replace(path)
         finally:
             unfinished.unlink(missing_ok=True)
         _sync(path.parent)
@@ -222,13 +243,14 @@ class DirectoryStorage(ExternalStorage):
             folder.mkdir(exist_ok=True)
             _sync(folder.parent)
 
-    def _scan(self, folders: MutableSequence[Path]) -> Iterable[StoredObject]:
+    def _scan(self, folders: MutableSequence[tuple[Path, Collection[str]]]) -> Iterable[StoredObject]:
         """Return the files of the last of ``folders``, and replace that folder with its subfolders."""
-        folder, found = folders.pop(), []
-        for path in folder.iterdir() if folder.is_dir() else ():
+        (folder, starts), found = folders.pop(), []
+        names = os.listdir(folder) if folder.is_dir() else []
+        for path in (folder / name for name in names if has_start(name, starts)):
             try:
                 if path.is_dir():
-                    folders.append(path)
+                    folders.append((path, ("",)))
                 elif _KEY.fullmatch(key := path.relative_to(self._root / self.folder).as_posix()):
                     status = path.stat()
                     found.append(StoredObject(key, status.st_size, status.st_mtime))

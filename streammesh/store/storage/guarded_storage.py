@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
 
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.store.storage.external_storage import ExternalStorage, StoredObject
+from streammesh.store.storage.external_storage import Content, ExternalStorage, StoredObject
 from streammesh.store.storage.ownership import ClaimPending, StorageAccess, StorageOwnership
 from streammesh.store.storage.timeouts import TimedStorage
 from streammesh.store.store import Store
@@ -48,11 +48,11 @@ class GuardedStorage(ExternalStorage):
         async with self._counting_errors():
             await self._check(StorageAccess.OWN if owner else StorageAccess.READ, TRUSTED_S)
 
-    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+    async def put(self, key: str, data: Content, *, replace: bool = True) -> None:
         need = StorageAccess.ADD if key.startswith("values/") else StorageAccess.OWN
         async with self._counting_errors():
             await self._check(need, TRUSTED_S)
-            await self.unguarded.put(key, data)
+            await self.unguarded.put(key, data, replace=replace)
             await self._check(need)
             # The check may have waited for Redis, while the storage got its volume back and hid the new object.
             if not await self.unguarded.exists(key):
@@ -77,16 +77,23 @@ class GuardedStorage(ExternalStorage):
                 await self._check(StorageAccess.READ)
         return None if blocks is None else counted(blocks)
 
+    async def exists(self, key: str) -> bool:
+        async with self._counting_errors():
+            await self._check(StorageAccess.READ, TRUSTED_S)
+            found = await self.unguarded.exists(key)
+            await self.ownership.require_marker()
+        return found
+
     async def delete(self, key: str) -> None:
         async with self._counting_errors():
             await self._check(StorageAccess.OWN, TRUSTED_S)
             await self.unguarded.delete(key)
             await self._confirm(StorageAccess.OWN)
 
-    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
+    async def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
         async with self._counting_errors():
             await self._check(StorageAccess.READ, TRUSTED_S)
-            async for found in self.unguarded.list(folder):
+            async for found in self.unguarded.list(folder, starts):
                 yield found
             await self._confirm(StorageAccess.READ)
 

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from obstore.exceptions import BaseError
+from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import S3Store
 
 from streammesh.errors import ConfigError
 from streammesh.store.call_in_thread import in_own_thread
-from streammesh.store.storage.external_storage import BLOCK_BYTES, ExternalStorage, StoredObject
+from streammesh.store.storage.external_storage import BLOCK_BYTES, Content, ExternalStorage, StoredObject, has_start
 from streammesh.store.storage.stream_to_thread import consume_in_thread
 
 _FORM = "s3://[KEY:SECRET@]BUCKET[/PREFIX][?endpoint=URL&region=NAME]"
@@ -23,6 +24,8 @@ _BUCKET = re.compile(r"[\w.-]+")
 _ENDPOINT = re.compile(r"https?://[\w.:\[\]-]+(/[\w./-]*)?")
 #: A longer stream is uploaded in parts of this size. S3 needs at least 5 MiB, and allows 10,000 parts.
 PART_BYTES = 5 * 1024 * 1024
+#: The characters that obstore does not escape in the offset of a listing.
+_UNESCAPED = "!-0123456789_abcdefghijklmnopqrstuvwxyz"
 
 
 class S3Storage(ExternalStorage):
@@ -67,6 +70,7 @@ class S3Storage(ExternalStorage):
         # An endpoint from the environment may be plain HTTP too.
         self._plain_http = not endpoint.startswith("https://")
         self._clients: dict[tuple[int, bool], S3Store] = {}
+        self._has_conditional_writes = True
 
     def _bucket(self, *, download: bool = False) -> S3Store:
         """Return a client of this process. Connections do not survive a fork."""
@@ -79,7 +83,7 @@ class S3Storage(ExternalStorage):
             self._clients[name] = S3Store(**self._settings, client_options=options)
         return self._clients[name]
 
-    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+    async def put(self, key: str, data: Content, *, replace: bool = True) -> None:
         path = self._path(key)
         if isinstance(data, AsyncIterable):
             rest, first, size = aiter(data), list[bytes](), 0
@@ -92,8 +96,18 @@ class S3Storage(ExternalStorage):
             data = first
         body = data if isinstance(data, bytes) else b"".join(data)
         with self._reporting():
+            await in_own_thread(lambda: self._put_whole(path, body, not replace and self._has_conditional_writes))
+
+    def _put_whole(self, path: str, body: bytes, conditional: bool) -> None:
+        try:
             # A multipart upload would leave its parts in the bucket if the process crashed.
-            await in_own_thread(lambda: self._bucket().put(path, body, use_multipart=False))
+            self._bucket().put(path, body, use_multipart=False, mode="create" if conditional else "overwrite")
+        except BaseError as error:
+            if not conditional or isinstance(error, AlreadyExistsError):
+                raise
+            # Servers without conditional writes reject them with various errors.
+            self._put_whole(path, body, False)
+            self._has_conditional_writes = False
 
     def _put_in_parts(self, path: str, blocks: Iterable[bytes]) -> None:
         with self._reporting():
@@ -135,14 +149,22 @@ class S3Storage(ExternalStorage):
         with self._reporting(missing_ok=True):
             await in_own_thread(lambda: self._bucket().delete(path))
 
-    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
-        path = self._path(folder)
+    async def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+        path, last, pages = self._path(folder), "", None
+        # obstore lists only whole folders, so this skips from one start to the next. S3 Express lists in any order.
+        ahead = [""] if self._settings["bucket"].endswith("--x-s3") else [*starts]
         with self._reporting():
-            pages = iter(self._bucket().list(path, chunk_size=1000))
-            while page := await in_own_thread(lambda: next(pages, None)):
+            while ahead:
+                if (skip := min(map(_before, ahead))) > last or pages is None:
+                    pages = iter(self._bucket().list(path, offset=f"{path}/{skip}" if skip else None, chunk_size=1000))
+                if not (page := await in_own_thread(partial(next, pages, None))):
+                    return
                 for found in page:
-                    key = found["path"].removeprefix(f"{self.folder}/")
-                    yield StoredObject(key, found["size"], found["last_modified"].timestamp())
+                    last = found["path"].removeprefix(f"{path}/")
+                    if has_start(last.partition("/")[0], starts):
+                        yield StoredObject(f"{folder}/{last}", found["size"], found["last_modified"].timestamp())
+                # Only the first segment counts, because servers disagree on whether `a/` or `a-1/` comes first.
+                ahead = [start for start in ahead if last.partition("/")[0][: len(start)] <= start]
 
     @contextmanager
     def _reporting(self, *, missing_ok: bool = False) -> Iterator[None]:
@@ -159,6 +181,12 @@ async def _chained(first: list[bytes], rest: AsyncIterator[bytes]) -> AsyncItera
         yield first.pop(0)
     async for piece in rest:
         yield piece
+
+
+def _before(start: str) -> str:
+    """Return a name that sorts shortly before everything that begins with ``start``."""
+    name = start.rstrip("/")
+    return name and f"{name[:-1]}{max(letter for letter in _UNESCAPED if letter < name[-1])}z"
 
 
 def _cause(text: str) -> str:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import islice
 from typing import TypeVar
 
 from streammesh.errors import StorageUnavailable
-from streammesh.store.storage.external_storage import MARKER, ExternalStorage, StoredObject
+from streammesh.store.storage.external_storage import MARKER, Content, ExternalStorage, StoredObject
 
 _T = TypeVar("_T")
 #: The shortest timeout in seconds. The first S3 request also needs a TLS handshake and may have to fetch credentials.
@@ -26,7 +26,7 @@ class TimedStorage(ExternalStorage):
         self.backend = backend
         self._timeout = DEFAULT_TIMEOUT_S if patience is None else max(patience, MIN_TIMEOUT_S)
 
-    async def put(self, key: str, data: bytes | Iterable[bytes] | AsyncIterable[bytes]) -> None:
+    async def put(self, key: str, data: Content, *, replace: bool = True) -> None:
         # An upload does not report its progress, so a small read finds out whether the storage still answers.
         async def watch(timeout: asyncio.Timeout) -> None:
             while True:
@@ -41,7 +41,7 @@ class TimedStorage(ExternalStorage):
         async with self._within(None) as timeout:
             watcher = asyncio.create_task(watch(timeout))
             try:
-                await self.backend.put(key, data)
+                await self.backend.put(key, data, replace=replace)
             finally:
                 watcher.cancel()
 
@@ -63,8 +63,8 @@ class TimedStorage(ExternalStorage):
         async with self._within(self._timeout):
             await self.backend.delete(key)
 
-    async def list(self, folder: str) -> AsyncIterator[StoredObject]:
-        objects = self.backend.list(folder)
+    async def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+        objects = self.backend.list(folder, starts)
         while (found := await self._next(objects)) is not None:
             yield found
 
