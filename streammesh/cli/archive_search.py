@@ -11,8 +11,8 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.runs.archive_listing import search_archive
-from streammesh.runs.archive.file_format import ArchivedHead
-from streammesh.runs.record import CONTINUED, RunRecord, RunState, is_generation
+from streammesh.runs.archive.file_format import ArchivedHead, age_order
+from streammesh.runs.record import CONTINUED, RunRecord, RunState
 
 #: A listing keeps only these fields and the headers, so that it needs little memory for each run.
 _LISTED = frozenset(("state", "capability", "version", "started_at", "finished_at", "error", "parent", "generation"))
@@ -39,14 +39,5 @@ async def archived_runs(
         fields = {name: text for name, text in run.head.fields.items() if name in _LISTED or name.startswith("header.")}
         runs.append(run._replace(head=RunRecord(run.head.id, fields)))
         if limit and len(runs) > 2 * limit:
-            runs = _newest_first(runs)[:limit]
-    return _newest_first(runs)[:limit], len(damaged)
-
-
-def _newest_first(runs: list[ArchivedHead]) -> list[ArchivedHead]:
-    """Sort the runs. Of the copies of a retried run, keep the last."""
-    distinct = {
-        run.key if is_generation(run.head.fields) else (run.head.id, run.life): run
-        for run in sorted(runs, key=lambda run: run.key)
-    }
-    return sorted(distinct.values(), key=lambda run: (run.head.fields.get("started_at", ""), run.key), reverse=True)
+            runs = sorted(runs, key=age_order, reverse=True)[:limit]
+    return sorted(runs, key=age_order, reverse=True)[:limit], len(damaged)

@@ -38,8 +38,8 @@ class Export:
     def __init__(self, mesh: Mesh, out: Output) -> None:
         self._mesh = mesh
         self._out = out
-        #: The ID and life of each printed run.
-        self._printed: set[tuple[str, str]] = set()
+        #: The ID, life and end time of each printed run.
+        self._printed: set[tuple[str, str, str | None]] = set()
         self._failed = 0
 
     async def named(self, ids: tuple[str, ...], key: str = "") -> None:
@@ -57,7 +57,7 @@ class Export:
         for id in ids:
             await self._run(id, listed=True)
         for run in archived:
-            if (run.head.id, run.life) not in self._printed:
+            if (run.head.id, run.life, run.head.fields.get("finished_at")) not in self._printed:
                 await self._run(run.head.id, run.key, listed=True)
         if not include_archive and (mesh.store.external or await mesh.store.look("EXISTS", mesh.keys.archive_state())):
             self._out.warn("runs that are only in the archive were not exported; add --include-archive")
@@ -106,7 +106,7 @@ class Export:
             # The values of the earlier journal no longer matter.
             lines.unreadable = known
             raise
-        self._printed.add((run.head.id, run.life))
+        self._printed.add((run.head.id, run.life, run.head.fields.get("finished_at")))
 
 
 async def print_journal(mesh: Mesh, id: str, key: str = "") -> None:

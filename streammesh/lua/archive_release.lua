@@ -14,7 +14,7 @@ if copy then
   return redis.call('ZREM', archive_queue(), id) == 1 and 'ok' or 'gone'
 end
 local key = TAG .. 'run:' .. id
-local run = soft('HMGET', key, 'archive', 'state', 'started_at', 'generation', 'retries') or {}
+local run = soft('HMGET', key, 'archive', 'state', 'finished_at', 'generation', 'retries') or {}
 local expires = finite(run[1])
 if expires and version ~= 'off' and version ~= (run[3] or '') .. ' ' .. (run[4] or '') .. ' ' .. (run[5] or '') then
   return 'changed'

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh
-from streammesh.runs.archive.file_format import parse_runs
 from tests.cli.conftest import Cli, _served
 from tests.support.archived_runs import LARGE, move_to_archive
+from tests.support.run_lines import parse_runs
 from tests.support.servers import Server
 
 APP = "tests.support.archived_runs:agent"

@@ -18,7 +18,7 @@ from streammesh import Agent, Mesh, TaskContext
 from streammesh.erasure.erasure import Erasure
 from streammesh.erasure.selection import Selection
 from streammesh.errors import ConfigError, MeshError, StorageUnavailable
-from streammesh.runs.archive.file_format import folder_of
+from streammesh.runs.archive.file_format import folder_of, key_of
 from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.store.storage.checked_references import WithReference
 from tests.erasure.shop import ADA, BOB, PADDING, Customer, running, shop_agent, traces_of
@@ -105,7 +105,7 @@ async def test_restarted_erase_waits_for_a_pending_archive_write_and_deletes_the
     await mesh.store.command("ZADD", keys.archive_queue(shard), lease_end, run.id)
 
     async def waiting_erasure() -> asyncio.Task[Any]:
-        erasure, phases = Erasure(mesh.store, keys, Selection.of(ada.headers, (), ())), list[str]()
+        erasure, phases = Erasure(mesh.store, keys, Selection.of(ada.headers, None, None)), list[str]()
         erasure.on_progress = lambda phase, _: phases.append(phase)
         task = asyncio.create_task(erasure.carry_out(await erasure.find()))
         await eventually(lambda: "waiting for the archiver" in phases or task.done())
@@ -116,7 +116,7 @@ async def test_restarted_erase_waits_for_a_pending_archive_write_and_deletes_the
     assert await mesh.store.command("HEXISTS", keys.archive_state(shard), f"erased {run.id} {copy.life}")
     repeated = await waiting_erasure()
     await storage.put(
-        copy.key,
+        key_of(copy.head, copy.life),
         json.dumps({"run": run.id, "life": copy.life, "records": 0, "head": dict(copy.head.fields)}).encode() + b"\n",
     )
     await mesh.store.command("SET", keys.clock(shard), 3_700_000)
@@ -131,13 +131,13 @@ async def test_run_erased_while_it_is_being_archived_is_also_deleted_from_the_ar
     assert storage is not None
     put = storage.put
 
-    async def slow_put(key: str, data: Any) -> None:
+    async def slow_put(key: str, data: Any, replace: bool) -> None:
         lines = [block async for block in data]
         writing.set()
         with suppress(asyncio.CancelledError):
             await erased.wait()
         await erased.wait()
-        await put(key, lines)
+        await put(key, lines, replace=replace)
         written.set()
 
     monkeypatch.setattr(storage, "put", slow_put)

@@ -40,7 +40,7 @@ async def main(url, namespace, storage_url):
     storage = open_storage(storage_url, namespace)
     put = storage.put
 
-    async def crashing_put(key, pieces):
+    async def crashing_put(key, pieces, replace):
         if "/poison/" in key:
             os.kill(os.getpid(), signal.SIGKILL)
         await asyncio.sleep(0.2)
@@ -85,7 +85,7 @@ def before_the_commit(archive: Archive, action: Callable[[], Awaitable[object]])
     """Perform ``action`` when a write has read its whole run, but the object does not exist yet."""
     put = archive.storage.put
 
-    async def late_put(key: str, pieces: AsyncIterator[bytes]) -> None:
+    async def late_put(key: str, pieces: AsyncIterator[bytes], replace: bool) -> None:
         data = [piece async for piece in pieces]
         await action()
         await put(key, data)

@@ -14,11 +14,12 @@ from hypothesis import strategies as st
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import InvalidPayload
-from streammesh.runs.archive.file_format import parse_runs, read_head, read_heads
+from streammesh.runs.archive.file_format import read_head, read_heads
 from streammesh.runs.archive.line_reader import LineReader
 from streammesh.runs.archive.run_writer import RunLines
 from streammesh.store.storage import value_chunks
 from streammesh.store.storage.url import open_storage
+from tests.support.run_lines import parse_runs
 from tests.support.serving import Serve
 
 TRICKY = st.lists(st.sampled_from(['"', "\\", ',"result":"', "é", "\n", "x"]), max_size=8).map("".join)

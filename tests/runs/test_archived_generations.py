@@ -12,13 +12,14 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import RunNotFound
-from streammesh.runs.archive.file_format import parse_runs
+from streammesh.runs.archive.file_format import key_of
 from streammesh.testing import run_until_idle
 from tests.cli.conftest import Cli, Outcome
 from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
 from tests.support.archived_runs import LARGE
 from tests.support.data_scan import places_with
 from tests.support.driven_archive import Archive, archived, waiting
+from tests.support.run_lines import parse_runs
 
 agent, BROKEN = Agent("billing"), set[str]()
 
@@ -181,4 +182,5 @@ async def test_previous_release_archives_each_generation_under_its_own_name(
     assert await generations(archive) == [("continued", "0", "1"), ("continued", "1", "2"), ("succeeded", "2", "2")]
     key = await reader.journal.key_of_generation("ada", 1)
     (run,) = parse_runs((await archive.storage.get(key) or b"").splitlines(), key)
-    assert ("retries" in run.head.fields, json.loads(run.texts[0])["input"], run.key) == (False, {"month": 1}, key)
+    assert ("retries" in run.head.fields, json.loads(run.texts[0])["input"]) == (False, {"month": 1})
+    assert key_of(run.head, run.life) == key

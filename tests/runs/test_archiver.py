@@ -18,7 +18,6 @@ from streammesh import Mesh
 from streammesh.errors import InvalidPayload, StorageUnavailable
 from streammesh.inspection.doctor import archive_check
 from streammesh.inspection.index_sweep import sweep_indexes
-from streammesh.runs.archive.file_format import parse_runs
 from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.runs.engine.journal_records import read_record
 from streammesh.store.storage.url import open_storage
@@ -29,6 +28,7 @@ from tests.support.archived_runs import fetch_run
 from tests.support.driven_archive import Archive, archive, archived, finding, make_agent, ttl, waiting
 from tests.support.eventually import eventually
 from tests.support.library import reaches
+from tests.support.run_lines import parse_runs
 from tests.support.serving import Serve, seen_ready, serving
 from tests.support.topologies import Cluster
 
@@ -134,7 +134,7 @@ async def test_slow_archive_write_does_not_overwrite_a_retried_run(mesh: Mesh, s
     # A renewal of this lease would keep the other archiver from taking the retried run.
     slow = Archive(mesh, open_storage(archive.storage.url, mesh.namespace), lease=600)
 
-    async def late_put(key: str, pieces: Any) -> None:
+    async def late_put(key: str, pieces: Any, replace: bool) -> None:
         data = [piece async for piece in pieces]
         await run.retry()
         await run.result(10)

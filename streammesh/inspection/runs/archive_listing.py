@@ -8,8 +8,9 @@ from datetime import datetime
 from streammesh.errors import InvalidPayload
 from streammesh.inspection.list_filters import since_text
 from streammesh.inspection.runs.run_conditions import RunConditions
-from streammesh.runs.archive.file_format import ArchivedHead, folder_of, read_heads
-from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.runs.archive.file_format import ArchivedHead, is_ending, read_heads
+from streammesh.runs.record import CONTINUED
+from streammesh.store.storage.external_storage import ExternalStorage, safe_name
 
 
 async def search_archive(
@@ -26,8 +27,8 @@ async def search_archive(
 ) -> AsyncIterator[ArchivedHead]:
     """Yield the archived runs that match the filters of `RunListing.runs`, in any order."""
     first, last = since_text(since), since_text(until, "until")
-    folder = folder_of(prefix).partition("~")[0] if prefix else ""
-    async for found in read_heads(storage, lambda key: key.startswith(folder), on_damaged):
+    start = safe_name(prefix or "").partition("~")[0]
+    async for found in read_heads(storage, None if CONTINUED in states else is_ending, on_damaged, (start,)):
         head, started = found.head, found.head.fields.get("started_at", "")
         if (
             head.fields.get("state") in states

@@ -1,8 +1,8 @@
 """Writes finished runs and generations to the external storage. Every agent that has the storage takes part.
 
 While the archive is on, a run that finishes joins a queue and gets no expiry (`lua/lib/archive_queue.lua`). An agent
-writes the run, and only then sets the expiry. The object key depends only on the run, so repeating a write after a
-crash creates no duplicate. `lua/lib/archive_attempts.lua` describes how a run that crashes agents is set aside.
+writes the run, and only then sets the expiry. An object is never replaced, and repeating a write after a crash creates
+no duplicate (see `place_of`). `lua/lib/archive_attempts.lua` describes how a run that crashes agents is set aside.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontex
 from typing import TypeVar
 
 from streammesh.errors import Forbidden, MeshError, StoreUnavailable
-from streammesh.runs.archive.cleanup import clean_up
-from streammesh.runs.archive.file_format import StreamedRun, key_of, key_of_ending, stored_record
+from streammesh.runs.archive.cleanup import clean_up, outdated_copies
+from streammesh.runs.archive.file_format import StreamedRun, place_of, stored_record
 from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.runs.archive.run_writer import RunLines
-from streammesh.runs.record import RunRecord, is_generation
+from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal, JournalChanged
-from streammesh.store.lenient_replies import fields_of, whole
+from streammesh.store.lenient_replies import fields_of
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.store.store import Store
@@ -153,8 +153,8 @@ class Archiver:
         self, shard: int, member: str, turns: asyncio.Semaphore, writes: dict[str, asyncio.Timeout]
     ) -> bool:
         """Write a run and release it. Return whether it has left the queue."""
-        #: The run whose write has started. The object may exist even if the write was interrupted.
-        started: list[StreamedRun] = []
+        #: The run whose write has started, and its key. The object may exist even if the write was interrupted.
+        started: list[tuple[StreamedRun, str]] = []
         version: str | None = None
         write = asyncio.timeout(None)
         try:
@@ -170,17 +170,20 @@ class Archiver:
         except _OUTAGES:
             # The storage may have completed the write without confirming it.
             if started:
-                await self._delete_if_erased(shard, started[0])
+                await self._delete_if_erased(shard, *started[0])
             raise
         finally:
             writes.pop(member, None)
         reply = "changed" if version is None else await self._in_time(self._queue.release(shard, member, version))
-        if started and reply != "ok" and not await self._delete_if_erased(shard, run := started[0]):
+        if started and reply != "ok" and not await self._delete_if_erased(shard, *started[0]):
             # This write was slow, and may have arrived after that of a retry.
-            await clean_up(self._storage, self._queue, shard, f"older {key_of(run.head, run.life)}")
+            run = started[0][0]
+            retried = fields_of(await self._in_time(self._store.command("HGETALL", self._keys.run(run.head.id))))
+            if retried.get("archive") == "done":
+                await self._delete_failed_copies(shard, RunRecord(run.head.id, retried), run.life, run.head.id)
         return reply != "changed"
 
-    async def _write(self, shard: int, member: str, started: list[StreamedRun]) -> str:
+    async def _write(self, shard: int, member: str, started: list[tuple[StreamedRun, str]]) -> str:
         """Write a run, unless it needs no write, and return its version. Raises JournalChanged."""
         head, id = await self._head(member), member.removeprefix("replaced ")
         if head is None:
@@ -197,25 +200,24 @@ class Archiver:
         lines = RunLines(self._store, self._keys, self._storage)
         async with nullcontext() if small else self._large:
             while True:
-                started[:] = [run := await self._journal.streamed(head, id)]
+                run = await self._journal.streamed(head, id)
+                key, written = await place_of(self._storage, run)
+                started[:] = [(run, key)]
                 with suppress(UnreadableValue):
-                    async with aclosing(self._checked(member, run, lines)) as pieces:
-                        await self._storage.put(key_of(head, run.life), pieces)
+                    if not written:
+                        async with aclosing(self._checked(member, run, lines)) as pieces:
+                            await self._storage.put(key, pieces, replace=False)
                     break
         for error in lines.unreadable.values():
             _log.warning("run=%s is archived with a reference in place of a value: %s", head.id, error)
         if "retries" in head.fields:
-            await self._delete_failed_copies(shard, run, id)
+            await self._delete_failed_copies(shard, head, run.life, id)
         return _version(head)
 
-    async def _delete_failed_copies(self, shard: int, run: StreamedRun, journal: str) -> None:
+    async def _delete_failed_copies(self, shard: int, head: RunRecord, life: str, journal: str) -> None:
         """Delete the objects that were written before the run was retried. The journal still shows those failures."""
-        head = run.head
-        if not is_generation(head.fields):
-            await clean_up(self._storage, self._queue, shard, f"older {key_of(head, run.life)}")
-        elif [True async for text in self._journal.read(journal) if text.startswith('{"what":"retry"')]:
-            for retries in range(whole(head.fields["retries"])):
-                await clean_up(self._storage, self._queue, shard, f"erased {key_of_ending(head.id, run.life, retries)}")
+        for key in await outdated_copies(self._storage, head, life, self._journal.read(journal)):
+            await clean_up(self._storage, self._queue, shard, f"erased {key}")
 
     async def _checked(self, member: str, run: StreamedRun, lines: RunLines) -> AsyncGenerator[bytes, None]:
         async with aclosing(lines.of(run)) as pieces:
@@ -225,11 +227,11 @@ class Archiver:
         if _version(await self._head(member)) != _version(run.head):
             raise JournalChanged
 
-    async def _delete_if_erased(self, shard: int, run: StreamedRun) -> bool:
+    async def _delete_if_erased(self, shard: int, run: StreamedRun, key: str) -> bool:
         """Delete the object if its run was erased during the write. A run that has merely expired keeps its object."""
         field = f"erased {run.head.id} {run.life}"
         if erased := await self._in_time(self._store.command("HEXISTS", self._keys.archive_state(shard), field)):
-            await clean_up(self._storage, self._queue, shard, f"erased {key_of(run.head, run.life)}")
+            await clean_up(self._storage, self._queue, shard, f"erased {key}")
         return bool(erased)
 
     async def _head(self, member: str) -> RunRecord | None:
@@ -255,4 +257,4 @@ class Archiver:
 
 def _version(head: RunRecord | None) -> str:
     """Identify one ending of a run. `archive_release.lua` builds the same string."""
-    return " ".join(head.fields.get(name, "") for name in ("started_at", "generation", "retries")) if head else ""
+    return " ".join(head.fields.get(name, "") for name in ("finished_at", "generation", "retries")) if head else ""

@@ -16,8 +16,8 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import aclosing, asynccontextmanager, suppress
 from typing import NamedTuple
 
 from streammesh.errors import InvalidPayload, RunNotFound
@@ -67,11 +67,6 @@ class RunCopy(NamedTuple):
         """See `life_of`."""
         return life_of(self.texts[0] if self.texts else "")
 
-    @property
-    def key(self) -> str:
-        """See `key_of`."""
-        return key_of(self.head, self.life)
-
 
 def life_of(first_record: str) -> str:
     """Return the token that tells apart the runs of one ID. Runs from key layout 1 have none, and get "0"."""
@@ -85,7 +80,7 @@ def folder_of(id: str) -> str:
 
 
 def key_of(head: RunRecord, life: str) -> str:
-    """Return the object key. This run after a retry has a key that sorts later. Also see `_newest`."""
+    """Return the usual object key. Also see `place_of`."""
     if is_generation(head.fields):
         return f"{folder_of(head.id)}/{life:0>9}{_generation_suffix(head.fields.get('generation', '0'))}"
     return key_of_ending(head.id, life, head.fields.get("retries", ""))
@@ -94,6 +89,22 @@ def key_of(head: RunRecord, life: str) -> str:
 def key_of_ending(id: str, life: str, retries: int | str) -> str:
     """Return the object key of a run that has ended after this many retries."""
     return f"{folder_of(id)}/{life:0>9}-{retries:0>4}.jsonl"
+
+
+async def place_of(storage: ExternalStorage, run: StreamedRun) -> tuple[str, bool]:
+    """Return the key for this ending of a run, and whether the object is already there.
+
+    After a restore of Redis, a run can end again with the same `key_of`. That ending gets its time in the name.
+    """
+    key, time = key_of(run.head, run.life), run.head.fields.get("finished_at", "")
+    if not await storage.exists(key):
+        return key, False
+    with suppress(InvalidPayload):
+        if (first := await read_head(storage, key)) is None or first.head.fields.get("finished_at", "") == time:
+            return key, first is not None
+    folder, _, name = key.rpartition("/")
+    key = f"{folder}/" + name.replace("-", f"-ended-{re.sub('[^0-9]', '', time)}-", 1)
+    return key, await storage.exists(key)
 
 
 def _generation_suffix(generation: int | str) -> str:
@@ -114,15 +125,6 @@ def stored_record(id: str, fields: dict[str, str]) -> RunRecord:
         if "real_retries" in fields:
             fields["retries"] = fields.pop("real_retries")
     return RunRecord(id, fields)
-
-
-def parse_runs(lines: Iterable[bytes], source: str) -> Iterator[RunCopy]:
-    """Yield the runs in ``lines``. Raises InvalidPayload, which names ``source``, if a run is damaged or incomplete."""
-    texts = (line.decode(errors="surrogateescape") for line in lines if line.strip())
-    for text in texts:
-        first = _first_line(text, "", source)
-        records = [_record(next(texts, ""), seq, first.head.id, source) for seq in range(first.records)]
-        yield RunCopy(first.head, records)
 
 
 def _record(line: str, seq: int, id: str, source: str) -> str:
@@ -169,21 +171,18 @@ async def read_heads(
     storage: ExternalStorage,
     wanted: Callable[[str], bool] | None = None,
     on_damaged: Callable[[str, InvalidPayload], object] | None = None,
+    starts: Collection[str] = ("",),
+    folder: str = "runs",
 ) -> AsyncIterator[ArchivedHead]:
-    """Yield the first line of every archived run whose key is ``wanted``, in any order. See `read_head`.
+    """Yield the first line of each ``wanted`` object of `ExternalStorage.list`, in any order. See `read_head`.
 
     ``on_damaged`` receives the key and the error of each damaged object. Without it, the error is raised.
     """
-    batch: list[str] = []
-    async for found in storage.list("runs"):
-        if found.key.endswith(".jsonl") and (wanted is None or wanted(found.key)):
-            batch.append(found.key)
-        if len(batch) == CONCURRENT_READS:
-            for head in await _read_some(storage, batch, on_damaged):
-                yield head
-            batch = []
-    for head in await _read_some(storage, batch, on_damaged):
-        yield head
+    keys = (found.key async for found in storage.list(folder, starts) if found.key.endswith(".jsonl"))
+    chosen = (key async for key in keys if wanted is None or wanted(key))
+    while batch := [key for _ in range(CONCURRENT_READS) if (key := await anext(chosen, None))]:
+        for head in await _read_some(storage, batch, on_damaged):
+            yield head
 
 
 async def _read_some(
@@ -218,7 +217,7 @@ async def open_run(
     blocks, newest = None, key
     # A retried run's copy can be replaced between the listing and the read.
     for _ in range(3):
-        keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if _is_ending(item.key)]
+        keys = [key] if key else [item.key async for item in storage.list(folder_of(id)) if is_ending(item.key)]
         if progress:
             progress()
         if not keys or (blocks := await storage.read(newest := await _newest(storage, keys))) is not None:
@@ -235,27 +234,26 @@ async def open_run(
         yield StreamedRun(head, first.life, first.records, _texts(lines, first, source), lambda: lines.offset)
 
 
-def _is_ending(key: str) -> bool:
+def is_ending(key: str) -> bool:
     return key.endswith(".jsonl") and not key.endswith(_GENERATION_SUFFIX)
 
 
 async def _newest(storage: ExternalStorage, keys: list[str]) -> str:
-    """Return the key of the last run with one ID. Keys sort by start time, unless their life is derived."""
-    by_life: dict[str, str] = {}
-    for key in sorted(keys):
-        life = key.rpartition("/")[2].partition("-")[0]
-        by_life[life if is_derived(life) else ""] = key
-    if len(candidates := [*by_life.values()]) == 1:
+    """Return the key of the last run with one ID. Lives sort by start time, unless they are derived."""
+    lives = {key: key.rpartition("/")[2].partition("-")[0] for key in sorted(keys)}
+    latest = max((life for life in lives.values() if not is_derived(life)), default="")
+    if len(candidates := [key for key, life in lives.items() if life == latest or is_derived(life)]) == 1:
         return candidates[0]
     heads: list[ArchivedHead] = []
     for start in range(0, len(candidates), CONCURRENT_READS):
         heads += await _read_some(storage, candidates[start : start + CONCURRENT_READS], None)
-    return max(heads, key=_start_order).key if heads else candidates[0]
+    return max(heads, key=age_order).key if heads else candidates[0]
 
 
-def _start_order(run: ArchivedHead) -> tuple[str, int]:
-    """A run that replaces another in the same millisecond has a higher generation."""
-    return run.head.fields.get("started_at", ""), whole(run.head.fields.get("generation"))
+def age_order(run: ArchivedHead) -> tuple[str, str, int, str]:
+    """Sort key, oldest first. A run that replaces another in the same millisecond has a higher generation."""
+    fields = run.head.fields
+    return fields.get("started_at", ""), fields.get("finished_at", ""), whole(fields.get("generation")), run.key
 
 
 async def _texts(lines: LineReader, first: ArchivedHead, source: str) -> AsyncIterator[str]:
