@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 from streammesh.erasure.redis_search import owner_in
@@ -10,11 +9,8 @@ from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.erasure.shared_work import marked
 from streammesh.errors import InvalidPayload
 from streammesh.runs.archive.file_format import folder_of, read_heads
-from streammesh.store.storage.external_storage import ExternalStorage
+from streammesh.store.storage.external_storage import ExternalStorage, safe_name
 from streammesh.wire.keys import Keys
-
-#: In a folder's name, these stand for the separators of an ID, or end the ID.
-_BOUNDARY = re.compile(r"[_~]|\Z")
 
 
 class ArchiveSearch:
@@ -30,19 +26,17 @@ class ArchiveSearch:
 
     async def run(self, on_read: Callable[[], object]) -> set[Item]:
         """Return the archived runs that match the filter, or are related to erased work."""
-        stems = {folder_of(root).partition("~")[0] for root in self._erased.roots}
-
-        def is_related(key: str) -> bool:
-            folder = key.rpartition("/")[0]
-            return any(folder[: found.start()] in stems for found in _BOUNDARY.finditer(folder))
+        stems = {safe_name(root).partition("~")[0] for root in self._erased.roots}
+        # In a folder's name, these stand for the separators of an ID, or end the ID.
+        starts = {""} if self._reads_all else {stem + end for stem in stems for end in "_~/"}
 
         def on_damaged(key: str, _: InvalidPayload) -> None:
             self.damaged.add(key)
 
         items: set[Item] = set()
-        if not (stems or self._reads_all):
+        if not starts:
             return items
-        async for found in read_heads(self._storage, None if self._reads_all else is_related, on_damaged):
+        async for found in read_heads(self._storage, None, on_damaged, starts):
             on_read()
             id, fields = found.head.id, found.head.fields
             verdict = self._erased.selection.verdict(fields)

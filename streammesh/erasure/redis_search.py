@@ -62,7 +62,8 @@ class RedisSearch:
         streams, copies, related = set[str](), set[str](), self._erased.is_related
         async for names in self._reads.names("large:", *_STREAM_PREFIXES, *_RECORD_PREFIXES):
             streams.update(name for name in names if name.startswith(_STREAM_PREFIXES))
-            copies.update(name[6:] for name in names if name.startswith("large:") and "~~" in name)
+            found = (name[6:] for name in names if name.startswith("large:") and "~~" in name)
+            copies.update(copy for copy in found if self._selection.header or related(copy))
             records = [name for name in names if name.startswith(_RECORD_PREFIXES)]
             self._candidates.update(name for name in records if related(name.partition(":")[2]))
             if reads_headers:
@@ -109,7 +110,7 @@ class RedisSearch:
         ]
 
     async def _letters(self, name: str) -> None:
-        async for page in self._reads.entries(name):
+        async for page in self._reads.entries(name, "id", "reason", "headers", *shared_work.FIELDS):
             for entry, fields in page:
                 if fields.get("reason", "").startswith("message_"):
                     continue
@@ -140,7 +141,7 @@ class RedisSearch:
     async def _raw_entries(self, name: str) -> None:
         """Find the entries that a plain XADD has added. They get a record only when an agent claims them."""
         kind, ids = ("run", self._selection.runs) if name.startswith("runs:") else ("task", self._selection.tasks)
-        async for page in self._reads.entries(name):
+        async for page in self._reads.entries(name, "id", "type", *(field[7:] for field in self._selection.header)):
             matches = {
                 entry: fields.get("id", "")
                 for entry, fields in page

@@ -36,17 +36,20 @@ class Selection:
     tasks: frozenset[str]
 
     @classmethod
-    def of(cls, header: Mapping[str, str] | None, runs: Iterable[str], tasks: Iterable[str]) -> Self:
+    def of(cls, header: Mapping[str, str] | None, runs: Iterable[str] | None, tasks: Iterable[str] | None) -> Self:
         """Validate a caller's filter. Raises ConfigError, InvalidName or InvalidPayload."""
         selection = cls(
             header_fields(header),
-            frozenset(known_id(id, "run id") for id in several(runs, "runs")),
-            frozenset(known_id(id, "task id") for id in several(tasks, "tasks")),
+            frozenset(known_id(id, "run id") for id in several(() if runs is None else runs, "runs")),
+            frozenset(known_id(id, "task id") for id in several(() if tasks is None else tasks, "tasks")),
         )
         if not (selection.header or selection.runs or selection.tasks):
             raise ConfigError(
                 "cannot erase, because the selection is empty; pass header={'customer': 'ada'}, runs=[…] or tasks=[…]"
             )
+        for name, given in (("header", header), ("runs", runs), ("tasks", tasks)):
+            if given is not None and not getattr(selection, name):
+                raise ConfigError(f"cannot erase, because {name}= is empty; give it a value, or leave it out")
         if selection.header and (selection.runs or selection.tasks):
             raise ConfigError("erase takes either headers or IDs, but got both; erase them in two calls")
         for name, value in selection.header.items():

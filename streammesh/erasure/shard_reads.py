@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any, TypeVar
 
 from streammesh.store.lenient_replies import entries_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
-
-PAGE = 200
 
 _T = TypeVar("_T")
 
@@ -38,16 +37,19 @@ class ShardReads:
             if str(cursor) == "0":
                 return
 
-    async def entries(self, name: str) -> AsyncIterator[list[tuple[str, dict[str, str]]]]:
-        """Yield the entries that a stream has now, in pages."""
-        key, start = self.prefix + name, "-"
-        (newest,) = await self.replies([("XREVRANGE", key, "+", "-", "COUNT", 1)])
-        while newest and start != f"({newest[0][0]}":
-            (reply,) = await self.replies([("XRANGE", key, start, newest[0][0], "COUNT", PAGE)])
-            yield (page := entries_of(reply))
-            if len(page) < PAGE:
-                return
-            start = f"({page[-1][0]}"
+    async def newest(self, names: Iterable[str]) -> list[str]:
+        """Return the ID of each stream's newest entry, or ''."""
+        calls = (["XREVRANGE", "+", "-", 1, "[]", *some] for some in batches(names, 100))
+        pages = [page for args in calls for page in await self._store.run("erase_entries", [self.prefix], args)]
+        return [page[0][0] if page else "" for page in pages]
+
+    async def entries(self, name: str, *fields: str) -> AsyncIterator[list[tuple[str, dict[str, str]]]]:
+        """Yield the entries that a stream has now, in pages. They have only ``fields``."""
+        start, (end,) = "-", await self.newest([name])
+        while end and start != f"({end}":
+            args = ["XRANGE", start, end, 100, json.dumps(fields), name]
+            yield (page := entries_of((await self._store.run("erase_entries", [self.prefix], args))[0]))
+            start = f"({page[-1][0] if page else end}"
 
     async def members(self, key: str, first: str, last: str) -> list[str]:
         """Return the members of an index from ``first`` up to, but not including, ``last``."""

@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from streammesh.erasure.selection import Selection
-from streammesh.erasure.shard_reads import PAGE, ShardReads, batches
-from streammesh.erasure.shared_work import SharedWork, kept_warning
+from streammesh.erasure.shard_reads import ShardReads, batches
+from streammesh.erasure.shared_work import FIELDS, SharedWork, kept_warning
 from streammesh.store.lenient_replies import fields_of
 from streammesh.store.long_change import LongChange
 from streammesh.store.store import Store
 from streammesh.store.stream_tail import place
 from streammesh.wire.keys import Keys
 from streammesh.wire.reserved_entry_fields import header_field
+
+BATCH = 200
 
 
 class TopicMessages:
@@ -38,7 +40,7 @@ class TopicMessages:
         entries: dict[str, list[str]] = {}
         kept: list[str] = []
         for topic in {name for names in listed for name in names or () if name != "*" and " " not in name}:
-            async for page in self._reads.entries(f"topic:{topic}"):
+            async for page in self._reads.entries(f"topic:{topic}", "id", *FIELDS, *self._wanted):
                 matches = {entry: fields for entry, fields in page if self._matches(fields)}
                 untraced = [entry for entry, fields in matches.items() if not self._shared.is_own_message(fields)]
                 unread = await self._unread(topic, untraced) if untraced else set()
@@ -68,5 +70,5 @@ class TopicMessages:
     async def delete(self) -> None:
         """Delete the messages that match now. Subscribers do not report them as a gap."""
         for topic, entries in (await self.find()).items():
-            for batch in batches(entries, PAGE):
+            for batch in batches(entries, BATCH):
                 await self._change.run("topic_erase", [self._reads.prefix], [topic, *batch])

@@ -27,6 +27,8 @@ _UPDATE_OPEN_MS, _UPDATE_NAMED_MS, _UPDATE_MS = 604_800_000, 259_200_000, 3_600_
 _OUTCOMES = ("succeeded", "failed", "dead", "cancelled", "expired")
 #: The starts of the names of the streams and lists that can hold traces.
 _STREAMS, _LISTS = ("events", "control", "replies:", "mail:"), ("failed-runs", "ended:", "started:")
+#: The entry fields that `_subjects_in` and `_has_text` read.
+_FIELDS = ("id", "type", "state", "value", "msg", "task", "run", "vote", "auction", "correlation", "causation")
 
 
 class _Record(NamedTuple):
@@ -71,8 +73,7 @@ class TraceCleanup:
                     await self._listed_ids(name)
 
     async def _chunks(self, names: list[str]) -> None:
-        newest = await self._reads.replies(("XREVRANGE", self._reads.prefix + n, "+", "-", "COUNT", 1) for n in names)
-        written = [_time_of(reply[0][0]) if reply else 0.0 for reply in newest]
+        written = [_time_of(entry) for entry in await self._reads.newest(names)]
         subjects = [_subject_of(name.removeprefix("chunks:")) for name in names]
         erased = [self._is_erased(subject, at) for subject, at in zip(subjects, written, strict=True)]
         await self._delete_keys(zip(names, subjects, written, erased, strict=True))
@@ -106,7 +107,7 @@ class TraceCleanup:
 
     async def _entries(self, name: str) -> None:
         key = self._reads.prefix + name
-        async for page in self._reads.entries(name):
+        async for page in self._reads.entries(name, *_FIELDS):
             erased, texts = [], []
             for entry, fields in page:
                 at, subjects = _time_of(entry), _subjects_in(name, fields)

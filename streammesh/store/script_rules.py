@@ -53,6 +53,7 @@ RULES: dict[str, tuple[Confirmation, OnFullServer]] = {
     "clock_move": ("none", "runs"),
     "due_correct": ("none", "runs"),
     "due_fire": ("none", "throttled"),
+    "erase_entries": ("none", "reads"),
     "erase_index_check": ("none", "reads"),
     "erase_joins": ("none", "reads"),
     "erase_records": ("raise", "runs"),

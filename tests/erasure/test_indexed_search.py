@@ -73,7 +73,7 @@ async def found(mesh: Mesh, header: dict[str, str], *, scan: bool = False) -> se
     with pytest.MonkeyPatch.context() as patch:
         if scan:
             patch.setattr(RedisSearch, "_is_index_complete", never)
-        items = await Erasure(mesh.store, mesh.keys, Selection.of(header, (), ())).find()
+        items = await Erasure(mesh.store, mesh.keys, Selection.of(header, None, None)).find()
     return {astuple(item) for item in items if item.stamp is not None}
 
 

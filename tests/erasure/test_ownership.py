@@ -160,7 +160,7 @@ async def test_erase_keeps_a_matched_task_whose_customer_header_changes_before_t
     mesh: Mesh, ada: Customer, bob: Customer
 ) -> None:
     task = await mesh.enqueue("echo", text=ADA, debounce=Debounce(3600, key="echo"), headers=ada.headers)
-    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ada.headers, (), ()))
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ada.headers, None, None))
     items = await erasure.find()
     await mesh.enqueue("echo", text=BOB, debounce=Debounce(3600, key="echo"), headers=bob.headers)
     assert (len(items), (await erasure.carry_out(items)).tasks) == (1, 0)

@@ -62,7 +62,7 @@ async def test_declared_and_unreadable_schedules_stay_with_a_warning(mesh: Mesh)
 
 
 async def test_changes_during_the_erasure_count(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, (), ()))
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, None, None))
     items = await erasure.find()
     await (await subscribe(mesh, "added", ADA)).run_now()
     await subscribe(mesh, "moved", ADA)

@@ -145,7 +145,7 @@ async def test_a_joined_run_keeps_its_messages_and_is_in_no_customers_inbox(mesh
 
 async def test_a_join_after_the_search_saves_the_work(mesh):
     await mesh.enqueue("unserved", {}, id="van", headers=ADA)
-    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, (), ()))
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, None, None))
     items = await erasure.find()
     await mesh.enqueue_many("unserved", [{}], ids=["van"], headers=BOB)
     assert (await erasure.carry_out(items)).tasks == 0

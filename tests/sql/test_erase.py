@@ -224,7 +224,7 @@ async def test_a_row_that_stays_because_its_writer_has_expired_is_named(sql, mes
         await mesh.enqueue("send", {"name": name}, id=name, headers=headers)
     await run_until_idle(mesh, agent)
     await mesh.store.command("DEL", mesh.keys.task("monday"))
-    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, (), ()))
+    erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, None, None))
     erasing = asyncio.create_task(erasure.carry_out(await erasure.find()))
     await eventually(lambda: mesh.store.command("KEYS", mesh.keys.outbox_requests("*")))
     async with working(mesh, sql.agent(), agent):

@@ -44,6 +44,9 @@ async def ls(mesh: Mesh, out: Output, limit: int, everything: bool, **filters: A
     from streammesh.cli.views.run import state_of
     from streammesh.inspection.runs.run_listing import stream_of
 
+    # The list can be piped into `erase`, so an unset variable must not widen it.
+    if "" in (*filters.values(), *(pair.partition("=")[2] for pair in filters["headers"])):
+        raise click.UsageError("a filter or the value of a --header is empty; give it a value, or leave it out")
     found, damaged = await archived_runs(mesh, out, filters, None if everything else limit + 1)
     runs = found if everything else found[:limit]
     if not out.listed(runs, _listed_json, lambda run: run.head.id):

@@ -58,8 +58,8 @@ async def erase_command(
 
     if bool(headers) == bool(runs or tasks):
         raise click.UsageError("select what to erase either with --header NAME=VALUE, or by ID with --run or --task")
-    header = header_pairs(headers)
-    erasure = Erasure(mesh.store, mesh.keys, Selection.of(header, runs, tasks), expired_events=expired_events)
+    selection = Selection.of(header_pairs(headers), runs or None, tasks or None)
+    erasure = Erasure(mesh.store, mesh.keys, selection, expired_events=expired_events)
     with progress_bar(out, 0) as erasure.on_progress:
         items = await erasure.find()
     if dry_run:
