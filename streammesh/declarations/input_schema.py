@@ -11,7 +11,8 @@ from streammesh.declarations.signature import Arguments, _result_annotation, ann
 from streammesh.serialization import codec
 from streammesh.serialization.accepted_schema import AcceptedWriter
 from streammesh.serialization.content import Content
-from streammesh.serialization.interface_schema import SchemaWriter, nullable
+from streammesh.serialization.interface_schema import SchemaWriter
+from streammesh.serialization.pydantic_schema import nullable
 from streammesh.serialization.value_builders import shape_of
 
 

@@ -337,9 +337,7 @@ class Calls:
         """Answer a question to the caller. An invalid answer leaves the question open."""
         question = await self._question(caller, id, key)
         with public_errors():
-            await _check(
-                value, question.schema or ({"enum": [*question.options]} if question.options else {}), "answer"
-            )
+            await _check(value, {"enum": [*question.options]} if question.options else question.accepts or {}, "answer")
             await self.mesh.inbox.answer(question, value, by=caller.name, via=via)
 
     async def decline(self, caller: Caller, id: str, key: str, *, via: str = "http") -> None:

@@ -2,6 +2,7 @@
 -- Runs read-only queries for the CLI, the console and metrics. The cost of each query is bounded, whatever the size of
 -- the mesh.
 -- Uses streams, newest_entries, task_list, run_list, overview_counts, runnable_counts, index_search, memory_usage
+-- Uses question_index
 -- KEYS 1 prefix of the shard
 -- ARGV per query: its number of arguments, then one of:
 --        numbers   max capabilities, max delayed tasks to scan, then the capabilities (none for all)
@@ -15,6 +16,7 @@
 --        header_count  record field, value, most: see count_with_header
 --        letters   max dead letters, '1' to include payloads: see newest_letters
 --        bare_letters  key, first entry: see bare_letters
+--        questions  after ms, most, then optionally the recipient: see page_of_questions
 --        stored    kind, name: see count_stored
 --        samples   kind, name, max records, bytes per hash table entry: see sample_stored
 --        journals  name, max records, bytes per hash table entry: see sample_journals
@@ -106,6 +108,7 @@ local VIEWS = {
   letters = function(most, payloads) return newest_letters(tonumber(most), payloads == '1') end,
   bare_letters = bare_letters,
   each = read_each,
+  questions = function(...) return page_of_questions(...) end,
   stored = function(kind, name) return count_stored(kind, name) end,
   samples = function(kind, name, most, entry) return sample_stored(kind, name, tonumber(most), tonumber(entry)) end,
   journals = function(name, most, entry) return sample_journals(name, tonumber(most), tonumber(entry)) end,

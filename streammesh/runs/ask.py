@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -17,6 +18,7 @@ from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect
 from streammesh.runs.engine.typed_journal_values import with_defaults
 from streammesh.serialization import codec
+from streammesh.serialization.accepted_schema import AcceptedWriter
 from streammesh.serialization.json_schema import schema_of
 from streammesh.serialization.value_builders import Shape
 from streammesh.serialization.value_errors import ValueMismatch
@@ -63,6 +65,7 @@ async def ask(
     path, name = commands.path(path_name), truncated(question.strip().partition("\n")[0], MAX_NAME_CHARS)
     duration = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
     end = commands.loop.now + duration if duration is not None else None
+    rejected: list[str] = []
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given: Record = {"to": to} if to else {}
@@ -73,8 +76,10 @@ async def ask(
             commands.asked += (label,)
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         # A replay neither compares nor checks the data, so a deployment can add or change it.
-        if data is not None and commands.may_send(path):
-            text = _with_data(text, data)
+        if commands.may_send(path):
+            text = _with_details(text, data, schema, len(rejected))
+        if rejected:
+            given |= {"replaces": rejected[-1], "problem": body["problem"]}
         reworded = _check_wording(commands, path, name, given.get("digest"))
         effect = Effect("ask", path, (left, to, text))
         commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
@@ -90,14 +95,24 @@ async def ask(
         except ValueMismatch as error:
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(_problem(commands, error, to), MAX_NAME_CHARS)
+            rejected.append(path)
             path = commands.path(path_name)
             commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
 
 
-def _with_data(question: bytes, data: Any) -> bytes:
-    """Add the data to a question's JSON object. Raises InvalidPayload or PayloadTooLarge."""
-    body = codec.encode(data, limit=MAX_DATA_BYTES, depth=codec.MAX_DEPTH - 1, what="data of the question")
-    return b'%b,"data":%b}' % (question[:-1], body)
+def _with_details(question: bytes, data: Any, schema: Any, rejections: int) -> bytes:
+    """Add what does not count toward the question's size limit. Raises InvalidPayload or PayloadTooLarge."""
+    details = b',"rejections":%d' % rejections if rejections else b""
+    if data is not None:
+        body = codec.encode(data, limit=MAX_DATA_BYTES, depth=codec.MAX_DEPTH - 1, what="data of the question")
+        details += b',"data":%b' % body
+    # Pydantic accepts more than its JSON Schema says. Without its rules, answers are checked against that schema.
+    with suppress(Exception):
+        writer = AcceptedWriter()
+        accepts = writer.document(writer.write(schema))
+        if writer.has_pydantic:
+            details += b',"accepts":%b' % codec.encode(accepts, limit=4 * MAX_QUESTION_BYTES, depth=codec.MAX_DEPTH - 1)
+    return b"%b%b}" % (question[:-1], details)
 
 
 def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:

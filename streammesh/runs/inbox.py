@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from typing import Any
 
 from streammesh.errors import (
@@ -46,12 +47,13 @@ class Question:
     - ``to``: the label of the intended recipients, or '' for anyone.
     - ``options``: the allowed answers, from ``options=`` or from a schema that enumerates strings.
     - ``schema``: the JSON Schema of the answer, or None. Without options or a schema, any JSON value is accepted.
-    - ``problem``: why the workflow rejected the previous answer, or ''.
+    - ``problem``: why the workflow rejected the previous answer, or ''. ``rejections`` counts such answers.
     - ``since``, ``deadline``: when the question was asked, and when it times out (None for never).
     - ``name``: the name given to `Run.ask`, or ''.
     - ``data``: the data given to `Run.ask`, as JSON, or None.
     - ``headers``: the run's headers.
     - ``root``: the ID of the top-level run. It differs from ``run`` if a child run or a role asks.
+    - ``accepts``: the schema that `check` enforces. For Pydantic types, it adds their coercions to ``schema``.
     """
 
     run: str
@@ -67,6 +69,8 @@ class Question:
     data: Any = field(default=None, hash=False)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
     root: str = ""
+    rejections: int = 0
+    accepts: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
 
     @property
     def id(self) -> str:
@@ -85,7 +89,7 @@ class Question:
                 f"{answer!r:.80} is not a valid answer to {self.id}; expected one of {', '.join(self.options)}"
             )
         try:
-            check_value(answer, self.schema or {})
+            check_value(answer, (self.schema or {}) if self.accepts is None else self.accepts)
         except ValueMismatch as error:
             raise InvalidPayload(
                 f"invalid answer to question {self.id}: {error}; see streammesh inbox show {self.id}"
@@ -101,13 +105,17 @@ def texts_of(schema: Mapping[str, Any] | None) -> tuple[str, ...]:
 def typed(text: str, schema: Mapping[str, Any]) -> Any:
     """Parse an answer that a person typed: as a string if the schema expects one, and otherwise as JSON.
 
-    Invalid JSON is returned as a string, so that `Question.check` can explain what is expected.
+    Raises InvalidPayload for a malformed array or object. Other invalid JSON is returned as a string, so that
+    `Question.check` can explain what is expected.
     """
     if schema.get("type") == "string" or texts_of(schema) or schema.get("format") == "decimal":
         return text
     try:
-        return codec.decode(text, what="answer")
+        return codec.decode(text, what="value")
     except PayloadError:
+        kinds = {"object" if "$ref" in member else str(member.get("type")) for member in schema.get("anyOf", [schema])}
+        if "string" not in kinds and kinds & {"array", "object"} and text.lstrip().startswith(("[", "{")):
+            raise
         return text
 
 
@@ -123,7 +131,7 @@ class Inbox:
         """Return the number of open questions. The filters are those of `questions`."""
         to, wanted, shards = _label(to), header_fields(header), range(self._keys.shards)
         if to is not None or wanted:
-            pages = [page for shard in shards async for page in self._pages(shard, to, wanted)]
+            pages = [page for shard in shards async for page in self._pages(shard, to, wanted, PAGE_QUESTIONS)]
             return sum([len(await self._with_cases(page, wanted) if wanted else page) for page in pages if page])
         sizes = await self._store.commands([("ZCARD", self._keys.asks(shard)) for shard in shards])
         return sum(size for size in sizes if isinstance(size, int))
@@ -146,7 +154,7 @@ class Inbox:
         self, shard: int, to: str | None, wanted: Mapping[str, str], limit: int
     ) -> list[Question]:
         found: list[Question] = []
-        async with aclosing(self._pages(shard, to, wanted)) as pages:
+        async with aclosing(self._pages(shard, to, wanted, limit)) as pages:
             async for page in pages:
                 while page and (room := limit - len(found)):
                     found += await self._with_cases(page[:room], wanted)
@@ -155,29 +163,30 @@ class Inbox:
                     break
         return found
 
-    async def _pages(self, shard: int, to: str | None, wanted: Mapping[str, str]) -> AsyncGenerator[list[Question]]:
+    async def _pages(
+        self, shard: int, to: str | None, wanted: Mapping[str, str], limit: int
+    ) -> AsyncGenerator[list[Question]]:
         """Yield the matching questions of a shard, oldest first, without their headers and roots."""
-        read = ("HMGET", f"{self._keys.prefix(shard)}run:*1", "open *2", *wanted)
-        start, skipped, seen = "-inf", 0, set[str]()
-        while True:
-            index = ("ZRANGE", self._keys.asks(shard), start, "+inf", "BYSCORE", "LIMIT", skipped, PAGE_QUESTIONS)
-            flat, replies = await self._store.each((*index, "WITHSCORES"), read)
-            page = []
-            for member, since, (reply,) in zip(map(str, flat[::2]), flat[1::2], replies, strict=True):
-                text, *values = list_of(reply) or [None]
-                if member in seen or not (text or "").startswith("ask ") or values != [*wanted.values()]:
-                    continue
-                seen.add(member)
-                run, _, path = member.rpartition(" ")
-                # A corrupt question must not hide the others. `question` reports its error.
-                with suppress(MeshError):
-                    page.append(parse_question(run, path, text, since))
-            yield [question for question in page if to in (None, question.to)]
-            if len(replies) < PAGE_QUESTIONS:
-                return
-            # Continue by time, because each answer to an earlier question shifts the ranks.
-            skipped = skipped + PAGE_QUESTIONS if flat[-1] == start else 0
-            start = flat[-1]
+        after, most = "-1", PAGE_QUESTIONS if wanted else min(limit, PAGE_QUESTIONS)
+        while after:
+            after, flat = await self._store.view(
+                "questions", self._keys.prefix(shard), after, most, *[to] * (to is not None)
+            )
+            listed = [
+                (*member.rpartition(" ")[::2], since) for member, since in zip(flat[::2], flat[1::2], strict=True)
+            ]
+            for start in range(0, len(listed), PAGE_QUESTIONS):
+                part, page = listed[start : start + PAGE_QUESTIONS], []
+                reads = [("HMGET", self._keys.run(run), f"open {path}", *wanted) for run, path, _ in part]
+                for (run, path, since), reply in zip(
+                    part, await self._store.commands(reads, strict=False), strict=True
+                ):
+                    text, *values = list_of(reply) or [None]
+                    if (text or "").startswith("ask ") and values == [*wanted.values()]:
+                        # A corrupt question must not hide the others. `question` reports its error.
+                        with suppress(MeshError):
+                            page.append(parse_question(run, path, text, since))
+                yield [question for question in page if to in (None, question.to)]
 
     async def _with_cases(self, questions: Sequence[Question], wanted: Mapping[str, str]) -> list[Question]:
         """Add the headers and roots from the runs' records. Omit runs that were deleted or replaced meanwhile."""
@@ -297,12 +306,14 @@ class Inbox:
             parsed = (read_record(text) async for text in stored.texts)
             return [record async for record in parsed if path in (record.get("of"), record.get("path"))]
 
-        if not reply.startswith(("answered", "expired")):
+        if reply != "expired":
             with suppress(RunNotFound):
                 records = await self._journal.stream(run, of_question)
         outcome: Record = next((record for record in records if record.get("of") == path), Record())
         if reply.startswith("answered") or outcome.get("what") == "done" or outcome.get("state") == "declined":
             by = reply.partition(" ")[2] or outcome.get("by", "")
+            if outcome.get("state") == "declined":
+                return QuestionClosed(f"{by or 'someone'} has already declined question {id}", by=by)
             return QuestionClosed(
                 f"{by or 'someone'} has already answered question {id}; see the answer: streammesh run show {run}",
                 by=by,
@@ -346,6 +357,9 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
             _from_ms(due) if due != "0" else None,
             fields.get("name", ""),
             fields.get("data"),
+            # Release 0.7 does not count.
+            rejections=fields.get("rejections", int("problem" in fields)),
+            accepts=fields["accepts"] if "accepts" in fields and find_spec("pydantic_core") else fields.get("schema"),
         )
 
 

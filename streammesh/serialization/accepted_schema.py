@@ -11,15 +11,19 @@ from enum import STRICT, Flag
 from typing import Any
 
 from streammesh.serialization import codec
-from streammesh.serialization.interface_schema import Schema, SchemaWriter
+from streammesh.serialization.interface_schema import SchemaWriter
 from streammesh.serialization.pydantic_rules import PydanticRules
+from streammesh.serialization.pydantic_schema import Schema
 from streammesh.serialization.scalar_builders import has_custom_lookup
 
 
 class AcceptedWriter(SchemaWriter):
     """Differs from `SchemaWriter` in the types that coerce their input: enums, and those of Pydantic."""
 
+    has_pydantic = False
+
     def _by_pydantic(self, annotation: Any) -> Schema:
+        self.has_pydantic = True
         return PydanticRules(annotation, self._definitions).schema()
 
     def _enum(self, kind: Any) -> Schema:

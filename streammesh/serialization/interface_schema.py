@@ -29,17 +29,8 @@ from streammesh.serialization.annotations import is_typed_dict, lacks_a_name
 from streammesh.serialization.ciphertext import ciphertext_schema, is_encrypted
 from streammesh.serialization.json_schema import default_of, schema_of
 from streammesh.serialization.pydantic_builder import is_bare_model, is_pydantic
-from streammesh.serialization.pydantic_schema import result_schema_by_pydantic, schema_by_pydantic
+from streammesh.serialization.pydantic_schema import Schema, nullable, result_schema_by_pydantic, schema_by_pydantic
 from streammesh.serialization.scalar_builders import EXACT_SECONDS
-
-Schema = dict[str, Any]
-
-
-def nullable(schema: Schema) -> Schema:
-    """Return a schema that also accepts null."""
-    if not schema or {"type": "null"} in schema.get("anyOf", [schema]):
-        return schema
-    return {"anyOf": [*(schema["anyOf"] if schema.keys() == {"anyOf"} else [schema]), {"type": "null"}]}
 
 
 class SchemaWriter:

@@ -22,7 +22,6 @@ from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of
 from streammesh.serialization.pydantic_builder import is_pydantic
 from streammesh.serialization.pydantic_schema import schema_by_pydantic
-from streammesh.serialization.value_errors import ValueMismatch
 
 _PLAIN: dict[type, dict[str, Any]] = {
     str: {"type": "string"},
@@ -37,15 +36,6 @@ _PLAIN: dict[type, dict[str, Any]] = {
     time: {"type": "string", "format": "time"},
     Decimal: {"type": ["string", "number"], "format": "decimal"},
     UUID: {"type": "string", "format": "uuid"},
-}
-_TYPES: dict[str, tuple[tuple[type, ...], str]] = {
-    "string": ((str,), "a string"),
-    "integer": ((int,), "an integer"),
-    "number": ((int, float), "a number"),
-    "boolean": ((bool,), "true or false"),
-    "null": ((type(None),), "null"),
-    "object": ((dict,), "an object"),
-    "array": ((list,), "an array"),
 }
 
 
@@ -116,57 +106,11 @@ def default_of(field: dataclasses.Field[Any]) -> dict[str, Any]:
     return {"default": codec.decode(text)} if len(text) <= 200 else {}
 
 
-def check_value(value: Any, schema: Mapping[str, Any], root: Mapping[str, Any] | None = None) -> None:
-    """Validate the types, fields, items and enums of a JSON value. Raises ValueMismatch with the path of the error.
+def check_value(value: Any, schema: Mapping[str, Any]) -> None:
+    """Validate a JSON value, including its bounds and formats. Raises ValueMismatch with the path of the error."""
+    if schema:
+        # The library takes long to import.
+        from streammesh.serialization.schema_check import first_error, mismatch_of
 
-    ``root`` is the top-level schema, which holds `$defs`.
-    """
-    root = root if root is not None else schema
-    if "$ref" in schema:
-        check_value(value, root.get("$defs", {}).get(schema["$ref"].rpartition("/")[2], {}), root)
-    if "anyOf" in schema:
-        _check_any_of(value, schema["anyOf"], root)
-    listed = [schema["const"]] if "const" in schema else schema.get("enum")
-    # Compare as JSON, because True == 1 in Python.
-    if listed is not None and codec.encode(value) not in map(codec.encode, listed):
-        raise ValueMismatch(f"expected one of {', '.join(codec.encode(choice).decode() for choice in listed)}")
-    # A list of types is not checked here. Deserialization checks it.
-    kinds, label = _TYPES.get(str(schema.get("type")), ((), ""))
-    if kinds and type(value) not in kinds:
-        got = next((label for kinds, label in _TYPES.values() if type(value) in kinds), type(value).__name__)
-        raise ValueMismatch(f"expected {label}, got {got}")
-    if isinstance(value, dict):
-        _check_fields(value, schema, root)
-    if isinstance(value, list) and "items" in schema:
-        for number, item in enumerate(value):
-            _check_at(f"[{number}]", item, schema["items"], root)
-
-
-def _check_any_of(value: Any, schemas: list[Mapping[str, Any]], root: Mapping[str, Any]) -> None:
-    errors = []
-    for schema in schemas:
-        try:
-            return check_value(value, schema, root)
-        except ValueMismatch as error:
-            errors.append(str(error))
-    raise ValueMismatch("; or ".join(errors))
-
-
-def _check_fields(value: dict[str, Any], schema: Mapping[str, Any], root: Mapping[str, Any]) -> None:
-    known = schema.get("properties", {})
-    accepted = ", ".join(name if name in schema.get("required", ()) else f"{name} (optional)" for name in known)
-    for name in schema.get("required", ()):
-        if name not in value:
-            raise ValueMismatch(f"the field {name!r} is missing; the fields are {accepted}")
-    for name, item in value.items():
-        if name in known:
-            _check_at(f".{name}", item, known[name], root)
-        elif schema.get("additionalProperties") is False:
-            raise ValueMismatch(f"there is no field {name[:40]!r}; the fields are {accepted}")
-
-
-def _check_at(place: str, value: Any, schema: Any, root: Mapping[str, Any]) -> None:
-    try:
-        check_value(value, schema, root)
-    except ValueMismatch as error:
-        raise error.within(place) from None
+        if error := first_error(value, schema):
+            raise mismatch_of(error)

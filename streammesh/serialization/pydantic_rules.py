@@ -18,8 +18,8 @@ from typing import Any
 
 from streammesh.serialization import codec
 from streammesh.serialization.ciphertext import ciphertext_schema
-from streammesh.serialization.interface_schema import Schema, nullable
 from streammesh.serialization.pydantic_models import is_table
+from streammesh.serialization.pydantic_schema import Schema, nullable
 from streammesh.serialization.scalar_builders import has_custom_lookup
 
 #: The keyword whose value is the JSON text of a core schema and its configuration.
@@ -43,9 +43,6 @@ class PydanticRules:
         self._shared: dict[str, Any] = {}
         self._names: dict[tuple[int, bool], str] = {}
         self._configured = False
-        # A list's maximum length does not count the items that a validator omits.
-        text = str(self._root)
-        self._may_omit = "'function-" in text or "'on_error'" in text
 
     def schema(self) -> Schema:
         return self._write(self._root, {})
@@ -131,7 +128,10 @@ class PydanticRules:
     def _array(self, node: Any, config: Config) -> Schema:
         schema: Schema = {"type": "array", "minItems": node.get("min_length", 0)}
         items = node.get("items_schema")
-        if "max_length" in node and node["type"] in ("list", "tuple") and not self._may_omit:
+        # A list's maximum length does not count the items that a validator omits.
+        text = str([items, self._shared if "definition-ref" in str(items) else None])
+        may_omit = "'function-" in text or "'on_error'" in text
+        if "max_length" in node and node["type"] in ("list", "tuple") and not may_omit:
             schema["maxItems"] = node["max_length"]
         if node["type"] != "tuple":
             schema["items"] = self._write(items, config)

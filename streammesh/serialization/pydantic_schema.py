@@ -5,6 +5,15 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+Schema = dict[str, Any]
+
+
+def nullable(schema: Schema) -> Schema:
+    """Return a schema that also accepts null."""
+    if not schema or {"type": "null"} in schema.get("anyOf", [schema]):
+        return schema
+    return {"anyOf": [*(schema["anyOf"] if schema.keys() == {"anyOf"} else [schema]), {"type": "null"}]}
+
 
 def schema_by_pydantic(annotation: Any, suffix: str = "") -> dict[str, Any]:
     """Return the schema of what Pydantic reads, or {} if it has none."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from streammesh.inspection.runs.answer_verdict import VERDICTS
 from streammesh.wire.gateway_calls import FINAL_CALL
 
 #: The message for each action outcome. URLs carry only the key, so a crafted link cannot inject a message.
 DONE = {
-    "answered": "Your answer was recorded, and the run continues.",
+    **VERDICTS,
     "asked": "Cancellation requested. The work stops as soon as an agent can stop it.",
     "cancelled": "Cancelled.",
     "changed": "Saved. The change applies to all agents immediately.",

@@ -48,6 +48,7 @@ and build the same names. The prefixes ``by-producer:``, ``by-caller:`` and ``by
     {mesh}:vote-audit:<vote>       STREAM  opening, ballots, refusals, deaths, closing; TTL once it is closed
     {mesh}:votes                   ZSET    vote -> ms until which it is listed
     {mesh}:asks                    ZSET    <run> <path> of each open question -> ms at which it was asked
+    {mesh}:started:~question:to    ZSET    digests and times that find those questions by recipient; TTL a week
     {mesh}:workflows               SET     workflows that were ever started in this shard
     {mesh}:started:<workflow>      LIST    IDs of at least the last 5,000 runs that started
     {mesh}:started:~<group>:<workflow>  ZSET  `<start time> <id>` of the open, succeeded, failed or cancelled runs

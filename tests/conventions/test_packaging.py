@@ -15,7 +15,7 @@ from tests.conventions import rules as architecture
 
 ROOT = Path(__file__).resolve().parents[2]
 # cronsim is a core dependency because every agent fires schedules. It is small and has no dependencies.
-CORE = {"redis", "hiredis", "orjson", "tenacity", "click", "anyio", "cronsim", "tzdata"}
+CORE = {"redis", "hiredis", "orjson", "tenacity", "click", "anyio", "cronsim", "tzdata", "jsonschema", "referencing"}
 #: These extras are not part of `all`.
 ADAPTER_EXTRAS = {name.replace("_", "-") for name in architecture.ADAPTERS}
 NOT_IMPORTED = {

@@ -102,16 +102,16 @@ async def test_paging_misses_no_question_while_others_are_answered(mesh: Mesh, m
         await work(mesh, desk)
     with pytest.raises(QuestionNotFound, match="has 7 open questions"):
         await mesh.inbox.question((await mesh.inbox.questions())[-1].run)
-    others, each = await mesh.inbox.questions(header={"tenant": "other"}), mesh.store.each
+    others, view = await mesh.inbox.questions(header={"tenant": "other"}), mesh.store.view
 
     async def answering(*arguments: Any) -> Any:
-        page = await each(*arguments)
-        while page[0] and others:
+        page = await view(*arguments)
+        while page[1] and others:
             await mesh.inbox.answer(others.pop(), "pay")
         return page
 
     monkeypatch.setattr(inbox, "PAGE_QUESTIONS", 3)
-    monkeypatch.setattr(type(mesh.store), "each", staticmethod(answering))
+    monkeypatch.setattr(type(mesh.store), "view", staticmethod(answering))
     found = await mesh.inbox.questions(header={"tenant": "acme"})
     assert len({question.id for question in found}) == len(found) == 9
     assert await mesh.inbox.questions(header={"tenant": "acme"}, limit=5) == found[:5]

@@ -18,6 +18,8 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, header_pairs, json_of, payload_of
 from streammesh.cli.session import Noun, command
+from streammesh.errors import InvalidPayload
+from streammesh.text.commands import command_line
 from streammesh.text.printable import clean
 from streammesh.wire.times import iso
 
@@ -141,10 +143,18 @@ async def answer(
     mesh: Mesh, out: Output, id: str, answer: tuple[str, ...], payload: str | None, by: str | None, note: str
 ) -> None:
     """Answer a question so that its run continues. The first answer wins."""
+    from streammesh.inspection.runs.answer_verdict import VERDICTS, verdict
+
     question = await mesh.inbox.question(id)
     by = by or _login()
-    await mesh.inbox.answer(question.id, _answer(question, answer, payload), by=by, note=note, via="cli")
+    await mesh.inbox.answer(question, _answer(question, answer, payload), by=by, note=note, via="cli")
+    outcome = await verdict(mesh.inbox, mesh.journal, mesh.registry, question)
+    if not isinstance(outcome, str):
+        again = command_line("inbox answer", outcome.id, "ANSWER")
+        raise InvalidPayload(f"the workflow rejected the answer: {outcome.problem}; correct it with {again}")
     out.object({"id": question.id, "by": by}) if out.json else out.line(question.id)
+    if outcome != "answered":
+        out.note(VERDICTS[outcome])
 
 
 @command(

@@ -98,6 +98,7 @@ READ_COMMANDS = {
 READ_COMMANDS_BY_SUFFIX = {
     "<capability>:agents": ["SMEMBERS {key}"],
     "~<group>:<workflow>": ["ZRANGE {key} 0 9 REV"],
+    "~question:to": ["ZRANGE {key} 0 9"],
     "~<kind>:ids": ["ZRANGE {key} 0 9"],
     "~<kind>:headers": ["ZRANGE {key} 0 9"],
     "~<kind>:expiry": ["ZRANGE {key} 0 9 WITHSCORES"],

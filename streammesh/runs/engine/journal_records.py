@@ -155,6 +155,9 @@ class AskCommand(CommandRecord, total=False):
     """A question. Its name is the first line of its text."""
 
     to: str
+    #: If it is asked again: the path whose answer the workflow rejected, and why. Only views read them.
+    replaces: str
+    problem: str
 
 
 class TimerCommand(CommandRecord, total=False):
