@@ -47,10 +47,8 @@ class Selection:
             raise ConfigError(
                 "cannot erase, because the selection is empty; pass header={'customer': 'ada'}, runs=[…] or tasks=[…]"
             )
-        for name, given in (("header", header), ("runs", runs), ("tasks", tasks)):
-            if given is not None and not getattr(selection, name):
-                raise ConfigError(f"cannot erase, because {name}= is empty; give it a value, or leave it out")
-        if selection.header and (selection.runs or selection.tasks):
+        # An empty list beside headers looks like a filter that matches nothing.
+        if selection.header and not (runs is None and tasks is None):
             raise ConfigError("erase takes either headers or IDs, but got both; erase them in two calls")
         for name, value in selection.header.items():
             if not value:

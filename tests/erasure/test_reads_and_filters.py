@@ -97,11 +97,9 @@ async def test_empty_filter_of_erase_is_an_error_even_beside_another(mesh: Mesh)
         {},
         {"header": {}},
         {"runs": []},
-        {"header": {}, "tasks": ["own"]},
         {"header": ADA, "runs": []},
         {"header": ADA, "tasks": ()},
         {"header": ADA | {"region": ""}},
-        {"tasks": ["own"], "runs": []},
         {"tasks": ["own", ""]},
     ]
 
@@ -111,9 +109,12 @@ async def test_empty_filter_of_erase_is_an_error_even_beside_another(mesh: Mesh)
 
     for selection in selections:
         for erase in (mesh.erase(**selection), asyncio.to_thread(erase_synchronously, selection)):
-            with pytest.raises((ConfigError, InvalidName), match=r"empty|invalid task id ''"):
+            with pytest.raises((ConfigError, InvalidName), match=r"empty|either headers or IDs|invalid task id ''"):
                 await erase
     assert await mesh.store.command("HGET", mesh.keys.task(task.id), "state") == "queued"
+    # Lists of IDs add up, so an empty one widens nothing.
+    await mesh.erase(tasks=["own"], runs=[])
+    assert not await mesh.store.command("EXISTS", mesh.keys.task(task.id))
 
 
 @pytest.mark.parametrize(
