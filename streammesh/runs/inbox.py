@@ -206,6 +206,13 @@ class Inbox:
         have only one. Raises QuestionNotFound, or QuestionClosed if the question was answered, timed out or was
         withdrawn.
         """
+        question = await self._without_case(id)
+        if not (found := await self._with_cases([question], {})):
+            raise await self._closed_error(question.run, question.path)
+        return found[0]
+
+    async def _without_case(self, id: str) -> Question:
+        """Like `question`, without reading the run's whole record, which grows with its open questions."""
         id = check_text(id, "id of the question")
         run, _, path = id.rpartition("/")
         if not run:
@@ -228,12 +235,11 @@ class Inbox:
                     return await self._only_question(id)
             if (await self._store.command("HGET", self._keys.run(run), f"open {path}") or "").startswith("ask "):
                 # The question was asked after the first read.
-                return await self.question(id)
+                return await self._without_case(id)
             raise closed
-        found = await self._with_cases([parse_question(run, path, text, since or 0)], {})
-        if not found or (withheld and since is None):
+        if withheld and since is None:
             raise await self._closed_error(run, path)
-        return found[0]
+        return parse_question(run, path, text, since or 0)
 
     async def _only_question(self, run: str) -> Question:
         """Return the only open question of a run, or else of its descendants. Raises QuestionNotFound."""
@@ -246,7 +252,7 @@ class Inbox:
         tree = with_descendants(self._store, self._keys, head, detached=True)
         ids = sorted(_question_ids(head) or [id async for below, _ in tree for id in _question_ids(below)])
         if len(ids) == 1:
-            return await self.question(ids[0])
+            return await self._without_case(ids[0])
         if ids:
             raise QuestionNotFound(
                 f"run {run} has {len(ids)} open questions; specify one of these question IDs: {', '.join(ids[:5])}"
@@ -280,7 +286,7 @@ class Inbox:
         await self._close(await self._still_open(id), b"", attribution)
 
     async def _still_open(self, id: str | Question) -> Question:
-        question = await self.question(id.id if isinstance(id, Question) else id)
+        question = await self._without_case(id.id if isinstance(id, Question) else id)
         if isinstance(id, Question) and id.since != question.since:
             raise QuestionClosed(
                 f"question {id.id} is no longer open, because its run was restarted and has asked a new question with "
