@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from importlib.util import find_spec
 from typing import Any
 
@@ -28,6 +29,7 @@ from streammesh.serialization.json_schema import check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.store.lenient_replies import legible, list_of
 from streammesh.store.store import Store
+from streammesh.text.commands import command_line, commands_for
 from streammesh.wire.gateway_calls import UNINHERITED_HEADERS
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import known_id, new_id
@@ -92,7 +94,7 @@ class Question:
             check_value(answer, (self.schema or {}) if self.accepts is None else self.accepts)
         except ValueMismatch as error:
             raise InvalidPayload(
-                f"invalid answer to question {self.id}: {error}; see streammesh inbox show {self.id}"
+                f"invalid answer to question {self.id}: {error}; see {command_line('inbox show', self.id)}"
             ) from None
 
 
@@ -125,6 +127,7 @@ class Inbox:
     def __init__(self, store: Store, keys: Keys, journal: Journal) -> None:
         self._store = store
         self._keys = keys
+        self._command = partial(command_line, mesh=keys.namespace)
         self._journal = journal
 
     async def count(self, to: str | None = None, *, header: Mapping[str, str] | None = None) -> int:
@@ -257,7 +260,7 @@ class Inbox:
             raise QuestionNotFound(
                 f"run {run} has {len(ids)} open questions; specify one of these question IDs: {', '.join(ids[:5])}"
             )
-        raise QuestionNotFound(f"run {run} has no open question; see streammesh run explain {run}")
+        raise QuestionNotFound(f"run {run} has no open question; see {self._command('run explain', run)}")
 
     async def answer(
         self, id: str | Question, answer: Any, *, by: str = "client", note: str = "", via: str = "code"
@@ -274,7 +277,8 @@ class Inbox:
         attribution = [check_text(by, "by"), check_text(via, "via"), check_text(note, "note")]
         question = await self._still_open(id)
         body = codec.encode(answer, what="answer")
-        question.check(codec.decode(body))
+        with commands_for(self._keys.namespace):
+            question.check(codec.decode(body))
         await self._close(question, body, attribution)
 
     async def decline(self, id: str | Question, *, by: str = "client", note: str = "", via: str = "code") -> None:
@@ -320,14 +324,12 @@ class Inbox:
             by = reply.partition(" ")[2] or outcome.get("by", "")
             if outcome.get("state") == "declined":
                 return QuestionClosed(f"{by or 'someone'} has already declined question {id}", by=by)
-            return QuestionClosed(
-                f"{by or 'someone'} has already answered question {id}; see the answer: streammesh run show {run}",
-                by=by,
-            )
+            hint = f"see the answer: {self._command('run show', run)}"
+            return QuestionClosed(f"{by or 'someone'} has already answered question {id}; {hint}", by=by)
         if reply == "expired" or outcome.get("what") == "fired":
             return QuestionClosed(f"question {id} has timed out, and its run continued without an answer")
         if any(record["what"] == "ask" and record["path"] == path for record in records):
-            return QuestionClosed(f"run {run} no longer asks {id}; see streammesh run explain {run}")
+            return QuestionClosed(f"run {run} no longer asks {id}; see {self._command('run explain', run)}")
         return QuestionNotFound(
             f"there is no question {id}: it was never asked, or its run has continued as new; see streammesh inbox ls"
         )

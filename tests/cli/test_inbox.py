@@ -30,7 +30,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     item = cli.ok("inbox", "ls", "--to", "finance", "--json").json
     assert item == cli.ok("inbox", "show", "r7/ask.0", "--json").json
     assert (item["question"], item["options"], item["run"]) == ("Refund order 7?", ["refund", "refuse"], "r7")
-    assert "inbox answer r7/ask.0 refuse\n" in cli.ok("inbox", "show", "r7/ask.0").err
+    assert "inbox answer r7/ask.0 refuse -N" in cli.ok("inbox", "show", "r7/ask.0").err
     output = cli.ok("run", "explain", "r7").out
     assert re.match(
         r"parked: waits for an answer from finance \(for \S+\): Refund order 7\? \(streammesh inbox show r", output
@@ -41,7 +41,7 @@ def test_questions_are_listed_shown_and_answered(cli: Cli, spawn: Spawner) -> No
     assert re.search(r"succeeded .* jane via cli: damaged in transit", cli.ok("run", "show", "r7").out)
     (step,) = [item for item in cli.ok("run", "show", "r7", "--json").json["steps"] if item["path"] == "ask.0"]
     assert [step[name] for name in ("to", "by", "via", "note")] == ["finance", "jane", "cli", "damaged in transit"]
-    assert "amount:=… reason=…" in cli.ok("inbox", "show", "r7/ask.1").err
+    assert "amount:=JSON reason=VALUE" in cli.ok("inbox", "show", "r7/ask.1").err
     mine = cli.ok("inbox", "answer", "r7/ask.1", "amount:=480", "reason=broken", "--json").json
     assert mine == {"id": "r7/ask.1", "by": getpass.getuser()}
     asked(cli, "r7/ask.2")
@@ -90,7 +90,7 @@ def test_invalid_answer_unknown_question_and_closed_question_have_distinct_exit_
     asked(cli, "r7/ask.0")
     for words, says in [
         (["perhaps"], "expected one of refund, refuse"),
-        ([], "expected one answer, as in these examples:\n  streammesh inbox answer r7/ask.0 refund\n"),
+        ([], "expected one answer, as in these examples:\n  streammesh inbox answer r7/ask.0 refund -N"),
         (["refund", "refuse"], "expected one answer"),
         (["-p", "{"], "answer"),
     ]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from streammesh import Agent, Mesh, Run, __version__, idempotency_key, solve
+from streammesh import Agent, Mesh, Run, TaskContext, __version__, idempotency_key, solve
 from streammesh.errors import InvalidName, MeshError
 from streammesh.runs.replay import replay
 from streammesh.testing import run_until_idle, working
@@ -38,6 +38,12 @@ def read_note(note: Note) -> str:
 
 def fail() -> None:
     raise ValueError("sold out")
+
+
+@agent.capability("peek", retries=0)
+async def peek(ctx: TaskContext) -> None:
+    """Fails with an error that holds a command, which now names the mesh."""
+    await ctx.mesh.inbox.question("command")
 
 
 @agent.workflow("forward")
@@ -97,6 +103,7 @@ OUTCOMES = {
     "timeout": lambda run: run.ask("Approve?", timeout=0.01),
     "processes": lambda run: run.collect("crash", at_least=1),
     "roles": lambda run: run.collect("crash", roles=["desk"], at_least=1),
+    "command": lambda run: run.call("peek"),
     "compensation": break_compensation,
     "ideas": lambda run: solve(run, "hunger", brainstorm="think"),
 }
@@ -197,6 +204,7 @@ async def test_runs_of_a_killed_agent_of_0_7_finish_without_repeating_a_command(
         versioned = [record["name"] for record in await run.history() if "wording" in record]
         if run.id in OUTCOMES:
             assert (after, versioned) == (before, [])
+            assert run.id != "command" or before.endswith("see streammesh run explain command")
         else:
             assert (before != after, after, versioned) == (True, str(raised.value), ["echo"])
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import getpass
 import json
-import shlex
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -105,28 +104,26 @@ async def show(mesh: Mesh, out: Output, id: str) -> None:
     out.note("to answer:")
     for example in _example_commands(question):
         out.note(f"  {example}")
-    out.note(f"to decline: streammesh inbox decline {shlex.quote(question.id)}")
+    out.note(f"to decline: {command_line('inbox decline', question.id)}")
 
 
 def _example_commands(question: Question) -> list[str]:
     """Return commands that answer the question, one per option, quoted so that they are safe to paste into a shell."""
     from streammesh.runs.inbox import texts_of
 
-    prefix = f"streammesh inbox answer {shlex.quote(question.id)}"
     if question.options:
-        return [f"{prefix} {_option_argument(option)}" for option in question.options]
+        # An option with characters that the output would replace only survives as JSON.
+        return [
+            command_line("inbox answer", question.id, option)
+            if option.isprintable()
+            else command_line("inbox answer", question.id, options=["-p", json.dumps(option)])
+            for option in question.options
+        ]
     fields = [
-        shlex.quote(clean(name)) + ("=…" if texts_of(schema) or schema.get("type") == "string" else ":=…")
+        clean(name) + ("=VALUE" if texts_of(schema) or schema.get("type") == "string" else ":=JSON")
         for name, schema in (question.schema or {}).get("properties", {}).items()
     ]
-    return [f"{prefix} {' '.join(fields) or 'ANSWER'}"]
-
-
-def _option_argument(option: str) -> str:
-    # An option that looks like a flag, or has characters that the output would replace, only survives as JSON.
-    if option.startswith("-") or not option.isprintable():
-        return f"-p {shlex.quote(json.dumps(option))}"
-    return shlex.quote(option)
+    return [command_line("inbox answer", question.id, *(fields or ["ANSWER"]))]
 
 
 @command(
