@@ -186,7 +186,8 @@ class Guard:
         return None
 
     def _login(self, request: Request, remark: str, status: int) -> Response:
-        form = form_of(request) or [("to", request.query_params.get("to", "/"))]
+        to = request.query_params.get("to", "")
+        form = form_of(request) or [("to", to if _is_local(to) else "/")]
         return self._render(request, "login.html", status, remark=remark, form=form)
 
     async def _handle_login(self, request: Request) -> Response:

@@ -15,7 +15,6 @@ DONE = {
     "declined": "The question was declined.",
     "draining": "The agent is draining. Tasks that outlast its grace period are interrupted and queued again.",
     "duplicate": "Nothing was changed: this was already done.",
-    "enqueued": "Enqueued.",
     "exhausted": "The schedule has ended, because it has no more occurrences.",
     "fewer": "Some items of the preview no longer matched, and are not part of this action.",
     "gateway": f"Nothing was changed: this task {FINAL_CALL}.",

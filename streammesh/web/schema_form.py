@@ -107,7 +107,7 @@ def value_of_form(fields: Sequence[Field], form: Mapping[str, str]) -> dict[str,
             text += ":00" * (text.count(":") == 1) + form[f"zone.{field.name}"]
         try:
             if text is not None and (text or field.required or field.default is not None):
-                parent[field.path[-1]] = _parse(field, text.replace("\r\n", "\n"))
+                parent[field.path[-1]] = _parse(field, text)
         except (ValueError, ArithmeticError, KeyError):
             raise InvalidPayload(f"{field.name}: expected {_KINDS.get(field.kind, 'one of the options')}") from None
     return value

@@ -18,6 +18,7 @@ from streammesh.inspection.runs import answer_verdict
 from streammesh.web.access import Access, QuestionLink
 from tests.cli.conftest import Cli
 from tests.runs.test_question_cases import work
+from tests.support.eventually import eventually
 from tests.support.seeds import SEED
 from tests.support.serving import Serve
 from tests.web.browser import Answer, Browser
@@ -135,12 +136,18 @@ async def test_old_tab_and_link_cannot_reach_a_new_run_with_the_same_id(
     assert [name for name, _ in old.hidden].count("asked") == 2
     await mesh.erase(header={"tenant": "a"})
     run = await mesh.start("ask", schema="refund", id="r", text="Refund 5000?")
+
+    async def link_is_gone() -> bool:
+        return (await browser.get(link)).status == 410
+
     for path in ("ask.0", "ask.1"):
         await work(mesh, desk())
         refused = await send(browser, "", old, field_amount="5", field_reason="5 is fine")
         assert (refused.status, "5 is fine" in refused.words) == (409, True)
         declined = await browser.submit("/inbox/r/ask.0", asked=controls(old)["asked"], act="decline", sure="yes")
-        assert (declined.status, (await browser.get(link)).status) == (409, 410)
+        assert declined.status == 409
+        # A page may share a read that is up to a second old.
+        await eventually(link_is_gone)
         await browser.get("/inbox/r")
         await mesh.inbox.answer(f"{run.id}/{path}", {"amount": 13, "reason": ""})
 

@@ -191,7 +191,7 @@ async def test_schedule_messages_follow_the_schedule(mesh: Mesh, browser: Browse
     assert (notice(paused), "Upcoming" in paused.words) == ("Paused.", False)
     assert notice(await browser.submit("/schedules/often", act="pause")) == DONE["unchanged"]
     for _ in range(2):
-        assert notice(await browser.submit("/schedules/often", act="run-now")) == "Enqueued."
+        assert notice(await browser.submit("/schedules/often", act="run-now")).startswith("Enqueued, but no live agent")
     await mesh.schedules.put("morning", task="read", cron="0 7 * * *", declared="reader")
     await mesh.store.run("schedule_stop", [mesh.keys.prefix()], ["morning", "stop", 1])
     await browser.submit("/schedules/morning", act="pause")

@@ -470,7 +470,7 @@ async def test_every_page_shows_working_cli_and_redis_cli_commands(mesh: Mesh, s
             if isinstance(found, click.Group):
                 found = found.get_command(click.Context(root), word)
         assert found is not None, (path, words)
-        said = shlex.split(asked)
+        said = shlex.split(asked.partition("These commands are for")[0])
         place = next(n for n, word in enumerate(said) if word.isupper())
         await mesh.store.command(*said[place:])
 

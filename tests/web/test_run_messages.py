@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from html import unescape
+from random import Random
 
 import pytest
 
@@ -14,6 +16,7 @@ from streammesh.inspection.runs.run_history import RunHistory
 from tests.support.eventually import eventually
 from tests.support.serving import Serve, serving
 from tests.web.browser import Answer, Browser
+from tests.web.form_trip import form_with, typed_text
 
 pytestmark = pytest.mark.parametrize("mesh", [1, 4], indirect=True)
 
@@ -49,6 +52,40 @@ def shop() -> Agent:
         return items
 
     return agent
+
+
+@pytest.mark.parametrize("action", ["signal", "update"])
+async def test_generated_text_reaches_the_workflow_directly_and_after_an_error(
+    mesh: Mesh, serve: Serve, browser: Browser, action: str
+) -> None:
+    agent, random = Agent("shop"), Random(action)
+    texts = [typed_text(random, lines=True) for _ in range(6)]
+
+    @agent.workflow("notes")
+    async def notes(run: Run) -> list[str]:
+        @run.update("edit")
+        def edit(text: str) -> None:
+            received.append(text)
+
+        received: list[str] = []
+        while isinstance(note := await run.signal("note"), dict):
+            received.append(note["text"])
+        return received
+
+    await serve(agent)
+    run = await mesh.start("notes", id="n")
+    await reaches(mesh, "n", "parked")
+    control, name, field = ("name", "note", "payload") if action == "signal" else ("update", "edit", "arguments")
+    for number, text in enumerate(texts):
+        typed = json.dumps({"text": text}, ensure_ascii=False, indent=2)
+        form = form_with(field, await browser.get("/runs/n"), "/runs/n")
+        if number % 2:
+            refused = await form.send(browser, {control: name, field: typed + ",", "act": action})
+            form = form_with(field, refused, "/runs/n")
+            assert (refused.status, dict(form.values)[field]) == (400, typed + ",")
+        assert (await form.send(browser, {control: name, field: typed, "act": action})).status == 200
+    await run.signal("note", "end")
+    assert await run.result(10) == texts
 
 
 async def test_pending_pause_is_shown_everywhere_and_can_be_undone(mesh: Mesh, serve: Serve, browser: Browser) -> None:

@@ -7,9 +7,12 @@ import asyncio
 from starlette.requests import Request
 from starlette.responses import Response
 
+from streammesh.registry.interfaces import Kind
+from streammesh.store.lenient_replies import whole
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
+from streammesh.web.pages.start import start_outcome
 
 UPCOMING_TIMES = 5
 #: The key of the message for the state in which a pause or a resume leaves a schedule.
@@ -52,10 +55,12 @@ async def act(console: Console, request: Request) -> Response:
     match dict(form_of(request)).get("act"):
         case "run-now":
             before, id = await schedule.record(), await schedule.run_now(by=by)
+            kind: Kind = "workflow" if before.kind == "workflow" else "capability"
+            outcome = await start_outcome(console, kind, before.target, whole(before.fields.get("version")) or 1)
             if before.kind == "workflow":
-                return console.done(request, "started", f"/runs/{id}")
+                return console.done(request, outcome, f"/runs/{id}")
             is_new = id != before.last and id.startswith(f"{console.mesh.keys.id_stem(before.name)}~")
-            return console.done(request, "enqueued" if is_new else "merged", f"/tasks/{id}")
+            return console.done(request, outcome if is_new else "merged", f"/tasks/{id}")
         case "pause" | "resume" as action:
             reply = await (schedule.pause if action == "pause" else schedule.resume)(by=by)
             state = (await schedule.record()).state

@@ -57,7 +57,7 @@ async def show(
         name=name,
         chosen=version,
         versions=versions,
-        outcome=await _outcome(console, kind, name, version),
+        outcome=await start_outcome(console, kind, name, version),
         interface=interface,
         fields=fields,
         raw=fields is None or ("input" in given if given else "raw" in request.query_params),
@@ -82,7 +82,7 @@ async def submit(console: Console, request: Request) -> Response:
         if id in (".", ".."):
             raise InvalidName(f"a browser cannot open the page of the ID {id!r}; choose another ID")
         input, headers = _input(interface, form), _headers(form.get("headers", ""))
-        outcome = await _outcome(console, kind, name, version)
+        outcome = await start_outcome(console, kind, name, version)
         if kind == "workflow":
             run = await mesh.start(name, input, id=id, version=version, headers=headers)
             if run.created:
@@ -115,7 +115,7 @@ async def _live_versions(console: Console, workflow: str) -> list[int]:
     return sorted({int(version) if version.isdecimal() else 1 for name, _, version in offers if name == workflow})
 
 
-async def _outcome(console: Console, kind: Kind, name: str, version: int) -> str:
+async def start_outcome(console: Console, kind: Kind, name: str, version: int) -> str:
     """Return the key of the message that says what happens to new work."""
     if kind == "capability" and await console.mesh.registry.paused([name]):
         return "started-paused"
@@ -149,7 +149,7 @@ def _input(interface: Interface, form: Mapping[str, str]) -> dict[str, Any]:
         raise InvalidPayload(f"the input schema of {interface.name} is no longer available; enter the input as JSON")
     value = value_of_form(fields, form)
     try:
-        check_value(value, interface.input)
+        check_value(value, interface.accepted or interface.input)
     except ValueMismatch as error:
         raise InvalidPayload(f"the input is not valid: {error}") from None
     return value
