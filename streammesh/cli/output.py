@@ -10,6 +10,7 @@ import time
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import accumulate
 from typing import Any, TypeVar
 
 import click
@@ -245,6 +246,5 @@ def cells(text: str) -> int:
 def _cut(text: str, width: int) -> str:
     if cells(text) <= width:
         return text
-    while cells(text) > width - 1:
-        text = text[:-1]
-    return text + "…"
+    fitting = next(at for at, used in enumerate(accumulate(map(cells, text))) if used >= width)
+    return text[:fitting] + "…"
