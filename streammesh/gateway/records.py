@@ -253,7 +253,7 @@ class CallRecords:
         searches = await asyncio.gather(*(query.search(store, keys, count, LOOKED_AT) for query in queries))
         return {
             id: {"position": query.position(id, fields), **fields}
-            for query, (found, _) in zip(queries, searches, strict=True)
+            for query, (found, *_) in zip(queries, searches, strict=True)
             for id, fields in found.items()
         }
 

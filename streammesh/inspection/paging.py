@@ -104,12 +104,13 @@ class Query:
         """Parse a script's rows, which have the ID and then `fields`."""
         return {id: {k: text for k, text in zip(self.fields, values, strict=False) if text} for id, *values in rows}
 
-    async def search(self, store: Store, keys: Keys, count: int, budget: int) -> tuple[Found, bool]:
-        """Read the indexes. Return at least the newest `count` matches, and whether the indexes are up to date.
+    async def search(self, store: Store, keys: Keys, count: int, budget: int) -> tuple[Found, bool, bool]:
+        """Return at least the newest `count` matches, whether the indexes are up to date, and whether it was costly.
 
-        One script call examines at most `budget` index entries, so a rare match can take several calls.
+        One script call examines at most `budget` index entries. A search is costly if a shard needs several calls.
         """
         found: Found = {}
+        calls = [0] * keys.shards
         states, headers = f" {' '.join(self.states)} ", (len(self.headers), *self.headers)
         filters = (self.name, self.prefix, self.since, states, *self.conditions.arguments, *headers)
 
@@ -121,19 +122,22 @@ class Query:
                 )
                 found.update(self.rows([*rows, *unindexed]))
                 missing -= len(rows)
+                calls[shard] += 1
                 complete = complete and bool(current)
             return complete
 
-        return found, all(await asyncio.gather(*map(search_shard, range(keys.shards))))
+        return found, all(await asyncio.gather(*map(search_shard, range(keys.shards)))), max(calls) > 1
 
     async def scan(self, store: Store, keys: Keys, count: int) -> Found:
         """Return the newest `count` matches by reading every record. Raises `Forbidden` if the user may not scan."""
         found: Found = {}
         async for batch in self.batches(store, keys):
-            found |= batch
-            if len(found) > 2 * count:
-                found = {id: found[id] for id in self.newest(found, count)[0]}
+            found = self.trimmed(found | batch, count)
         return found
+
+    def trimmed(self, found: Found, count: int) -> Found:
+        """Return at least the newest `count` records, and at most twice as many."""
+        return {id: found[id] for id in self.newest(found, count)[0]} if len(found) > 2 * count else found
 
     async def batches(self, store: Store, keys: Keys) -> AsyncIterator[Found]:
         """Yield all matches in unordered batches, by reading every record."""

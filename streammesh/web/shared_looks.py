@@ -58,6 +58,8 @@ class SharedLooks:
         entry = self._entries.get(key)
         if entry is None or entry.until <= time.monotonic():
             last = entry.reading if entry and not entry.reading.cancelled() and not entry.reading.exception() else None
+            # A costly list is shown on a page that does not refresh, so a stale result would stay there.
+            last = None if last and getattr(last.result(), "costly", False) else last
             self._evict()
             reading = asyncio.create_task(self._timed(key, read, seconds))
             entry = self._entries[key] = _CacheEntry(reading, last, took=entry.took if entry else 0.0)

@@ -34,8 +34,8 @@ ERRORS = {
 
 @pytest.fixture(params=["index", "scan"])
 def source(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def incomplete(*_: object) -> tuple[dict[str, Any], bool]:
-        return {}, False
+    async def incomplete(*_: object) -> tuple[dict[str, Any], bool, bool]:
+        return {}, False, False
 
     if request.param == "scan":
         monkeypatch.setattr(Query, "search", incomplete)

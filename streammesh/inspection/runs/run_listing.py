@@ -61,11 +61,13 @@ class RunsListed:
     """A page of run records, newest first. `cursor` leads to the next page, and is None on the last one.
 
     `complete` is false only while runs of an earlier release await indexing and the Redis user may not scan for them.
+    `costly` is true if the page took a scan or several script calls.
     """
 
     runs: tuple[RunRecord, ...]
     complete: bool
     cursor: str | None = None
+    costly: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,15 +165,15 @@ class RunListing:
         fields = (*FIELDS, *_WAIT_FIELDS) if waits else FIELDS
         query = Query.of("run", fields, states, workflow, headers, prefix, since, until, cursor).narrowed(conditions)
         count = check_limit(limit) + 1
-        found, complete = await query.search(self._store, self._keys, count, looked_at)
+        found, complete, costly = await query.search(self._store, self._keys, count, looked_at)
         if not complete:
             with suppress(Forbidden):
                 found = await query.scan(self._store, self._keys, count) | found
-                complete = True
+                complete = costly = True
         ids, following = query.newest(found, limit)
         for id in ids if waits else ():
             found[id] |= json.loads(found[id].pop("open_steps", '{"unlisted": "?"}'))
-        return RunsListed(tuple(RunRecord(id, found[id]) for id in ids), complete, following)
+        return RunsListed(tuple(RunRecord(id, found[id]) for id in ids), complete, following, costly)
 
     async def every(
         self,

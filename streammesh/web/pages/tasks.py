@@ -59,12 +59,10 @@ async def listing(console: Console, request: Request) -> Response:
     limit = MAX_LIMIT if request.query_params.get("limit") == str(MAX_LIMIT) else LIMIT
     filters = ListFilter.of(request.query_params, "state", "capability", "limit")
     search = filters.arguments()
-    # Without a header, these filters scan all records, so the result is kept for longer.
-    scans = not search["headers"] and any(search[name] for name in ("prefix", "until", "cursor"))
     listed = await console.read(
         ("tasks", *filters.values.items()),
         lambda: console.mesh.tasklist.tasks(states, capability or None, limit, looked_at=LOOKED_AT, **search),
-        60.0 if scans else 1.5,
+        1.5,
     )
     known = [status.capability for status in (await console.overview()).capabilities]
     return await console.page(
