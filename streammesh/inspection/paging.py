@@ -13,6 +13,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.inspection.all_records import matching
 from streammesh.inspection.list_filters import since_text
 from streammesh.inspection.runs.run_conditions import NO_CONDITIONS, RunConditions
+from streammesh.store.shared_reads import SHARED
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 from streammesh.wire.option_checks import sent_headers
@@ -123,6 +124,8 @@ class Query:
                 found.update(self.rows([*rows, *unindexed]))
                 missing -= len(rows)
                 calls[shard] += 1
+                # The console's cache would keep repeating every part of a long search.
+                SHARED.set(None)
                 complete = complete and bool(current)
             return complete
 
@@ -141,6 +144,7 @@ class Query:
 
     async def batches(self, store: Store, keys: Keys) -> AsyncIterator[Found]:
         """Yield all matches in unordered batches, by reading every record."""
+        SHARED.set(None)
         names = (*self.fields, *self.headers[::2])
         async for batch in matching(store, keys, self.kind, names, self._matches, self.prefix):
             yield {

@@ -21,6 +21,7 @@ from streammesh.inspection.list_filters import LOOKED_AT, check_limit
 from streammesh.inspection.overview import MeshOverview
 from streammesh.inspection.paging import Found, Query
 from streammesh.store.lenient_replies import list_of
+from streammesh.store.shared_reads import SHARED
 from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.wire.keys import Keys
@@ -137,6 +138,7 @@ class TaskListing:
         self, query: Query, count: int, is_wanted: Callable[[str, Mapping[str, str]], bool]
     ) -> tuple[Found, list[str]]:
         """Return at least the newest `count` wanted tasks, and the positions that later pages can rely on."""
+        SHARED.set(None)
         found: Found = {}
         if positions := self._kept.pop((query.before, query.name, query.prefix, *query.headers), []):
             start, size = bisect_left(positions, query.before), min(count, LOOKED_AT)

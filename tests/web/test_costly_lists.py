@@ -7,12 +7,14 @@ import re
 import shlex
 from datetime import UTC, datetime
 from html import unescape
+from typing import Any
 from urllib.parse import urlencode
 
 import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.inspection.task_listing import Listed
+from streammesh.store.shared_reads import SharedReads
 from streammesh.web import shared_looks
 from streammesh.web.shared_looks import SharedLooks
 from tests.cli.conftest import Cli
@@ -71,6 +73,26 @@ async def test_only_a_scan_or_a_long_search_is_final(
         assert (page.status, "data-final" in page.text.partition("<main")[2]) == (200, path in final), path
     monkeypatch.setattr("streammesh.web.pages.runs.LOOKED_AT", 10)
     assert "data-final" in (await browser.get("/runs?workflow=order")).text.partition("<main")[2]
+
+
+@on_shards
+@pytest.mark.leaves_work
+async def test_long_search_stays_out_of_the_reads_that_the_console_repeats(
+    mesh: Mesh, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streammesh.web.pages.runs.LOOKED_AT", 2)
+    await fill(mesh, 120)
+    second, shared, read = next_page(await browser.get("/tasks")), [], SharedReads.read
+
+    async def recorded(cache: SharedReads, reads: list[Any]) -> Any:
+        shared.extend(map(str, reads))
+        return await read(cache, reads)
+
+    monkeypatch.setattr(SharedReads, "read", recorded)
+    assert (await browser.get(next_page(await browser.get(second)))).status == 200
+    assert (await browser.get("/runs")).status == 200
+    assert not [words for words in shared if "SCAN" in words or "HMGET" in words]
+    assert sum("run_search" in words for words in shared) == mesh.keys.shards
 
 
 @on_shards
