@@ -35,6 +35,7 @@ from ops.bench import (
     outbox,
     parked_runs,
     peers,
+    read_costs,
     release,
     roles,
     room,
@@ -91,8 +92,9 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "fleet": fleet.measure,
     "flat": room.flat,
     "console": console.measure,
+    "reads": read_costs.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "sizing", "release", "hosted", "slow-maps"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps"])
 #: The groups that can also measure another commit.
 COMPARING = {"release": release.measure, "everyday": everyday.measure, "calls": peers.calls}
 

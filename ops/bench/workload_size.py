@@ -77,6 +77,7 @@ class Size:
     fleet_watched: float = 120.0
     outbox_commits: int = 40
     outbox_backlogs: tuple[int, int] = (10_000, 100_000)
+    listed: tuple[int, int] = (1_000, 10_000)
 
 
 FULL = Size()
@@ -135,4 +136,5 @@ TINY = Size(
     fleet_watched=1.0,
     outbox_commits=2,
     outbox_backlogs=(30, 300),
+    listed=(26, 52),
 )

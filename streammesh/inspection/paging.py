@@ -144,7 +144,7 @@ class Query:
 
     async def batches(self, store: Store, keys: Keys) -> AsyncIterator[Found]:
         """Yield all matches in unordered batches, by reading every record."""
-        SHARED.set(None)
+        SHARED.set(None)  # as in `Query.search`
         names = (*self.fields, *self.headers[::2])
         async for batch in matching(store, keys, self.kind, names, self._matches, self.prefix):
             yield {

@@ -138,7 +138,7 @@ class TaskListing:
         self, query: Query, count: int, is_wanted: Callable[[str, Mapping[str, str]], bool]
     ) -> tuple[Found, list[str]]:
         """Return at least the newest `count` wanted tasks, and the positions that later pages can rely on."""
-        SHARED.set(None)
+        SHARED.set(None)  # as in `Query.search`
         found: Found = {}
         if positions := self._kept.pop((query.before, query.name, query.prefix, *query.headers), []):
             start, size = bisect_left(positions, query.before), min(count, LOOKED_AT)

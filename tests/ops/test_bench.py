@@ -33,7 +33,7 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
         assert len(figure.values) >= 1
         # Memory figures are differences. At this size, a shrinking client buffer outweighs the tasks.
         assert figure.value >= 0 or (group in ("memory", "sizing") and figure.unit.startswith("bytes"))
-        if figure.name.startswith(("lost", "settled twice", "records after")):
+        if figure.name.startswith(("lost", "settled twice", "records after", "failed reads")):
             assert figure.met, figure
         if figure.target and figure.unit in ("s", "ms", "us", "s/10,000", "tasks/s"):
             assert figure.floors or "lease" in figure.name, "a target must not depend on the machine's speed"
