@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from base64 import urlsafe_b64encode
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from hashlib import sha1
@@ -163,20 +163,3 @@ class TaskListing:
         replies = await asyncio.gather(*(self._store.view("tasks", shard, *arguments, *FIELDS) for shard in shards))
         found = query.rows(row for _, rows, _ in replies for row in rows if row[1] in query.states)
         return found, all(complete for complete, _, _ in replies), max(now for _, _, now in replies)
-
-    async def every(
-        self,
-        states: Collection[TaskState],
-        capability: str | None = None,
-        *,
-        headers: Mapping[str, str] | None = None,
-        since: datetime | None = None,
-    ) -> AsyncIterator[list[str]]:
-        """Yield the IDs of all matching tasks in unordered batches, for bulk actions.
-
-        The scan is paged so that it does not block Redis. A task created by a raw `XADD` has no record until an agent
-        claims it. Raises `InvalidPayload`.
-        """
-        query = Query.of("task", FIELDS[:3], states, capability, headers, None, since, None, None)
-        async for batch in query.batches(self._store, self._keys):
-            yield list(batch)
