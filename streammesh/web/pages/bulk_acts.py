@@ -74,9 +74,6 @@ async def choose(console: Console, request: Request) -> Response:
     # The cache would keep refreshing every part of the search.
     SHARED.set(None)
     params = {"verb": "replay", **request.query_params, "until": iso(await console.mesh.status.now_ms() + 1)}
-    if params["verb"] == "cancel" and params.get("capability") == "":
-        # This is how the Tasks page links to all capabilities.
-        del params["capability"]
     verb, filters = _choice(params)
     found = await _matches(console, verb, filters)
     ids = [id for id, _ in found[:MAX_ITEMS]]
