@@ -106,7 +106,7 @@ def _with_details(question: bytes, data: Any, schema: Any, rejections: int) -> b
     if data is not None:
         body = codec.encode(data, limit=MAX_DATA_BYTES, depth=codec.MAX_DEPTH - 1, what="data of the question")
         details += b',"data":%b' % body
-    # Pydantic accepts more than its JSON Schema says. Without its rules, answers are checked against that schema.
+    # Pydantic accepts more than its JSON Schema says. Without its rules, only `certain_rules` are checked.
     with suppress(Exception):
         writer = AcceptedWriter()
         accepts = writer.document(writer.write(schema))

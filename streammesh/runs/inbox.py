@@ -25,7 +25,7 @@ from streammesh.runs.record import RunRecord
 from streammesh.runs.run_store import Journal
 from streammesh.runs.run_tree import cases_of, heads_of, with_descendants
 from streammesh.serialization import codec
-from streammesh.serialization.json_schema import check_value
+from streammesh.serialization.json_schema import certain_rules, check_value
 from streammesh.serialization.value_errors import ValueMismatch
 from streammesh.store.lenient_replies import legible, list_of
 from streammesh.store.store import Store
@@ -353,6 +353,7 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
     with legible(f"question {run}/{path}"):
         _, due, _, body = text.split(" ", 3)
         fields = codec.decode(body)
+        has_rules = "accepts" in fields and find_spec("pydantic_core")
         return Question(
             run,
             path,
@@ -367,7 +368,7 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
             fields.get("data"),
             # Release 0.7 does not count.
             rejections=fields.get("rejections", int("problem" in fields)),
-            accepts=fields["accepts"] if "accepts" in fields and find_spec("pydantic_core") else fields.get("schema"),
+            accepts=fields["accepts"] if has_rules else certain_rules(fields.get("schema") or {}),
         )
 
 

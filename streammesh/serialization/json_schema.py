@@ -37,6 +37,8 @@ _PLAIN: dict[type, dict[str, Any]] = {
     Decimal: {"type": ["string", "number"], "format": "decimal"},
     UUID: {"type": "string", "format": "uuid"},
 }
+#: Pydantic's schemas also have patterns and lengths, but it applies them in another dialect, and after conversions.
+_CERTAIN = ("type", "enum", "const", "required", "$ref", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum")
 
 
 def schema_of(annotation: Any) -> dict[str, Any]:
@@ -104,6 +106,22 @@ def default_of(field: dataclasses.Field[Any]) -> dict[str, Any]:
     text = codec.encode(field.default)
     # A question has a size limit, which a long default must not exhaust.
     return {"default": codec.decode(text)} if len(text) <= 200 else {}
+
+
+def certain_rules(schema: Mapping[str, Any], by_pydantic: bool = False) -> dict[str, Any]:
+    """Reduce a `schema_of` to what can be checked without Pydantic's own rules. Other types lose no rule."""
+    # Only Pydantic gives a title to a field.
+    by_pydantic = by_pydantic or ("title" in schema and "properties" not in schema)
+    rules = {key: schema[key] for key in (*_CERTAIN, *["format"] * (not by_pydantic)) if key in schema}
+    if schema.get("additionalProperties") is False:
+        rules["additionalProperties"] = False
+    for key in schema.keys() & {"properties", "$defs"}:
+        rules[key] = {name: certain_rules(part, by_pydantic) for name, part in schema[key].items()}
+    if "anyOf" in schema:
+        rules["anyOf"] = [certain_rules(part, by_pydantic) for part in schema["anyOf"]]
+    if isinstance(schema.get("items"), Mapping) and "prefixItems" not in schema:
+        rules["items"] = certain_rules(schema["items"], by_pydantic)
+    return rules
 
 
 def check_value(value: Any, schema: Mapping[str, Any]) -> None:
