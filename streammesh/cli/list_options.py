@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -25,7 +26,17 @@ generation_option = click.option(
     help="Read an earlier generation of a run that has continued as new, from the archive. The first is 0.",
 )
 cursor_option = click.option("--cursor", metavar="CURSOR", help="Continue after the page that printed this cursor.")
-cause_option = click.option("--cause", metavar="ID", help="Filter by a cause ID, as `ls` and the console show it.")
+
+
+def _whole_cause(context: click.Context, option: click.Parameter, id: str | None) -> str | None:
+    if id and not re.fullmatch("[0-9a-f]{12}", id):
+        raise click.BadParameter("a cause ID has 12 hexadecimal digits; to match text, use --error")
+    return id
+
+
+cause_option = click.option(
+    "--cause", metavar="ID", callback=_whole_cause, help="Filter by a cause ID, as `ls` and the console show it."
+)
 
 
 def state_option(states: Sequence[str]) -> Callable[[F], F]:

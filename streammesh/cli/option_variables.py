@@ -43,6 +43,8 @@ def check_filters(command: click.Command, context: click.Context) -> None:
     """Raise UsageError for an empty filter of a command that asks for confirmation."""
     from streammesh.wire.option_checks import reject_empty_filters
 
+    if "yes" in context.params:
+        reject_empty_filters({"--namespace": context.obj.namespace, "--url": context.obj.url}, click.UsageError)
     for option in command.params if "yes" in context.params else ():
         if option.name != "by" and not getattr(option, "is_flag", False):
             value = context.params.get(option.name or "")

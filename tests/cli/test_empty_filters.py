@@ -46,6 +46,17 @@ def test_every_filter_of_every_destructive_command_rejects_an_empty_value(
     assert tried >= {"dead rm --error", "dead replay --cause", "task cancel --capability", "run terminate --prefix"}
 
 
+@pytest.mark.parametrize("flag", ["--namespace", "--url"])
+def test_an_empty_mesh_or_server_does_not_fall_back_to_the_default(cli: Cli, flag: str) -> None:
+    outcome = cli("dead", "rm", "--all", "--yes", flag, "")
+    assert (outcome.code, f"{flag} is empty" in outcome.err) == (2, True)
+
+
+def test_a_shortened_cause_is_an_error(cli: Cli) -> None:
+    outcome = cli("dead", "rm", "--cause", "17a3e63", "--yes")
+    assert (outcome.code, "12 hexadecimal digits" in outcome.err) == (2, True)
+
+
 @pytest.mark.parametrize("name", ["capability", "error", "since"])
 async def test_selecting_dead_letters_in_python_rejects_an_empty_filter(mesh: Mesh, name: str) -> None:
     with pytest.raises(InvalidPayload, match=f"{name} is empty"):
