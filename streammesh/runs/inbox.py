@@ -250,7 +250,7 @@ class Inbox:
             head = await self._journal.head(known_id(run, "run id"))
         except RunNotFound:
             raise QuestionNotFound(
-                f"no question or run has the ID {run!r:.80}; for the IDs of the open questions, see streammesh inbox ls"
+                f"no question or run has the ID {run!r:.80}; for the open questions, see {self._command('inbox ls')}"
             ) from None
         tree = with_descendants(self._store, self._keys, head, detached=True)
         ids = sorted(_question_ids(head) or [id async for below, _ in tree for id in _question_ids(below)])
@@ -294,7 +294,7 @@ class Inbox:
         if isinstance(id, Question) and id.since != question.since:
             raise QuestionClosed(
                 f"question {id.id} is no longer open, because its run was restarted and has asked a new question with "
-                "the same ID; for the open questions, see streammesh inbox ls"
+                f"the same ID; for the open questions, see {self._command('inbox ls')}"
             )
         return question
 
@@ -331,7 +331,8 @@ class Inbox:
         if any(record["what"] == "ask" and record["path"] == path for record in records):
             return QuestionClosed(f"run {run} no longer asks {id}; see {self._command('run explain', run)}")
         return QuestionNotFound(
-            f"there is no question {id}: it was never asked, or its run has continued as new; see streammesh inbox ls"
+            f"there is no question {id}: it was never asked, or its run has continued as new; see "
+            + self._command("inbox ls")
         )
 
 
