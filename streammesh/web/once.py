@@ -20,20 +20,30 @@ from starlette.responses import Response
 
 from streammesh.errors import MeshError, ServerFull, StoreUnavailable
 from streammesh.web.console import Console
-from streammesh.web.guard import input_of
+from streammesh.web.guard import form_of, input_of
+from streammesh.wire.names import new_id
 
 #: A refusal is kept only for the second half of a double click.
 KEPT_S, REFUSAL_KEPT_S = 24 * 3600, 2
 WAIT_FOR_FIRST_S, POLL_INTERVAL_S = 10.0, 0.1
 
 
+def action_id(request: Request) -> str:
+    """Return an idempotency key for work that the form sends to a run. It also holds if the work then fails."""
+    digest = sha256(f"id {_secret(request)}".encode()).hexdigest()[:24]
+    return digest if "form_id" in dict(form_of(request)) else new_id()
+
+
+def _secret(request: Request) -> str:
+    return json.dumps([request.scope["path"], request.url.query, sorted(input_of(request), key=lambda field: field[0])])
+
+
 async def apply_once(console: Console, request: Request, act: Callable[..., Awaitable[Response]]) -> Response:
     """Return the response of `act`, or of the first request with this form. A refused form may be sent again."""
-    form, store = sorted(input_of(request), key=lambda field: field[0]), console.mesh.store
     # The key in an answer link's address is a form ID. A script may send none.
-    if "form_id" not in dict(form) and "streammesh.link" not in request.scope:
+    if "form_id" not in dict(form_of(request)) and "streammesh.link" not in request.scope:
         return await act(console, request)
-    secret = json.dumps([request.scope["path"], request.url.query, form])
+    secret, store = _secret(request), console.mesh.store
     key, claim = console.mesh.keys.console("form", sha256(secret.encode()).hexdigest()), secrets.token_hex(12)
     deadline = time.monotonic() + WAIT_FOR_FIRST_S
     # A full hosted server may refuse the claim, and an operator must still be able to delete things.

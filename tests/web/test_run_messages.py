@@ -200,6 +200,35 @@ async def test_update_shows_its_result_or_rejection_or_that_it_is_pending(
     assert (await browser.get("/events?kind=acts")).words.count("update run r-1 name add by ada") == 3
 
 
+async def test_reload_after_a_failed_update_does_not_run_it_again(
+    mesh: Mesh, serve: Serve, browser: Browser, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("streammesh.web.pages.runs.UPDATE_WAIT_S", 20)
+    agent, charges = Agent("shop"), []
+
+    @agent.workflow("tab")
+    async def tab(run: Run) -> None:
+        @run.update("pay")
+        async def pay() -> None:
+            await run.step(lambda: charges.append("card"), name="charge")
+            raise Reject("the receipt was not sent")
+
+        await run.signal("close")
+
+    await serve(agent)
+    run = await mesh.start("tab", id="t")
+    await reaches(mesh, "t", "parked")
+    await browser.get("/runs/t")
+    for form_id, count in [("first", 1), ("first", 1), ("second", 2)]:
+        page = await browser.submit("/runs/t", act="update", update="pay", form_id=form_id)
+        assert (page.status, "the receipt was not sent" in page.words, len(charges)) == (400, True, count)
+        # The console forgets a refusal after a moment.
+        for key in await mesh.store.command("KEYS", mesh.keys.console("form", "*")):
+            await mesh.store.command("DEL", key)
+    await run.signal("close")
+    await run.result(10)
+
+
 async def test_step_after_a_pause_begins_at_the_resume(mesh: Mesh, serve: Serve) -> None:
     agent = Agent("shop")
 

@@ -30,11 +30,11 @@ from streammesh.web.console import LOOKED_AT, Console, ms_of, run_path, unknown_
 from streammesh.web.downloads import download
 from streammesh.web.guard import base_of, form_of
 from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
+from streammesh.web.once import action_id
 from streammesh.web.pages.failed_runs import retry_one
 from streammesh.web.pages.run_steps import generation_options, show_conversation, show_step
 from streammesh.web.redaction import redacted
 from streammesh.web.waterfall import waterfall
-from streammesh.wire.names import new_id
 
 LIMIT = 50
 #: How long a request waits for an update's answer. After that, the page shows the update as pending.
@@ -217,14 +217,15 @@ async def _signal(console: Console, request: Request, id: str, form: dict[str, s
     awaited = list_of(codec.decode((await mesh.journal.head(id)).fields.get("waits", "[]")))
     if name.startswith("update ") or (f"update {name}" in awaited and name not in awaited):
         raise InvalidPayload(f"nothing was sent: {name!r:.80} is an update and not a signal; use Send an update")
-    reply = await mesh.run(id).signal(name, codec.decode(payload, what="payload") if payload else None)
+    value = codec.decode(payload, what="payload") if payload else None
+    reply = await mesh.run(id).signal(name, value, id=action_id(request))
     if reply == "ok":
         await mesh.registry.record_act("signal", run=id, name=name, by=console.by(request))
     return console.done(request, "signalled" if reply == "ok" else reply)
 
 
 async def _update(console: Console, request: Request, id: str, form: dict[str, str]) -> Response:
-    mesh, name, update = console.mesh, form.get("update", "").strip(), new_id()
+    mesh, name, update = console.mesh, form.get("update", "").strip(), action_id(request)
     given = codec.decode_object(form.get("arguments", ""), what="input")
     # Only the update's record tells a rejection from a run that has ended.
     with suppress(ResultTimeout, UpdateFailed):

@@ -11,7 +11,7 @@ from typing import Any
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.errors import InvalidName, InvalidPayload, PayloadConflict, PayloadError, RunConflict
+from streammesh.errors import InvalidName, InvalidPayload, PayloadConflict, PayloadError, RunConflict, ServerFull
 from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.interfaces import Interface, Kind, read_interface
 from streammesh.serialization import codec
@@ -86,16 +86,22 @@ async def submit(console: Console, request: Request) -> Response:
         if kind == "workflow":
             run = await mesh.start(name, input, id=id, version=version, headers=headers)
             if run.created:
-                await mesh.registry.record_act("start", run=run.id, workflow=name, by=by)
+                await _record(console, "start", run=run.id, workflow=name, by=by)
             return console.done(request, outcome if run.created else "duplicate", f"/runs/{run.id}")
         task = await mesh.enqueue(name, input, id=id, headers=headers)
         if task.created:
-            await mesh.registry.record_act("enqueue", task=task.id, capability=name, by=by)
+            await _record(console, "enqueue", task=task.id, capability=name, by=by)
         return console.done(request, outcome if task.created else "duplicate", f"/tasks/{task.id}")
     except (PayloadConflict, RunConflict) as error:
         return await show(console, request, str(error), 409)
     except (PayloadError, InvalidName) as error:
         return await show(console, request, str(error), 400)
+
+
+async def _record(console: Console, kind: str, **fields: str) -> None:
+    # The work exists by now, and an error would invite the user to start it again.
+    with suppress(ServerFull):
+        await console.mesh.registry.record_act(kind, **fields)
 
 
 async def _target(console: Console, request: Request) -> tuple[Kind, str, int]:
