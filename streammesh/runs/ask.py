@@ -66,6 +66,7 @@ async def ask(
     duration = option_checks.seconds_left(timeout, "timeout", error=InvalidPayload) if timeout is not None else None
     end = commands.loop.now + duration if duration is not None else None
     rejected: list[str] = []
+    explained = False
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
         given: Record = {"to": to} if to else {}
@@ -77,7 +78,7 @@ async def ask(
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         # A replay neither compares nor checks the data, so a deployment can add or change it.
         if commands.may_send(path):
-            text = _with_details(text, data, schema, len(rejected))
+            text = _with_details(text, data, schema, len(rejected), explained)
         if rejected:
             given |= {"replaces": rejected[-1], "problem": body["problem"]}
         reworded = _check_wording(commands, path, name, given.get("digest"))
@@ -96,13 +97,15 @@ async def ask(
             # Only the workflow can run custom validators. An invalid answer does not fail the run: it asks again.
             body["problem"] = truncated(_problem(commands, error, to), MAX_NAME_CHARS)
             rejected.append(path)
+            explained = not error.private
             path = commands.path(path_name)
             commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
 
 
-def _with_details(question: bytes, data: Any, schema: Any, rejections: int) -> bytes:
+def _with_details(question: bytes, data: Any, schema: Any, rejections: int, explained: bool) -> bytes:
     """Add what does not count toward the question's size limit. Raises InvalidPayload or PayloadTooLarge."""
     details = b',"rejections":%d' % rejections if rejections else b""
+    details += b',"explained":true' * explained
     if data is not None:
         body = codec.encode(data, limit=MAX_DATA_BYTES, depth=codec.MAX_DEPTH - 1, what="data of the question")
         details += b',"data":%b' % body

@@ -50,6 +50,7 @@ class Question:
     - ``options``: the allowed answers, from ``options=`` or from a schema that enumerates strings.
     - ``schema``: the JSON Schema of the answer, or None. Without options or a schema, any JSON value is accepted.
     - ``problem``: why the workflow rejected the previous answer, or ''. ``rejections`` counts such answers.
+    - ``public_problem``: the same for an outsider, without the text of a validator's unexpected error.
     - ``since``, ``deadline``: when the question was asked, and when it times out (None for never).
     - ``name``: the name given to `Run.ask`, or ''.
     - ``data``: the data given to `Run.ask`, as JSON, or None.
@@ -72,6 +73,7 @@ class Question:
     headers: Mapping[str, str] = field(default_factory=dict, hash=False)
     root: str = ""
     rejections: int = 0
+    public_problem: str = field(default="", repr=False)
     accepts: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
 
     @property
@@ -354,6 +356,7 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
     with legible(f"question {run}/{path}"):
         _, due, _, body = text.split(" ", 3)
         fields = codec.decode(body)
+        problem = fields.get("problem", "")
         has_rules = "accepts" in fields and find_spec("pydantic_core")
         return Question(
             run,
@@ -362,13 +365,14 @@ def parse_question(run: str, path: str, text: str, since: Any) -> Question:
             fields["to"],
             tuple(fields.get("options", ())) or texts_of(fields.get("schema")),
             fields.get("schema"),
-            fields.get("problem", ""),
+            problem,
             _from_ms(since),
             _from_ms(due) if due != "0" else None,
             fields.get("name", ""),
             fields.get("data"),
             # Release 0.7 does not count.
             rejections=fields.get("rejections", int("problem" in fields)),
+            public_problem=problem if fields.get("explained") or not problem else "the answer could not be validated",
             accepts=fields["accepts"] if has_rules else certain_rules(fields.get("schema") or {}),
         )
 

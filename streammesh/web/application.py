@@ -208,6 +208,9 @@ async def _fault(console: Console, request: Request, error: Exception) -> Respon
         status, message = 404, str(error)
     else:
         status, message = 400 if isinstance(error, PayloadError | InvalidName | ConfigError) else 409, str(error)
+    if "streammesh.link" in request.scope and isinstance(error, MeshError):
+        # Such errors name servers and keys, and the holder of a link is an outsider.
+        message = "The service cannot take this request now."
     if status == 401:
         return ask_for_login(console.bare_page, request)
     if request.method == "POST" and isinstance(error, StoreUnavailable):

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.errors import StoreUnavailable
 from streammesh.inspection.runs import answer_verdict
 from streammesh.web.access import Access, QuestionLink
 from tests.cli.conftest import Cli
@@ -37,6 +38,8 @@ class Refund:
     def __post_init__(self) -> None:
         if self.amount == 13:
             raise ValueError("13 is unlucky")
+        if self.amount == 14:
+            raise ConnectionError("cannot reach db.internal")
 
 
 SCHEMAS = {"refund": Refund, "text": str, "bool": bool, "date": date, "int": int, "list": list[str]}
@@ -97,6 +100,27 @@ async def test_answer_that_only_the_workflow_rejects_can_be_corrected(
     assert "the run continues" in (await send(browser, place, page, field_amount="12")).text
     assert await run.result(10) == [{"amount": 12, "reason": "torn"}, "sorry"]
     assert (await browser.get("/runs/r")).words.count("13 is unlucky rejected") == 2
+
+
+async def test_link_shows_no_internal_error(
+    mesh: Mesh, serve: Serve, browser: Browser, access: Access, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await serve(desk())
+    await mesh.start("ask", schema="refund", id="r")
+    place = await place_of(mesh, access, "link")
+    form = await browser.get(place)
+    invalid = await browser.submit(place, answer="[]")
+    assert (invalid.status, "streammesh" in invalid.words) == (400, False)
+    for page in (await send(browser, place, form, field_amount="14"), await browser.get(place)):
+        assert ("could not be validated" in page.words, "db.internal" in page.text) == (True, False)
+    assert "db.internal" in (await mesh.inbox.question("r")).problem
+
+    async def fail(id: str) -> None:
+        raise StoreUnavailable("no answer from redis.internal")
+
+    monkeypatch.setattr(mesh.inbox, "question", fail)
+    for page in (await browser.get(place), await browser.submit(place, answer="{}")):
+        assert (page.status, "redis.internal" in page.text) == (503, False)
 
 
 async def test_link_does_not_open_the_next_question_of_a_loop(

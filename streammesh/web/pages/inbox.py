@@ -57,7 +57,7 @@ async def show(console: Console, request: Request, problem: str = "", status: in
         run=question.run if question else id.rpartition("/")[0] or id,
         **_form(request, question, problem),
         status=status,
-        command=command_line("inbox show", id),
+        command=command_line("inbox show", question.id if question else id),
         acting=command_line("inbox answer", question.id, next(iter(question.options or ()), "ANSWER"))
         if question
         else "",
@@ -105,7 +105,8 @@ async def answer_linked(console: Console, request: Request) -> Response:
         question = await _current(console, request, link_of(request).asked)
         outcome = await _submit(console, request, question, link_of(request).by, "link")
     except PayloadError as error:
-        return await show_linked(console, request, str(error), 400)
+        # The holder of a link has no use for a command.
+        return await show_linked(console, request, str(error).partition("; see streammesh ")[0], 400)
     except (QuestionClosed, QuestionNotFound):
         return await show_linked(console, request)
     return await show_linked(console, request, done=DONE[outcome])
@@ -152,7 +153,8 @@ async def _submit(console: Console, request: Request, question: Question, by: st
     outcome = await verdict(mesh.inbox, mesh.journal, mesh.registry, question)
     console.forget()
     if not isinstance(outcome, str):
-        raise InvalidPayload(f"The workflow rejected your answer: {outcome.problem}")
+        problem = outcome.public_problem if via == "link" else outcome.problem
+        raise InvalidPayload(f"The workflow rejected your answer: {problem}")
     return outcome
 
 
