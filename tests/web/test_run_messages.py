@@ -206,11 +206,14 @@ async def test_reload_after_a_failed_update_does_not_run_it_again(
     monkeypatch.setattr("streammesh.web.pages.runs.UPDATE_WAIT_S", 20)
     agent, charges = Agent("shop"), []
 
+    def charge() -> None:
+        charges.append("card")
+
     @agent.workflow("tab")
     async def tab(run: Run) -> None:
         @run.update("pay")
         async def pay() -> None:
-            await run.step(lambda: charges.append("card"), name="charge")
+            await run.step(charge)
             raise Reject("the receipt was not sent")
 
         await run.signal("close")
