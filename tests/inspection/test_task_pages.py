@@ -11,10 +11,12 @@ import pytest
 
 from streammesh import Mesh
 from streammesh.inspection import task_listing
+from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.paging import Query
 from streammesh.inspection.task_listing import TaskListing
 from streammesh.tasks.record import TaskState
+from tests.cli.conftest import Cli
 from tests.inspection.test_complete_lists import all_pages
 from tests.support.eventually import eventually
 
@@ -132,3 +134,18 @@ async def test_client_forgets_the_scans_of_abandoned_lists(mesh: Mesh, monkeypat
     await listing.tasks(set(TaskState), limit=1, prefix="t-")
     assert listing._kept
     await eventually(lambda: not listing._kept)
+
+
+async def test_cancel_by_header_scans_only_until_the_index_is_complete(mesh: Mesh, scans: list[Query]) -> None:
+    ids = [f"a{n}" for n in range(1200)]
+    await mesh.enqueue_many("mail", [{}] * len(ids), ids=ids, headers={"customer": "ada"})
+    await mesh.enqueue("mail", id="other", headers={"customer": "bob"})
+    await mesh.enqueue("store", id="stored", headers={"customer": "ada"})
+    await mesh.task(ids.pop()).cancel()
+    cli, words = Cli(mesh.url, mesh.namespace), ["task", "cancel", "-c", "mail", "--header", "customer=ada"]
+    for _ in range(2):
+        assert sorted((await asyncio.to_thread(cli.ok, *words, "--dry-run")).out.split()) == sorted(ids)
+        assert len(scans) == 1
+        for shard in range(mesh.keys.shards):
+            while not await mesh.store.command("HGET", f"{mesh.keys.prefix(shard)}tally:~index", "scanned"):
+                await sweep_indexes(mesh.store, mesh.keys, shard, 0)

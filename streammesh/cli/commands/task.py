@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -212,14 +213,18 @@ async def cancel(
 
 async def _unfinished(mesh: Mesh, filters: dict[str, Any]) -> list[str]:
     """Return the IDs of the unfinished tasks that match the filters."""
-    from streammesh.inspection.list_filters import states_of
+    from streammesh.inspection.list_filters import LOOKED_AT, states_of
     from streammesh.inspection.paging import Query
     from streammesh.inspection.task_listing import FIELDS
     from streammesh.tasks.record import TaskState
 
     states, headers = states_of(filters["states"] or "open", TaskState), header_pairs(filters["headers"])
     since, until = [await start_of(mesh, filters[name]) for name in ("since", "until")]
-    query = Query.of("task", FIELDS[:3], states, filters["capability"], headers, None, since, until, None)
+    query = Query.of("task", FIELDS[:4], states, filters["capability"], headers, None, since, until, None)
+    if query.headers:
+        found, indexed, _ = await query.search(mesh.store, mesh.keys, sys.maxsize, LOOKED_AT)
+        if indexed:
+            return list(found)
     return [id async for batch in query.batches(mesh.store, mesh.keys) for id in batch]
 
 
