@@ -189,3 +189,20 @@ def test_browsers_do_not_restore_ticks_by_position() -> None:
     for path in (WEB / "templates").iterdir():
         for form in re.findall(r'<form[^>]*class="selectable"[^>]*>', path.read_text()):
             assert 'autocomplete="off"' in form, path.name
+
+
+async def test_mistyped_count_keeps_the_preview(mesh: Mesh) -> None:
+    await mesh.enqueue_many("mail", [{}] * 101)
+    posts = list[str]()
+    async with opened(mesh, scripts=False, posts=posts) as page:
+        await page.goto("/bulk/new?verb=cancel")
+        for text in ("10", "101"):
+            await page.get_by_label("Type 101 to confirm").fill(text)
+            await page.get_by_role("button", name="Cancel 101 tasks").click()
+        await page.wait_for_url(re.compile(r"/bulk/(?!new)"))
+        assert posts == ["/bulk/new"]
+
+        async def cancelled() -> bool:
+            return not await mesh.tasks("queued")
+
+        await eventually(cancelled)
