@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
@@ -18,8 +19,10 @@ from streammesh.runs.archive.file_format import generation_key, read_head
 from streammesh.testing import run_until_idle
 from tests.cli.conftest import Cli
 from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.runs.test_archiver import fleet
 from tests.support.archived_runs import fetch_run
 from tests.support.driven_archive import Archive, archived, waiting
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.parametrize("mesh", [4], indirect=True), pytest.mark.leaves_work]
 in_a_directory = pytest.mark.parametrize("storage_url", ["directory"], indirect=True)
@@ -68,6 +71,10 @@ async def keys_with(mesh: Mesh, start: str) -> set[str]:
 
 async def start_and_back_up(mesh: Mesh, how: str) -> Restore:
     await mesh.start("ship", how=how, id="order-1", headers={"customer": "ada"})
+    return await back_up(mesh)
+
+
+async def back_up(mesh: Mesh) -> Restore:
     saved = await keys_with(mesh, "")
     await mesh.store.commands([("COPY", key, f"backup{key}") for key in saved])
 
@@ -176,6 +183,36 @@ async def test_write_that_is_repeated_after_a_crash_makes_no_copy(mesh: Mesh, ar
         assert (await outcomes(archive), await waiting(mesh)) == (trucks, 1)
         await archive.write()
         assert await outcomes(archive) == trucks
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@in_a_directory
+async def test_each_ending_is_archived_once_while_agents_are_killed(
+    mesh: Mesh, archive: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count, kills, folder = 1000, 4, Path(archive.storage.url.removeprefix("file://"), mesh.namespace, "runs")
+    monkeypatch.setenv("STREAMMESH_STORAGE_URL", archive.storage.url)
+    await asyncio.gather(*(mesh.start("double", id=f"run-{n}", n=n) for n in range(count)))
+    restore, earlier = await back_up(mesh), []
+
+    def written() -> int:
+        return len(list(folder.glob("*/*.jsonl"))) - len(earlier)
+
+    async def finished() -> bool:
+        return written() >= count and not await waiting(mesh)
+
+    for endings in (1, 2):
+        await restore()
+        async with fleet(mesh.url, mesh.namespace) as replace_oldest:
+            for kill in range(kills):
+                await eventually(lambda kill=kill: written() > kill * count // kills, timeout=200)
+                replace_oldest()
+            await eventually(finished, timeout=200)
+        runs = await archived(archive.storage)
+        assert Counter(run.head.id for run in runs) == {f"run-{n}": endings for n in range(count)}
+        assert all(run in runs for run in earlier)
+        earlier = runs
 
 
 @pytest.mark.parametrize("first_to_write", ["slow", "other"])
