@@ -44,7 +44,7 @@ async def test_commands_show_a_throttle_and_advise_the_command_that_lifts_it(
     second = await mesh.enqueue("forecast", throttle=False, key="acme")
     lift = "limits open api" + " --key acme" * per_key
     assert f"streammesh {lift})" in (await TaskExplainer(mesh.store, mesh.keys).explain(second.id)).text
-    assert f"to lift the throttle: streammesh {lift}\n" in (await cli(mesh, "limits show api")).out
+    assert f"to lift the throttle: streammesh {lift} -N {mesh.namespace}\n" in (await cli(mesh, "limits show api")).out
     (throttle,) = (await cli(mesh, "limits show api --json")).json["throttled"]
     assert throttle["key"] == ("acme" if per_key else None)
     assert throttle["until"] > (await second.record()).fields["enqueued_at"]

@@ -209,7 +209,7 @@ async def test_failed_compensation_with_stuck_true_makes_the_run_stuck_until_an_
     assert undone == [3, 2]
     error = (await run.head()).fields["error"]
     assert "cannot refund 2" in error
-    path = error.partition("run skip strict ")[2].partition(",")[0]
+    path = error.partition("run skip strict ")[2].split()[0]
     await run.resume()
     await reaches(run, "stuck")
     assert undone == [3, 2], "nobody has answered"
