@@ -7,7 +7,9 @@
 local wanted, reply = cjson.decode(ARGV[5]), {}
 for n, name in ipairs({unpack(ARGV, 6)}) do
   reply[n] = {}
-  for at, entry in ipairs(redis.pcall(ARGV[1], TAG .. name, ARGV[2], ARGV[3], 'COUNT', ARGV[4])) do
+  local range = {TAG .. name, ARGV[2], ARGV[3], 'COUNT', ARGV[4]}
+  local page = ARGV[1] == 'XRANGE' and redis.pcall('XRANGE', unpack(range)) or redis.pcall('XREVRANGE', unpack(range))
+  for at, entry in ipairs(page) do
     local all, kept = fields(entry[2]), {}
     -- The value of a reply is a result, unless it names chunk streams.
     if string.find(name, '^replies:') and all.value and all.state ~= 'nudge chunks' then all.value = '' end
