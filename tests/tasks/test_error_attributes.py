@@ -324,9 +324,8 @@ async def test_result_timeout_explains_why_a_run_is_stuck(mesh: Mesh, serve: Ser
     await serve(agent)
     run = await mesh.start("spins")
     await eventually(lambda: _is_stuck(run))
-    with pytest.raises(
-        ResultTimeout, match=r"it is stuck and needs an operator: the workflow ran for \d+ turns.*run explain \S+`"
-    ):
+    hint = f"run explain {run.id} -N {mesh.namespace}`"
+    with pytest.raises(ResultTimeout, match=rf"it is stuck and needs an operator: the workflow ran for \d+ .*{hint}"):
         await run.result(0.05)
 
 

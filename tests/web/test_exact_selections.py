@@ -107,7 +107,7 @@ async def test_tasks_that_match_only_after_the_preview_are_not_cancelled(mesh: M
     for id in ("seen", "delayed"):
         await mesh.enqueue("read", id=id)
     await mesh.store.command("HSET", mesh.keys.task("delayed"), "state", "delayed")
-    preview = await browser.get("/bulk/new?verb=cancel&state=queued&capability=")
+    preview = await browser.get("/bulk/new?verb=cancel&state=queued")
     await after(mesh, preview)
     await mesh.enqueue("read", id="later")
     assert (await run_cli(mesh, *shown_command(preview), "--dry-run")).lines == ["seen"]
