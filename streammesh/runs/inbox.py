@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
@@ -135,9 +136,10 @@ class Inbox:
     async def count(self, to: str | None = None, *, header: Mapping[str, str] | None = None) -> int:
         """Return the number of open questions. The filters are those of `questions`."""
         to, wanted, shards = _label(to), header_fields(header), range(self._keys.shards)
-        if to is not None or wanted:
-            pages = [page for shard in shards async for page in self._pages(shard, to, wanted, PAGE_QUESTIONS)]
-            return sum([len(await self._with_cases(page, wanted) if wanted else page) for page in pages if page])
+        if wanted:
+            return len(await self.questions(to, sys.maxsize, header=header))
+        if to is not None:
+            return sum([len(page) for shard in shards async for page in self._pages(shard, to, {}, PAGE_QUESTIONS)])
         sizes = await self._store.commands([("ZCARD", self._keys.asks(shard)) for shard in shards])
         return sum(size for size in sizes if isinstance(size, int))
 
@@ -159,14 +161,17 @@ class Inbox:
         self, shard: int, to: str | None, wanted: Mapping[str, str], limit: int
     ) -> list[Question]:
         found: list[Question] = []
+        listed: list[Question] = []
         async with aclosing(self._pages(shard, to, wanted, limit)) as pages:
             async for page in pages:
-                while page and (room := limit - len(found)):
-                    found += await self._with_cases(page[:room], wanted)
-                    del page[:room]
-                if len(found) == limit:
-                    break
-        return found
+                listed += page
+                # A run's record grows with its open questions, so it is not read again for each page of them.
+                while len(listed) >= (room := limit - len(found)) or len({one.run for one in listed}) >= PAGE_QUESTIONS:
+                    found += await self._with_cases(listed[:room], wanted)
+                    del listed[:room]
+                    if len(found) == limit:
+                        return found
+        return found + await self._with_cases(listed, wanted)
 
     async def _pages(
         self, shard: int, to: str | None, wanted: Mapping[str, str], limit: int

@@ -106,3 +106,19 @@ async def test_answers_between_pages_hide_no_question_of_the_same_millisecond(
     monkeypatch.setattr(type(mesh.store), "view", staticmethod(answering))
     assert sorted(question.id for question in await mesh.inbox.questions(to)) == sorted(everything - answered)
     assert answered
+
+
+async def test_record_of_a_run_is_read_once_for_all_pages_of_its_questions(mesh: Mesh, monkeypatch: Any) -> None:
+    await mesh.start("approve", teams=["sales"] * 12, id="many", headers={"tenant": "acme"})
+    await work(mesh, agent)
+    read, heads_of = [], inbox.heads_of
+
+    async def counted(store: Any, keys: Any, ids: Any) -> Any:
+        read.extend(heads := await heads_of(store, keys, ids))
+        return heads
+
+    monkeypatch.setattr(inbox, "PAGE_QUESTIONS", 3)
+    monkeypatch.setattr(inbox, "heads_of", counted)
+    assert [question.headers for question in await mesh.inbox.questions()] == [{"tenant": "acme"}] * 12
+    assert await mesh.inbox.count(header={"tenant": "acme"}) == 12
+    assert read == ["many", "many"]
