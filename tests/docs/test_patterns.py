@@ -17,6 +17,7 @@ from streammesh.errors import RunFailed
 from streammesh.testing import MeshClock, assert_replays, run_until_idle, working
 from tests.docs.test_pages import ROOT, Page, save
 from tests.support.eventually import eventually
+from tests.support.serving import pause
 
 PAGE = Page(ROOT / "docs" / "workflows" / "patterns.md")
 Load = Callable[[str], Any]
@@ -141,9 +142,9 @@ async def test_a_video_stays_on_its_machine_and_starts_again_if_that_is_gone(
             patch.setattr(socket, "gethostname", lambda: name)
             return load("videos").agent  # type: ignore[no-any-return]
 
-    async with working(mesh, machine("One")):
+    async with working(mesh, first := machine("One")):
         assert await (await mesh.start("video", url="a.mov")).result(timeout=30) == "converted on one"
-        await mesh.pause("convert.one")
+        await pause(mesh, first, "convert.one")
         handle = await mesh.start("video", url="b.mov")
         await eventually(lambda: mesh.tasks(capability="convert.one", state="queued"))
     await mesh.resume("convert.one")
