@@ -47,7 +47,7 @@ class Selection:
             raise ConfigError(
                 "cannot erase, because the selection is empty; pass header={'customer': 'ada'}, runs=[…] or tasks=[…]"
             )
-        # An empty list beside headers looks like a filter that matches nothing.
+        # With headers, an empty list looks like a filter that matches nothing.
         if selection.header and not (runs is None and tasks is None):
             raise ConfigError("erase takes either headers or IDs, but got both; erase them in two calls")
         for name, value in selection.header.items():

@@ -166,7 +166,7 @@ class Inbox:
             async for page in pages:
                 listed += page
                 # A run's record grows with its open questions, so it is not read again for each page of them.
-                while len(listed) >= (room := limit - len(found)) or len({one.run for one in listed}) >= PAGE_QUESTIONS:
+                while len(listed) >= (room := limit - len(found)) or len({q.run for q in listed}) >= PAGE_QUESTIONS:
                     found += await self._with_cases(listed[:room], wanted)
                     del listed[:room]
                     if len(found) == limit:

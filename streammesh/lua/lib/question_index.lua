@@ -40,7 +40,7 @@ local function index_question(member, since)
     local place = padded_ms(flat[i + 1]) .. short_digest(flat[i])
     soft('ZADD', question_index(), '0', 'r' .. to .. place, '0', 't' .. place .. to)
   end
-  -- Audits renew this, so it only removes an index that is left behind by a rollback.
+  -- Audits renew this, so it only removes an index that is unused after a rollback.
   soft('PEXPIRE', question_index(), '604800000')
 end
 

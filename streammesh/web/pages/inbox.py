@@ -136,7 +136,7 @@ def _form(request: Request, question: Question | None, problem: str) -> dict[str
 def _fields(question: Question) -> list[Field] | None:
     """Return the inputs for an object, or the one input for a date or a number. Other answers have one text box."""
     schema = question.schema or {}
-    if any("format" in one or one.get("type") in ("integer", "number") for one in schema.get("anyOf", [schema])):
+    if any("format" in part or part.get("type") in ("integer", "number") for part in schema.get("anyOf", [schema])):
         schema = {"properties": {"answer": schema}, "required": ["answer"]}
     return fields_of_schema(schema)
 
