@@ -227,7 +227,11 @@ async def test_a_row_that_stays_because_its_writer_has_expired_is_named(sql, mes
     erasure = Erasure(mesh.store, mesh.keys, Selection.of(ADA, None, None))
     erasing = asyncio.create_task(erasure.carry_out(await erasure.find()))
     await eventually(lambda: mesh.store.command("KEYS", mesh.keys.outbox_requests("*")))
-    async with working(mesh, sql.agent(), agent):
+    # Only the relay runs. If the kept row's task finished before the last search, it would be erased with its row.
+    async with working(mesh, sql.agent()):
         erased = await erasing
     assert any(warning.startswith("outbox row monday-row and") for warning in erased.warnings)
     assert erased.outbox_rows == 1
+    await run_until_idle(mesh, sql.agent(), agent)
+    assert [(task.id, task.state) for task in await mesh.tasks(capability="work")] == [("monday-row", "succeeded")]
+    assert stored(sql) == ["enqueue monday-row"]
