@@ -76,11 +76,19 @@ local function release_stray(s, entry, idle)
   strays = strays + 1
 end
 
-local idle = text(ARGV[2] + math.max(0, now - ARGV[#ARGV]))
+local idle = ARGV[2] + math.max(0, now - ARGV[#ARGV])
 for s = 2, #KEYS do
-  local pending = redis.pcall('XPENDING', KEYS[s], 'agents', 'IDLE', idle, '-', '+', 100, agent)
+  local pending = redis.pcall('XPENDING', KEYS[s], 'agents', '-', '+', 100 + ARGV[3], agent)
   for _, delivery in ipairs(pending.err and {} or pending) do
-    if not reported[s .. ' ' .. delivery[1]] then release_stray(s, delivery[1], delivery[3]) end
+    local entry, idle_ms = delivery[1], delivery[3]
+    if not reported[s .. ' ' .. entry] then
+      if idle_ms >= idle then
+        release_stray(s, entry, idle_ms)
+      elseif idle_ms <= 0 then
+        -- An entry that was delivered while the clock was ahead would not age until that time is reached.
+        redis.call('XCLAIM', KEYS[s], 'agents', agent, 0, entry, 'JUSTID')
+      end
+    end
   end
 end
 if strays > 0 then event('task.strays_handed_back', 'agent', agent, 'count', strays, 'at', iso(now)) end

@@ -231,3 +231,26 @@ async def test_timers_set_during_a_clock_jump_are_late_only_by_a_few_leases(
         voice.set()
         agent.stop()
         await serving
+
+
+@pytest.mark.full
+@pytest.mark.realtime
+async def test_a_delivery_that_is_lost_while_the_clock_is_ahead_is_repeated(server: Server, clock: Clock) -> None:
+    async with Mesh.connect(server.url) as mesh:
+        agent = second()
+        serving = asyncio.create_task(agent.serve(mesh))
+        assert await mesh.call("quick", timeout=20) == "done"
+        stream = mesh.keys.tasks("quick")
+        clock.move(HOUR)
+        # Redis delivers the task to the live agent, which never gets the reply.
+        deliver = (
+            "redis.call('XADD', KEYS[1], '*', 'id', 'lost', 'payload', '{}') "
+            "return redis.call('XREADGROUP', 'GROUP', 'agents', ARGV[1], 'STREAMS', KEYS[1], '>')"
+        )
+        assert await ahead(mesh) > HOUR - 60
+        assert await mesh.store.command("EVAL", deliver, 1, stream, agent.serving.id)
+        clock.move(0)
+        await eventually(lambda: mesh.store.command("EXISTS", mesh.keys.task("lost")), timeout=30)
+        assert await mesh.task("lost").result(timeout=30) == "done"
+        agent.stop()
+        await serving
