@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -9,6 +10,7 @@ from streammesh import Run
 from streammesh.errors import ConfigError, StepFailed
 
 FIRST_RETRY_DELAY_S, MAX_RETRY_DELAY_S = 0.5, 300.0
+_log = logging.getLogger("streammesh.agent")
 
 
 class ToolRetries:
@@ -27,6 +29,11 @@ class ToolRetries:
     def of(self, tool: str | None) -> int:
         """Return the retries of a tool. None stands for listing a server's tools, which is always safe to repeat."""
         return max([self._default, *self._by_name.values()]) if tool is None else self._by_name.get(tool, self._default)
+
+
+def backoff(number: int) -> float:
+    """Return the seconds to wait after the failed attempt ``number``, counted from 0."""
+    return min(MAX_RETRY_DELAY_S, FIRST_RETRY_DELAY_S * 2.0 ** min(number, 20))
 
 
 async def with_retries(
@@ -51,5 +58,7 @@ async def with_retries(
         else:
             paths.append(run.last_path)
             return result
-        await run.sleep(data.get("retry_after") or min(MAX_RETRY_DELAY_S, FIRST_RETRY_DELAY_S * 2 ** min(number, 20)))
+        wait = data.get("retry_after") or backoff(number)
         number += 1
+        _log.warning("run=%s step %s is retried in %.1f s, after attempt %d", run.id, paths[-1], wait, number)
+        await run.sleep(wait)
