@@ -4,6 +4,7 @@
     ops/bench/run throughput latency       only these groups
     ops/bench/run --against COMMIT         the main workloads in wall time, as ratios to a release
     ops/bench/run everyday --against main  default options and plain functions, with ratios to another commit
+    ops/bench/run values --against main    the CPU time of typed values; `goals` has only its first four rows
     ops/bench/run --json figures.json      also write JSON, with the value of every round
     ops/bench/run --slow                   include the groups that take minutes (a million tasks)
 

@@ -44,19 +44,22 @@ from ops.bench import (
     slow_maps,
     streams,
     task_types,
+    values,
     votes,
 )
 from ops.bench.commits import has_commit
 from ops.bench.figures import Figure, as_json, missed_targets, table
-from ops.bench.workload_size import FULL, TINY, Size
+from ops.bench.workload_size import FULL, TINY
 
 __all__ = ["GROUPS", "main"]
 
 #: The benchmark groups, in the order in which they run.
-GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
+GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "throughput": drain.measure,
     "alone": drain.alone,
     "everyday": everyday.measure,
+    "values": values.measure,
+    "goals": partial(values.measure, rows=values.GOALS),
     "release": release.measure,
     "enqueue": call_latency.enqueueing,
     "latency": call_latency.latency,
@@ -94,9 +97,9 @@ GROUPS: dict[str, Callable[[Size, Callable[[str], None]], list[Figure]]] = {
     "console": console.measure,
     "reads": read_costs.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps"])
+SLOW = frozenset(["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps", "values"])
 #: The groups that can also measure another commit.
-COMPARING = {"release": release.measure, "everyday": everyday.measure, "calls": peers.calls}
+COMPARING = ("release", "everyday", "calls", "values", "goals")
 
 
 def spin() -> float:
@@ -117,13 +120,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=int,
         metavar="N",
         help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; "
-        f"{FULL.release_rounds} for release)",
+        f"{FULL.release_rounds} for release; {FULL.value_rounds} for values and goals)",
     )
     parser.add_argument(
         "--against",
         default="",
         metavar="COMMIT",
-        help="also measure this commit, in the groups release (the default), everyday and calls",
+        help=f"also measure this commit, in the groups {', '.join(COMPARING)} (default release)",
     )
     parser.add_argument(
         "--install-peers", metavar="PYTHON", help="first install the peers group's task queues with this interpreter"
@@ -140,18 +143,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error(f"invalid --rounds {chosen.rounds}: expected 1 or more")
     size = TINY if chosen.tiny else FULL
     if chosen.rounds is not None:
-        size = dataclasses.replace(
-            size, rounds=chosen.rounds, everyday_rounds=chosen.rounds, release_rounds=chosen.rounds
-        )
+        counts = ("rounds", "everyday_rounds", "release_rounds", "value_rounds")
+        size = dataclasses.replace(size, **dict.fromkeys(counts, chosen.rounds))
     usual = [group for group in GROUPS if chosen.slow or group not in SLOW]
     names = chosen.groups or (["release"] if chosen.against else usual)
-    if chosen.against and not COMPARING.keys() & names:
-        parser.error("--against applies only to the everyday, release and calls groups; add one of them to the groups")
+    if chosen.against and not set(COMPARING) & set(names):
+        parser.error(f"--against applies only to the groups {', '.join(COMPARING)}; add one of them")
     if chosen.against and not has_commit(chosen.against):
         parser.error(f"--against {chosen.against!r} is not a commit of this repository; see `git log`")
     if chosen.install_peers and not shutil.which(chosen.install_peers):
         parser.error(f"--install-peers {chosen.install_peers!r} is not a program; give a Python interpreter")
-    groups = GROUPS | {name: partial(measure, against=chosen.against) for name, measure in COMPARING.items()}
+    groups = GROUPS | {name: partial(GROUPS[name], against=chosen.against) for name in COMPARING}
     setup = machine.describe()
     began = time.monotonic()
 

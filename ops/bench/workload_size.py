@@ -70,6 +70,8 @@ class Size:
     everyday_rounds: int = 3
     release_rounds: int = 7
     release_seconds: float = 10.0
+    value_rounds: int = 7
+    value_seconds: float = 0.3
     everyday_tasks: int = 10_000
     chat_turns: int = 500
     recorded_steps: int = 1_000
@@ -129,6 +131,8 @@ TINY = Size(
     everyday_rounds=1,
     release_rounds=1,
     release_seconds=0.0,
+    value_rounds=1,
+    value_seconds=0.0,
     everyday_tasks=100,
     chat_turns=5,
     recorded_steps=10,

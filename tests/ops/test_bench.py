@@ -24,9 +24,10 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
         pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
     if group == "peers" and not any(peer.python.exists() for peer in PEERS):
         pytest.skip(NO_BENCHMARK_PEER)
-    if group == "peers":
+    if group in ("peers", "goals") and (TOOLS / "redis8").exists():
         # ChasquiMQ does not run on Valkey, which comes first on the PATH.
-        monkeypatch.setattr("ops.bench.process.find_server", lambda: str(TOOLS / "redis8" / "bin" / "redis-server"))
+        for module in ("process", "machine"):
+            monkeypatch.setattr(f"ops.bench.{module}.find_server", lambda: str(TOOLS / "redis8/bin/redis-server"))
     figures = GROUPS[group](TINY, lambda line: None)
     assert figures
     for figure in figures:
@@ -62,7 +63,7 @@ def test_against_option_alone_holds_each_release_workload_to_the_other_commit(tm
     assert code == any(figure["ratio"] < 0.9 for figure in figures)
 
 
-@pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the everyday")])
+@pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the groups")])
 def test_against_option_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
