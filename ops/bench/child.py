@@ -56,10 +56,10 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import gateway
 
         roles = gateway.ROLES
-    elif role == "llm-agent":
-        from ops.bench import llm_agents
+    elif role in ("llm-agent", "graph"):
+        from ops.bench import graphs, llm_agents
 
-        roles = llm_agents.ROLES
+        roles = llm_agents.ROLES | graphs.ROLES
     elif role == "many-types":
         from ops.bench import task_types
 

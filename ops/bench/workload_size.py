@@ -74,6 +74,7 @@ class Size:
     value_seconds: float = 0.3
     everyday_tasks: int = 10_000
     chat_turns: int = 500
+    graph_turns: tuple[int, int] = (20, 200)
     recorded_steps: int = 1_000
     fleet: int = 100
     fleet_watched: float = 120.0
@@ -135,6 +136,7 @@ TINY = Size(
     value_seconds=0.0,
     everyday_tasks=100,
     chat_turns=5,
+    graph_turns=(2, 4),
     recorded_steps=10,
     fleet=2,
     fleet_watched=1.0,
