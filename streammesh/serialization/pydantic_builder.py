@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
@@ -22,7 +22,7 @@ _TIME_DEPENDENT = {"'now_op': 'future'": "FutureDatetime or FutureDate", "PathTy
 _SERIALIZERS = ("PlainSerializer", "WrapSerializer", "EncodedStr")
 #: A JSON string that Pydantic would parse as NaN or Infinity.
 _NAN_STRING = re.compile(rb'"\s*[+-]?(?:nan|inf|infinity|[0-9._]+e\+?[0-9]{3,})\s*"', re.IGNORECASE)
-_LARGE_EXPONENT = re.compile(rb'e\+?[0-9]{3,}\s*"')
+_FOLDED = bytes.maketrans(b"AEFIN123456789+", b"aefin0000000000")
 
 
 def is_pydantic(kind: Any) -> bool:
@@ -37,18 +37,18 @@ def is_bare_model(kind: Any) -> bool:
     return getattr(kind, "__module__", "") == "pydantic.main" and getattr(kind, "__name__", "") == "BaseModel"
 
 
-def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
-    """Return a function that deserializes ``annotation`` with Pydantic. Raises Unbuildable."""
+def by_pydantic(annotation: Any, *, many: bool = False) -> Callable[[Any], Any]:
+    """Return a function that deserializes ``annotation`` with Pydantic, or a list of ``many``. Raises Unbuildable."""
     if is_bare_model(annotation):
         raise Unbuildable("BaseModel has no fields to deserialize; annotate with your own subclass")
     try:
-        from pydantic import TypeAdapter, ValidationError
+        from pydantic import FailFast, TypeAdapter, ValidationError
     except ImportError:
         raise Unbuildable(
             f"{name_of(annotation)} needs pydantic: pip install '/path/to/streammesh[pydantic]'"
         ) from None
     try:
-        adapter: TypeAdapter[Any] = TypeAdapter(annotation)
+        adapter: TypeAdapter[Any] = TypeAdapter(Annotated[list[annotation], FailFast()] if many else annotation)
         # Report an unresolved name now rather than at the first task.
         adapter.rebuild(raise_errors=True)
     except Exception as error:
@@ -65,7 +65,7 @@ def by_pydantic(annotation: Any) -> Callable[[Any], Any]:
     validator = adapter if isinstance(annotation, type) and is_pydantic(annotation) else _with_non_init_fields(adapter)
 
     def build(value: Any) -> Any:
-        text = codec.encode_record(value)
+        text = codec.encode_checked(value)
         try:
             if table:
                 built = annotation.model_validate(value)
@@ -178,8 +178,8 @@ def _table_in(schema: Any) -> Any:
 
 def _has_nan_string(text: bytes) -> bool:
     """Search for `_NAN_STRING`. That takes almost as long as validation, so rule out most texts first."""
-    lower = text.lower()
-    return bool((b"nan" in lower or b"inf" in lower or _LARGE_EXPONENT.search(lower)) and _NAN_STRING.search(text))
+    folded = text.translate(_FOLDED)
+    return bool((b"nan" in folded or b"inf" in folded or b"e000" in folded) and _NAN_STRING.search(text))
 
 
 def _parsed_nan(adapter: Any, built: Any) -> bool:

@@ -1,0 +1,97 @@
+"""A typed value is converted once on each side, whatever checks it passes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+from pydantic import BaseModel, field_validator
+
+from streammesh.declarations.signature import Arguments, written
+from streammesh.errors import InvalidPayload
+from streammesh.serialization import codec
+
+
+@dataclass
+class Car:
+    make: str
+    price: Decimal = Decimal(1)
+    note: str | None = None
+
+
+@dataclass
+class UsedCar(Car):
+    pass
+
+
+@dataclass
+class Fleet:
+    cars: dict[str, list[Car | None]]
+
+
+def move(fleet: Fleet) -> Fleet:
+    return fleet
+
+
+class Name(BaseModel):
+    text: str
+    note: str | None = None
+
+    @field_validator("text")
+    @classmethod
+    def counted(cls, text: str) -> str:
+        VALIDATED.append(text)
+        return text
+
+
+VALIDATED: list[str] = []
+
+
+def greet(names: list[Name], by_key: dict[str, Name]) -> None: ...
+
+
+def test_declared_classes_are_not_rebuilt_by_the_sender(monkeypatch: pytest.MonkeyPatch) -> None:
+    fleet = Fleet({"north": [Car("VW"), None]})
+    monkeypatch.delattr(codec, "decode")
+    Arguments.of("move", move).check_classes({"fleet": fleet}, "move")
+    assert written(move, fleet, strict=True) == codec.encode(fleet)
+
+
+def test_a_subclass_behind_many_exact_items_fails_at_the_call() -> None:
+    fleet = Fleet({"north": [*[Car("VW")] * 50, UsedCar("VW")]})
+    with pytest.raises(InvalidPayload, match="this UsedCar would be deserialized as Car"):
+        Arguments.of("move", move).check_classes({"fleet": fleet}, "move")
+
+
+def test_a_field_may_be_named_make() -> None:
+    given = {"fleet": {"cars": {"north": [{"make": "VW"}]}}}
+    assert Arguments.of("move", move).bind(given, "payload", "move") == {"fleet": Fleet({"north": [Car("VW")]})}
+
+
+def test_null_does_not_repeat_the_round_trip_of_a_model() -> None:
+    name = Name(text="Ada")
+    VALIDATED.clear()
+    codec.encode(name)
+    assert VALIDATED == ["Ada"]
+
+
+@pytest.mark.parametrize(("field", "place"), [("names", r"names\[1\]\.text"), ("by_key", r"by_key\.b\.text")])
+def test_an_error_in_models_validated_together_names_its_item(field: str, place: str) -> None:
+    items = {"a": {"text": "Ada"}, "b": {"text": 1}, "c": {}}
+    given = {"names": [], "by_key": {}, field: items if field == "by_key" else [*items.values()]}
+    with pytest.raises(InvalidPayload, match=place):
+        Arguments.of("greet", greet).bind(given, "payload", "greet")
+
+
+def test_a_pydantic_dataclass_with_slots_may_hold_none_but_not_nan() -> None:
+    @pydantic.dataclasses.dataclass(slots=True)
+    class Reading:
+        value: float | None
+
+    make: Any = Reading
+    assert codec.encode(make(None)) == b'{"value":null}'
+    with pytest.raises(InvalidPayload, match="NaN"):
+        codec.encode(make(float("nan")))
