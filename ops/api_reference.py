@@ -50,7 +50,7 @@ SUBJECTS = {
     "gateway.md": ("Gateway and console", "gateway.* gateway.push.push_agent web.*"),
     "integrations.md": (
         "Framework adapters",
-        "integrations.pydantic_ai.* integrations.openai_agents.* integrations.django.*",
+        "integrations.pydantic_ai.* integrations.openai_agents.* integrations.langgraph.* integrations.django.*",
     ),
 }
 #: The names of the async `Mesh` that users may rely on, by purpose. Every other name is internal.

@@ -40,6 +40,7 @@ MODULES = (
     "streammesh.gateway",
     "streammesh.integrations.django",
     "streammesh.integrations.openai_agents",
+    "streammesh.integrations.langgraph",
     "streammesh.integrations.pydantic_ai",
 )
 #: Public names in modules without `__all__`.
