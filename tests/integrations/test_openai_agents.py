@@ -135,6 +135,7 @@ async def test_errors_keep_their_types_in_a_replay(kit: Any, sdk: Any, mesh: Mes
         await asyncio.Event().wait()
 
     provider = kit.Provider([503, kit.httpx2.ReadTimeout("slow"), [kit.call("hang", "h")]])
+    provider.config.model_settings = sdk.ModelSettings(retry=sdk.ModelRetrySettings(max_retries=0))
 
     async def flow(run: Run) -> list[Any]:
         seen: list[Any] = []

@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 import re
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz
+from itertools import product
 from typing import Any
 
 from streammesh.integrations.llm.retries import MAX_RETRY_DELAY_S, backoff
@@ -38,8 +39,9 @@ def retry_decision(
         retries = OUTAGE_RETRIES if transient else unknown_retries
     if transient is False or number >= retries:
         return {"again": False}
+    parsed = [seconds for seconds in _attributes(error, "retry_after") if isinstance(seconds, int | float)]
     # A short Retry-After must not use up the attempts, and the runs that one outage has stopped must not stay in step.
-    wait = max(backoff(number) * random.uniform(1, 1.2), *map(_asked_wait, _causes(error)))
+    wait = max(*parsed, retry_after(_headers(error), time.time()), backoff(number) * random.uniform(1, 1.2))
     return {"again": True, "retry_after": min(MAX_RETRY_DELAY_S, wait), "attempt": f"{number + 1} of {retries + 1}"}
 
 
@@ -48,21 +50,16 @@ def is_transient(error: BaseException) -> bool | None:
     if isinstance(error, BaseExceptionGroup):
         members = {is_transient(member) for member in error.exceptions}
         return True if True in members else None if None in members else False
-    causes = _causes(error)
-    for cause in causes:
-        if (hint := _headers(cause).get("x-should-retry", "").lower()) in ("true", "false"):
-            return hint == "true"
-    if any(_HOPELESS.search(f"{_labels(cause)} {cause}") for cause in causes):
+    if (hint := _headers(error).get("x-should-retry", "").lower()) in ("true", "false"):
+        return hint == "true"
+    labels = repr([(type(cause).__mro__, getattr(cause, "body", None)) for cause in _causes(error)])
+    if _HOPELESS.search(f"{labels} {[*map(str, _causes(error))]}"):
         return False
-    for cause in causes:
-        if status := _status(cause):
+    for status in _attributes(error, "status_code", "code", "status", "HTTPStatusCode"):
+        if isinstance(status, int) and 400 <= status < 600:
             return status in (408, 409, 429) or status >= 500
-        # This attribute is LangChain's.
-        if (retryable := getattr(cause, "is_retryable", None)) is True or _TRANSIENT.search(_labels(cause)):
-            return True
-        if retryable is False:
-            return False
-    return None
+    # That attribute is LangChain's.
+    return True if _TRANSIENT.search(labels) else next(_attributes(error, "is_retryable"), None)
 
 
 def retry_after(headers: Mapping[str, str], now: float) -> float:
@@ -74,11 +71,6 @@ def retry_after(headers: Mapping[str, str], now: float) -> float:
     return 0.0
 
 
-def _asked_wait(error: BaseException) -> float:
-    parsed = getattr(error, "retry_after", None)
-    return parsed if isinstance(parsed, int | float) else retry_after(_headers(error), time.time())
-
-
 def _causes(error: BaseException) -> list[BaseException]:
     """An error that was merely being handled says nothing about this one, so the context does not count."""
     causes = [error]
@@ -87,18 +79,16 @@ def _causes(error: BaseException) -> list[BaseException]:
     return causes
 
 
-def _labels(error: BaseException) -> str:
-    return repr([[kind.__name__ for kind in type(error).__mro__], getattr(error, "body", None)])
-
-
-def _status(error: BaseException) -> int | None:
-    response = getattr(error, "response", None)
-    found = [getattr(holder, name, None) for holder in (error, response) for name in ("status_code", "code", "status")]
-    if isinstance(response, dict):
-        found.append(response.get("ResponseMetadata", {}).get("HTTPStatusCode"))
-    return next((status for status in found if isinstance(status, int) and 400 <= status < 600), None)
+def _attributes(error: BaseException, *names: str) -> Iterator[Any]:
+    """Yield the attributes of an error, its causes and their responses. The response of botocore is a dict."""
+    for cause in _causes(error):
+        response = getattr(cause, "response", None)
+        fields = response.get("ResponseMetadata", {}) if isinstance(response, dict) else {}
+        for holder, name in product((cause, response), names):
+            if (value := getattr(holder, name, fields.get(name))) is not None:
+                yield value
 
 
 def _headers(error: BaseException) -> dict[str, str]:
-    headers = getattr(error, "headers", None) or getattr(getattr(error, "response", None), "headers", None)
-    return {str(name).lower(): str(value) for name, value in headers.items()} if isinstance(headers, Mapping) else {}
+    headers = next((found for found in _attributes(error, "headers") if isinstance(found, Mapping)), {})
+    return {str(name).lower(): str(value) for name, value in headers.items()}

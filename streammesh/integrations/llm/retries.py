@@ -58,7 +58,7 @@ async def with_retries(
         else:
             paths.append(run.last_path)
             return result
-        wait = data.get("retry_after") or backoff(number)
-        number += 1
-        _log.warning("run=%s step %s is retried in %.1f s, after attempt %d", run.id, paths[-1], wait, number)
+        wait, number = data.get("retry_after") or backoff(number), number + 1
+        if not run.replaying:
+            _log.warning("run=%s step %s is retried in %.1f s, after attempt %d", run.id, paths[-1], wait, number)
         await run.sleep(wait)

@@ -44,7 +44,7 @@ class AgentRun:
         try:
             yield
         except Exception as error:
-            invalid = isinstance(error, agents.ModelBehaviorError | agents.ModelRefusalError)
+            invalid = isinstance(error, agents.ModelBehaviorError | agents.ModelRefusalError | agents.ModelTimeoutError)
             failure = error if isinstance(error, StepFailed) else error.__cause__
             if failure.path in self.paths if isinstance(failure, StepFailed) else invalid:
                 run.blame(error, *self.paths)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from email.utils import parsedate_tz
 from typing import Any, cast
 
 import agents
 import httpx2
 import openai
 
+from streammesh import current_run
 from streammesh.errors import ConfigError, StepFailed
+from streammesh.integrations.llm.outages import retry_after
 
 _SDK_ERRORS = ("MaxTurnsExceeded", "ModelBehaviorError", "ModelRefusalError", "ToolTimeoutError", "UserError")
 #: The response headers that retry policies read. Others, such as cookies, stay out of the journal.
@@ -60,6 +63,9 @@ def _load_error(data: dict[str, Any]) -> Exception:
         found = vars(openai).get(data["class"])
         kind = found if isinstance(found, type) and issubclass(found, openai.APIStatusError) else openai.APIStatusError
         response = httpx2.Response(data["status"], headers=data["headers"], request=request)
+        if parsedate_tz(date := response.headers.get("retry-after", "")) and (run := current_run()):
+            # A retry policy would compare the date with the wall clock, and skip its recorded sleep in a replay.
+            response.headers["retry-after"] = str(retry_after({"retry-after": date}, run.now().timestamp()))
         error: Exception = kind.__new__(kind)
         openai.APIStatusError.__init__(cast(Any, error), data["message"], response=response, body=data["body"])
         return error

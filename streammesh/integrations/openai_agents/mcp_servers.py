@@ -66,7 +66,7 @@ class JournaledServer(Proxy):
 
         def attempt(number: int) -> Awaitable[Any]:
             data = {"again": number < retries}
-            return step(name, connected, data.copy, retry_key=lambda: f"{server.name} {key()}", **options)
+            return step(name, connected, lambda _: data, retry_key=lambda: f"{server.name} {key()}", **options)
 
         with original_errors():
             return await (with_retries(run, attempt, []) if (run := current_run()) else connected())

@@ -21,9 +21,9 @@ class Proxy:
 
 
 async def step(
-    name: str, function: Callable[[], Awaitable[Any]], more_data: Callable[[], dict[str, Any]] = dict, **options: Any
+    name: str, function: Callable[[], Awaitable[Any]], more_data: Callable[[Any], Any] = lambda _: {}, **options: Any
 ) -> Any:
-    """Run ``function`` with the ``options`` of `Run.library_step`. ``more_data`` adds to the error data."""
+    """Run ``function`` with the ``options`` of `Run.library_step`. ``more_data(error)`` adds error data."""
 
     async def redacting() -> Any:
         try:
@@ -33,7 +33,7 @@ async def step(
             raise
 
     def error_data(error: BaseException) -> dict[str, Any] | None:
-        return {**(dump_error(error) or {}), **more_data()} or None
+        return {**(dump_error(error) or {}), **more_data(error)} or None
 
     if (run := current_run()) is None:
         # The inner run of Agent.as_tool inherits journaled objects, and is already part of a step.

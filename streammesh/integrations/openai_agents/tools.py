@@ -105,7 +105,7 @@ class _Attempt:
             recorded = await step(
                 f"tool.{name}",
                 self._execute,
-                lambda: self._fields,
+                lambda _: self._fields,
                 fingerprint=[context.tool_call_id, self._arguments],
                 # Some providers repeat call IDs, so the key is the conversation.
                 retry_key=AgentRun.current().key,
