@@ -1,65 +1,71 @@
-"""Finds NaN and Infinity in a value that the codec has written, because orjson and Pydantic turn them into null.
-
-The search converts nothing. It handles all the objects of one class and depth together, which avoids a call for each.
-"""
+"""Finds NaN and Infinity in a value that the codec has written, because orjson and Pydantic turn them into null."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
-from itertools import chain
-from math import isfinite
+from functools import cache, partial
+from math import isfinite, nan
 from operator import attrgetter, methodcaller
 from typing import Any
 
+from streammesh.serialization.plain_models import is_plain
 from streammesh.serialization.pydantic_models import (
     ARRAYS_AND_SETS,
     FINITE,
     dataclass_names,
+    fields_of,
     has_non_finite,
     schema_mentions,
 )
 
 #: The parts of a core schema that may write a number which is not in a field.
 _OWN_OUTPUT = ("'serialization'", "'computed-field'")
-#: Unlike `type`, this sees through a lazy proxy.
-_class_of = attrgetter("__class__")
 
 
-def holds_nan(value: Any, finite: Iterable[Any]) -> bool:
-    """Return whether ``value`` holds NaN or Infinity. The models in ``finite`` are known not to."""
-    level, seen = [value], {id(model): model for model in finite}
-    while level:
-        kinds, below = set(map(_class_of, level)), list[Any]()
-        for kind in kinds - FINITE:
-            items = level if len(kinds) == 1 else [item for item in level if item.__class__ is kind]
-            if hasattr(kind, "__pydantic_serializer__"):
-                # An attribute that is not written, such as a cached property, may lead back to its model.
-                items = [seen.setdefault(id(item), item) for item in items if id(item) not in seen]
-                by_fields = hasattr(kind, "__pydantic_core_schema__") and not schema_mentions(kind, _OWN_OUTPUT)
-                if not by_fields and any(map(_dumps_nan, items)):
-                    return True
-            if not issubclass(kind, float):
-                below += _contents(kind, items)
-            elif not all(map(isfinite, items)):
+def holds_nan(value: Any, plain_models: bool) -> bool:
+    """Search ``value`` without converting it again. With ``plain_models``, all its models are known to be plain."""
+    pending = [value]
+    while pending:
+        if (kind := type(item := pending.pop())) is float:
+            if not isfinite(item):
                 return True
-        level = below
+        elif kind not in FINITE:
+            try:
+                # Unlike `type`, `__class__` sees through a lazy proxy.
+                pending += _reader(item.__class__, plain_models)(item)
+            except AttributeError:
+                # A dataclass field was never set.
+                pending += _fields(item)
     return False
 
 
-def _contents(kind: Any, items: list[Any]) -> Iterable[Any]:
+@cache
+def _reader(kind: Any, plain_models: bool) -> Callable[[Any], Iterable[Any]]:
+    """Return a function that lists the parts of an instance."""
     if issubclass(kind, (dict, *ARRAYS_AND_SETS)):
-        return chain.from_iterable(map(methodcaller("values"), items) if issubclass(kind, dict) else items)
-    names = ("value",) if issubclass(kind, Enum) else dataclass_names(kind) or ()
-    names = ("__dict__", "__pydantic_extra__") if hasattr(kind, "__pydantic_extra__") else names
-    return [getattr(item, name, None) for name in names for item in items]
+        return methodcaller("values") if issubclass(kind, dict) else iter
+    if issubclass(kind, (Enum, float)):
+        return lambda item: [item.value if isinstance(item, Enum) else float(item)]
+    if hasattr(kind, "__pydantic_serializer__"):
+        by_fields = hasattr(kind, "__pydantic_core_schema__") and not schema_mentions(kind, _OWN_OUTPUT)
+        return (lambda _: ()) if plain_models else partial(_parts_of_model, () if by_fields else ("python", "json"))
+    return attrgetter(*names) if len(names := dataclass_names(kind) or ()) > 1 else _fields
 
 
-def _dumps_nan(model: Any) -> bool:
-    """Check the output of a model's custom serializers and computed fields, such as an array converted to a list."""
-    for mode in ("python", "json"):
+def _fields(value: Any) -> list[Any]:
+    return [getattr(value, name, None) for name in dataclass_names(value.__class__) or ()]
+
+
+def _parts_of_model(modes: tuple[str, ...], model: Any) -> Iterable[Any]:
+    if is_plain(model):
+        return ()
+    for mode in modes:
+        # Custom serializers and computed fields may write numbers, such as an array converted to a list.
         with suppress(Exception):
             if has_non_finite(model.__pydantic_serializer__.to_python(model, mode=mode, warnings=False)):
-                return True
-    return False
+                return [nan]
+    # Other attributes are not written. A cached property may even lead back to the model.
+    parts = _fields(model) or map(getattr(model, "__dict__", {}).get, fields_of(type(model)) or ())
+    return [*parts, getattr(model, "__pydantic_extra__", None)]

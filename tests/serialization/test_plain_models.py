@@ -13,7 +13,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, PlainSerializ
 
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
-from streammesh.serialization.plain_models import are_plain
+from streammesh.serialization.plain_models import is_plain
 
 
 class Color(Enum):
@@ -81,7 +81,7 @@ def test_invalid_field_values_give_the_same_outcome_with_and_without_the_fast_pa
     models = [kind().model_copy(update={name: value}) for name in [*kind.model_fields, "other"] for value in ODD_VALUES]
     outcomes = [outcome(model) for model in models]
     assert {type(found) for found in outcomes} == {bytes, str}
-    monkeypatch.setattr(codec, "are_plain", lambda _: False)
+    monkeypatch.setattr(codec, "is_plain", lambda _: False)
     assert outcomes == [outcome(model) for model in models]
 
 
@@ -98,12 +98,12 @@ def test_invalid_field_values_give_the_same_outcome_with_and_without_the_fast_pa
 )
 def test_model_with_a_possibly_lossy_field_does_not_take_the_fast_path(field: Any) -> None:
     inner: Any = create_model("Inner", name=(field, "a"))
-    assert not are_plain([create_model("Outer", inner=(inner, inner()))()])
+    assert not is_plain(create_model("Outer", inner=(inner, inner()))())
 
 
 @pytest.mark.parametrize("config", [ConfigDict(extra="allow"), ConfigDict(str_to_upper=True)])
 def test_model_with_a_possibly_lossy_config_does_not_take_the_fast_path(config: ConfigDict) -> None:
-    assert not are_plain([create_model("Named", __config__=config, name=(str, "a"))()])
+    assert not is_plain(create_model("Named", __config__=config, name=(str, "a"))())
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
@@ -112,7 +112,7 @@ def test_one_odd_model_among_plain_ones_is_tried(place: Any, monkeypatch: pytest
     odd = [Order().model_copy(update={name: value}) for name in Order.model_fields for value in ODD_VALUES]
     values = [place([Order(), Line(), model, Order()]) for model in odd]
     outcomes = [*map(outcome, values)]
-    monkeypatch.setattr(codec, "are_plain", lambda _: False)
+    monkeypatch.setattr(codec, "is_plain", lambda _: False)
     assert outcomes == [*map(outcome, values)]
 
 
@@ -120,10 +120,10 @@ def test_aliases_are_plain_unless_two_fields_share_a_key() -> None:
     def model(first: str, second: str) -> Any:
         return create_model("Pair", a=(int, Field(1, alias=first)), b=(int, Field(2, alias=second)))()
 
-    assert are_plain([model("A", "B")])
+    assert is_plain(model("A", "B"))
     assert codec.encode(model("A", "B")) == b'{"A":1,"B":2}'
-    assert not are_plain([model("A", "A")])
-    assert not are_plain([model("b", "B")])
+    assert not is_plain(model("A", "A"))
+    assert not is_plain(model("b", "B"))
 
 
 def test_nan_is_found_in_a_plain_class_inside_a_model_that_is_tried() -> None:

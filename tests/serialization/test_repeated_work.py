@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
+from functools import cached_property
 from typing import Any
 
 import pydantic
@@ -13,6 +14,8 @@ from pydantic import BaseModel, field_validator
 from streammesh.declarations.signature import Arguments, written
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
+from streammesh.serialization.value_builders import shape_of
+from streammesh.serialization.value_errors import ValueMismatch
 
 
 @dataclass
@@ -78,10 +81,10 @@ def test_null_does_not_repeat_the_round_trip_of_a_model() -> None:
     assert VALIDATED == ["Ada"]
 
 
-@pytest.mark.parametrize(("field", "place"), [("names", r"names\[1\]\.text"), ("by_key", r"by_key\.b\.text")])
-def test_an_error_in_models_validated_together_names_its_item(field: str, place: str) -> None:
+@pytest.mark.parametrize(("name", "place"), [("names", r"names\[1\]\.text"), ("by_key", r"by_key\.b\.text")])
+def test_an_error_in_models_validated_together_names_its_item(name: str, place: str) -> None:
     items = {"a": {"text": "Ada"}, "b": {"text": 1}, "c": {}}
-    given = {"names": [], "by_key": {}, field: items if field == "by_key" else [*items.values()]}
+    given = {"names": [], "by_key": {}, name: items if name == "by_key" else [*items.values()]}
     with pytest.raises(InvalidPayload, match=place):
         Arguments.of("greet", greet).bind(given, "payload", "greet")
 
@@ -95,3 +98,43 @@ def test_a_pydantic_dataclass_with_slots_may_hold_none_but_not_nan() -> None:
     assert codec.encode(make(None)) == b'{"value":null}'
     with pytest.raises(InvalidPayload, match="NaN"):
         codec.encode(make(float("nan")))
+
+
+@dataclass
+class Swapped:
+    first: int = field(kw_only=True)
+    second: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "row"), [(Car, {"note": None, "price": "2.5", "make": "VW"}), (Swapped, {"first": 1, "second": 2})]
+)
+def test_a_long_list_of_dataclasses_is_built_like_its_single_items(kind: Any, row: dict[str, Any]) -> None:
+    one, many = shape_of(kind), shape_of(list[kind])
+    assert one is not None
+    assert many is not None
+    lacking = [{key: item for key, item in row.items() if key != name} for name in row]
+    changed = [row | {name: item} for name in [*row, "other"] for item in (None, True, 1, 1.5, "7", "x", [])]
+    for last in [row, None, [*row], *lacking, *changed, *(part | {"other": 1} for part in lacking)]:
+        try:
+            expected = repr([*map(one.build, [*[row] * 9, last])])
+        except ValueMismatch as error:
+            expected = str(error.within("[9]"))
+        try:
+            found = repr(many.build([*[row] * 9, last]))
+        except ValueMismatch as error:
+            found = str(error)
+        assert found == expected
+
+
+def test_the_search_for_nan_ends_at_urls_and_skips_cached_attributes() -> None:
+    class Page(BaseModel):
+        url: pydantic.HttpUrl
+        note: str | None = None
+
+        @cached_property
+        def itself(self) -> Any:
+            return self
+
+    page = Page.model_validate({"url": "https://example.org/"})
+    assert codec.encode(page.itself) == b'{"url":"https://example.org/","note":null}'
