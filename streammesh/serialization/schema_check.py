@@ -17,7 +17,7 @@ from referencing import Registry
 from referencing.exceptions import Unresolvable
 
 from streammesh.serialization import codec
-from streammesh.serialization.pydantic_rules import SCALAR_RULE, scalar_problem
+from streammesh.serialization.pydantic_rules import SCALAR_RULE, UNCONSTRAINED, scalar_problem
 from streammesh.serialization.scalar_builders import KINDS, SIMPLE
 from streammesh.serialization.value_errors import ValueMismatch
 
@@ -93,6 +93,26 @@ _Validator = validators.extend(  # type: ignore[no-untyped-call]
     | {keyword: partial(_if_possible, keyword) for keyword in ("$ref", "pattern", "multipleOf")},
     type_checker=Draft202012Validator.TYPE_CHECKER.redefine("integer", lambda _, value: type(value) is int),
 )
+
+
+class KeywordRule:
+    """A custom keyword for jsonschema-rs that applies the rule of `first_error`. ``rule`` has no subschemas."""
+
+    def __init__(self, keyword: str, schema: Any, rule: Any, path: Any) -> None:
+        self._errors = partial(_Validator.VALIDATORS[keyword], _Validator({}), rule)
+        self._keyword = keyword
+        self._unconstrained = UNCONSTRAINED.get(rule) if keyword == SCALAR_RULE else None
+        self._choices = rule if keyword == "enum" else ()
+        self._verdicts: dict[type, bool] = {}
+
+    def validate(self, value: Any) -> None:
+        if (holds := self._verdicts.get(type(value))) is None:
+            holds = (type(value) is str and value in self._choices) or not any(self._errors(value, {}) or ())
+            # These verdicts are the same for every value of the type.
+            if self._keyword == "type" or value is None or type(value) is self._unconstrained:
+                self._verdicts[type(value)] = holds
+        if not holds:
+            raise ValueError
 
 
 def first_error(value: Any, schema: Mapping[str, Any]) -> ValidationError | None:

@@ -51,6 +51,7 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
         "pyjwt": "jwt",
         "protobuf": "google",
         "mcp-types": "mcp_types",
+        "jsonschema-rs": "jsonschema_rs",
     }
     declared = {imported_as.get(name, name) for name in declared}
     imported = set(architecture.ALLOWED_IMPORTERS) - {"pytest"}  # the plugin runs inside pytest
