@@ -61,6 +61,7 @@ GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "everyday": everyday.measure,
     "values": values.measure,
     "goals": partial(values.measure, rows=values.GOALS),
+    "shapes": partial(values.measure, rows=values.OTHER_SHAPES),
     "release": release.measure,
     "enqueue": call_latency.enqueueing,
     "latency": call_latency.latency,
@@ -99,9 +100,11 @@ GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "console": console.measure,
     "reads": read_costs.measure,
 }
-SLOW = frozenset(["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps", "values"])
+SLOW = frozenset(
+    ["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps", "values", "shapes"]
+)
 #: The groups that can also measure another commit.
-COMPARING = ("release", "everyday", "calls", "values", "goals")
+COMPARING = ("release", "everyday", "calls", "values", "goals", "shapes")
 
 
 def spin() -> float:
@@ -122,7 +125,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=int,
         metavar="N",
         help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; "
-        f"{FULL.release_rounds} for release; {FULL.value_rounds} for values and goals)",
+        f"{FULL.release_rounds} for release; {FULL.value_rounds} for values, goals and shapes)",
     )
     parser.add_argument(
         "--against",

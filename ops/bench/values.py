@@ -28,6 +28,13 @@ OURS, PEER, OTHER_COMMIT = "this tree", "ChasquiMQ", "the other commit"
 CALLS = ("async call", "sync call", "HTTP call")
 STEPS = ("run.call", "run.step")
 LABELS = {"dict": "plain dict", "order": "order with 20 lines", "models": "1,000 models"}
+OTHER_LABELS = {
+    "tree": "tree of 341 dataclasses",
+    "events": "200 models in a tagged union",
+    "chat": "100 TypedDicts with long text",
+    "invoices": "dict of 200 models with date, enum, Decimal",
+    "contacts": "200 dataclasses with __post_init__",
+}
 DIRECTIONS = {"argument": "as argument", "result": "as result", "both": "in and out"}
 #: A higher ratio to the other commit is a regression.
 MOST_RATIO = 1.15
@@ -56,6 +63,12 @@ EVERYDAY = (
     *(Row(Work("dict", interface), "in bulk", Work("dict")) for interface in (*CALLS, *STEPS)),
     *(_by_hand(Work(shape, way, "both")) for shape in ("order", "models") for way in ("bulk", *CALLS, *STEPS)),
     _by_hand(Work("models", "HTTP call")),
+)
+OTHER_SHAPES = tuple(
+    _by_hand(Work(shape, interface, direction))
+    for shape in OTHER_LABELS
+    for direction in ("argument", "result")
+    for interface in ("bulk", *CALLS, *STEPS)
 )
 
 
@@ -136,7 +149,8 @@ def measure(size: Size, say: Callable[[str], None], against: str = "", rows: Seq
 
 def _figures(row: Row, costs: dict[tuple[str, Work], list[float]], against: str) -> Iterator[Figure]:
     work = row.work
-    name = f"{LABELS[work.shape]} {DIRECTIONS[work.direction]}, {work.interface}{', three headers' * work.headers}"
+    label = (LABELS | OTHER_LABELS)[work.shape]
+    name = f"{label} {DIRECTIONS[work.direction]}, {work.interface}{', three headers' * work.headers}"
     ours, floors = costs[OURS, work], costs[row.floor_system, row.floor_work]
     if floors and row.most:
         yield Figure.against(name, "µs", ours, row.floor, floors, most=row.most)
