@@ -13,13 +13,20 @@ from ops.bench.value_shapes import SHAPES
 
 
 class Work(NamedTuple):
-    """A shape that travels as "argument", "result" or "both". Unless it is ``typed``, it is converted by hand."""
+    """A shape that travels as "argument", "result" or "both". Unless it is ``typed``, it is converted by hand.
+
+    The interfaces "bulk" and "backlog" both enqueue a batch. Only "bulk" reads every result.
+    """
 
     shape: str
     interface: str = "bulk"
     direction: str = "argument"
     typed: bool = True
     headers: bool = False
+
+    def awaited(self, tasks: list[Any]) -> list[Any]:
+        # Tasks finish out of order, so the very last one does not show that a backlog is done.
+        return tasks if self.interface == "bulk" else tasks[-10:]
 
 
 def expect(work: Work, result: Any) -> None:

@@ -54,12 +54,17 @@ def _by_hand(work: Work) -> Row:
     return Row(work, "by hand", work._replace(typed=False))
 
 
+def _beside_peer(work: Work, most: float | None = None) -> Row:
+    return Row(work, PEER, work, PEER, most)
+
+
 GOALS = (
-    *(Row(Work(shape), PEER, Work(shape), PEER, most) for shape, most in (("dict", 1), ("order", 1), ("models", 2))),
-    Row(Work("dict", headers=True), "no headers", Work("dict"), most=1.25),
+    *(_beside_peer(Work(shape, "backlog"), most) for shape, most in (("dict", 1), ("order", 1), ("models", 2))),
+    Row(Work("dict", "backlog", headers=True), "no headers", Work("dict", "backlog"), most=1.25),
 )
 EVERYDAY = (
     *GOALS,
+    _beside_peer(Work("dict")),
     *(Row(Work("dict", interface), "in bulk", Work("dict")) for interface in (*CALLS, *STEPS)),
     *(_by_hand(Work(shape, way, "both")) for shape in ("order", "models") for way in ("bulk", *CALLS, *STEPS)),
     _by_hand(Work("models", "HTTP call")),
@@ -97,8 +102,9 @@ class System:
         return (self._cpu() - before) / count * 1e6
 
     def _cpu(self) -> float:
+        pids = [self._server.process.pid, *(child.pid for child in self._children)]
         # This is the ID of a process's CPU clock on Linux. /proc counts in steps of 10 ms, which is too coarse.
-        return sum(time.clock_gettime(~process.pid << 3 | 2) for process in (self._server.process, *self._children))
+        return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
 def _streammesh(stack: ExitStack, tree: Path, rows: Sequence[Row]) -> System:

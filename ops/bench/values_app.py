@@ -39,7 +39,8 @@ class Handlers:
     def __init__(self, name: str, shape: Shape, typed: bool) -> None:
         self.prefix = f"{name}_{'typed' if typed else 'by_hand'}"
         self.shape = shape
-        self.dump, self.load = dump, load = (_unchanged, _unchanged) if typed else (shape.dump, shape.load)
+        self.dump = dump = _unchanged if typed else shape.dump
+        self.load = load = _unchanged if typed else shape.load
         annotation = shape.annotation if typed else Any
 
         async def argument(value: Any) -> int:
@@ -87,7 +88,7 @@ class Client:
 
     def __init__(self, mesh: Mesh, blocking: streammesh.sync.Mesh, port: int) -> None:
         self.mesh = mesh
-        self.blocking = blocking
+        self.blocking: Any = blocking
         self.http = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
         # An HTTP caller has JSON, whatever the handler declares.
         self.data = {name: shape.dump(shape.value) for name, shape in SHAPES.items()}
@@ -102,14 +103,13 @@ class Client:
         if work.interface == "HTTP call":
             return 1, self.post(f"{handlers.prefix}_{direction}", 1 if direction == "result" else self.data[work.shape])
         if work.interface == "async call":
-            replies = [await self.mesh.call(handler, value=handlers.argument(direction))]
-        elif work.interface == "sync call":
-            replies = [self.blocking.call(handler, value=handlers.argument(direction))]
-        else:
-            payloads = [{"value": handlers.argument(direction)} for _ in range(handlers.shape.batch)]
-            tasks = await self.mesh.enqueue_many(handler, payloads, headers=HEADERS if work.headers else None)
-            replies = await self.mesh.results(tasks, timeout=TIMEOUT)
-        return len(replies), [handlers.read(direction, reply) for reply in replies][-1]
+            return 1, handlers.read(direction, await self.mesh.call(handler, value=handlers.argument(direction)))
+        if work.interface == "sync call":
+            return 1, handlers.read(direction, self.blocking.call(handler, value=handlers.argument(direction)))
+        payloads = [{"value": handlers.argument(direction)} for _ in range(handlers.shape.batch)]
+        tasks = await self.mesh.enqueue_many(handler, payloads, headers=HEADERS if work.headers else None)
+        replies = await self.mesh.results(work.awaited(tasks), timeout=TIMEOUT)
+        return len(tasks), [handlers.read(direction, reply) for reply in replies][-1]
 
     def post(self, name: str, value: Any) -> Any:
         headers = {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"}

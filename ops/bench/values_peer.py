@@ -30,13 +30,13 @@ async def client(url: str) -> None:
     async def batch(work: Work) -> tuple[int, Any]:
         shape = SHAPES[work.shape]
         jobs = [{"name": work.shape, "data": {"value": shape.dump(shape.value)}} for _ in range(shape.batch)]
-        ids = [job.id for job in await queue.add_bulk(jobs)]
+        ids = [job.id for job in work.awaited(await queue.add_bulk(jobs))]
         # The peer does not push results. Rare polls for a single one keep the cost of waiting out of the figure.
         while await queue.get_job_result(ids[-1]) is None:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
         while None in (results := await queue.get_job_result_bulk(ids)):  # noqa: ASYNC110
             await asyncio.sleep(0.02)
-        return len(results), results[-1]
+        return len(jobs), results[-1]
 
     async with chasquimq.Queue("values", redis_url=url) as queue:
         await take_turns(batch)
