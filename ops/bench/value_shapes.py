@@ -1,4 +1,4 @@
-"""The values of the `values` groups, and their conversion by hand. Peers import this file, so it needs only Pydantic."""
+"""The values of the `values` groups. Peers import this file too, so it needs only Pydantic."""
 
 from __future__ import annotations
 

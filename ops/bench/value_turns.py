@@ -1,4 +1,4 @@
-"""What the clients of the `values` groups are asked to do, and the loop in which they do it."""
+"""The work that the clients of the `values` groups are given, and the loop in which they do it."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ class Client:
     """Does one batch of a `Work` through each interface."""
 
     def __init__(self, mesh: Mesh, blocking: streammesh.sync.Mesh, port: int) -> None:
-        self.mesh = mesh
+        self.mesh: Any = mesh
         self.blocking: Any = blocking
         self.http = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)
         # An HTTP caller has JSON, whatever the handler declares.
