@@ -7,13 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from functools import lru_cache, partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, get_args
 
 from streammesh.errors import InvalidPayload
 from streammesh.serialization import codec
 from streammesh.serialization.annotations import hints_of, name_of
 from streammesh.serialization.ciphertext import is_encrypted
-from streammesh.serialization.pydantic_models import has_non_finite, is_table
+from streammesh.serialization.pydantic_models import fields_of, has_non_finite, is_table
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.wire.error_text import error_text, message_of
 
@@ -35,6 +35,15 @@ def is_pydantic(kind: Any) -> bool:
 def is_bare_model(kind: Any) -> bool:
     """Return whether ``kind`` is BaseModel itself rather than a subclass."""
     return getattr(kind, "__module__", "") == "pydantic.main" and getattr(kind, "__name__", "") == "BaseModel"
+
+
+def certain_models(annotation: Any) -> list[Any]:
+    """Return the model classes that ``annotation`` never confuses: itself, or the members of a union with tags."""
+    kinds, markers = [annotation], [*getattr(annotation, "__metadata__", ())]
+    if len(markers) == 1 and type(tag := getattr(markers[0], "discriminator", None)) is str and not markers[0].metadata:
+        tags = [(kind, (fields_of(kind) or {}).get(tag)) for kind in get_args(annotation.__origin__)]
+        kinds = [kind for kind, field in tags if len(get_args(getattr(field, "annotation", None))) == 1]
+    return [kind for kind in kinds if isinstance(kind, type) and hasattr(kind, "__pydantic_root_model__")]
 
 
 def by_pydantic(annotation: Any, *, many: bool = False) -> Callable[[Any], Any]:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import cached_property
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import pydantic
 import pytest
-from pydantic import BaseModel, field_validator
+from pydantic import BaseModel, Field, field_validator
 
 from streammesh.declarations.signature import Arguments, written
 from streammesh.errors import InvalidPayload
@@ -138,3 +138,46 @@ def test_the_search_for_nan_ends_at_urls_and_skips_cached_attributes() -> None:
 
     page = Page.model_validate({"url": "https://example.org/"})
     assert codec.encode(page.itself) == b'{"url":"https://example.org/","note":null}'
+
+
+@dataclass
+class Folder:
+    children: list[Folder]
+
+
+@dataclass
+class Archive(Folder):
+    pass
+
+
+class Viewed(BaseModel):
+    kind: Literal["viewed"] = "viewed"
+
+
+class ViewedTwice(Viewed):
+    pass
+
+
+class Bought(BaseModel):
+    kind: Literal["bought"] = "bought"
+
+
+def store(root: Folder, events: list[Annotated[Viewed | Bought, Field(discriminator="kind")]]) -> None: ...
+
+
+def test_trees_and_tagged_unions_are_tried_only_if_they_hold_a_subclass(monkeypatch: pytest.MonkeyPatch) -> None:
+    check = Arguments.of("store", store).check_classes
+    with pytest.raises(InvalidPayload, match="this Archive would be deserialized as Folder"):
+        check({"root": Folder([Folder([Archive([])])])}, "store")
+    with pytest.raises(InvalidPayload, match="this ViewedTwice would be deserialized as Viewed"):
+        check({"events": [Bought(), ViewedTwice()]}, "store")
+    monkeypatch.delattr(codec, "decode")
+    check({"root": Folder([Folder([Folder([])])]), "events": [Bought(), Viewed()]}, "store")
+
+
+def test_a_tree_that_contains_itself_is_left_to_the_codec() -> None:
+    root = Folder([])
+    root.children += [root, root]
+    Arguments.of("store", store).check_classes({"root": root}, "store")
+    with pytest.raises(InvalidPayload, match="contains itself"):
+        codec.encode(root)
