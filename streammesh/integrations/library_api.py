@@ -21,7 +21,7 @@ def require_api(package: str, tested: str, names: Mapping[str, str], missing: It
         except (ImportError, AttributeError):
             absent.append(path)
             continue
-        fields = getattr(owner, "__dataclass_fields__", ())
+        fields = [*getattr(owner, "__dataclass_fields__", ()), *getattr(owner, "__annotations__", ())]
         absent += [f"{path}.{name}" for name in attributes.split() if name not in fields and not hasattr(owner, name)]
     if absent:
         raise ConfigError(

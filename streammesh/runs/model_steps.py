@@ -1,8 +1,9 @@
-"""Reads the journal records of the Pydantic AI and OpenAI Agents adapters, without importing either framework.
+"""Reads the journal records of the adapters for LLM frameworks, without importing a framework.
 
 The adapters' steps are inside a section. A model step is named ``model`` or ``model.<operation>``, and its result is
 the framework's response. Any result may be wrapped as ``{"$result": …, "changes": …, "tokens": …}``. Journals hold
 whatever a provider or another adapter wrote, so a record of another shape is treated as an ordinary step.
+A LangGraph node may have any name. It is a model step if it has ``tokens``, and its wrapper has the ``exchange``.
 """
 
 from __future__ import annotations
@@ -59,6 +60,9 @@ def is_adapter_step(record: Record) -> bool:
 
 
 def is_model_step(record: Record) -> bool:
+    if isinstance(shown := record.get("shown"), dict) and "node" in shown:
+        holders = [record, record.get("data") or {}, *wrappers_of(record)]
+        return "tool" not in shown and any("tokens" in holder for holder in holders)
     return str(record.get("name")).partition(".")[0] == "model" and is_adapter_step(record)
 
 
@@ -67,6 +71,8 @@ def tool_name(record: Record) -> str:
     match record:
         case {"shown": {"tool": str(name)}}:
             return name
+        case {"shown": {"node": _}}:
+            return ""
         case {"name": str(name)} if name.startswith("tool.") and is_adapter_step(record):
             return name.removeprefix("tool.")
     return ""
@@ -91,11 +97,18 @@ def output_of(record: Record) -> Any:
     match result := result_of(record):
         case {"kind": "tool_return" | "tool_content_result", "result": returned} if is_adapter_step(record):
             return returned
+        case {"$": ["object", _, {"tool_call_id": _, "content": content}]} if tool_name(record):
+            return parsed(content)
         case {"json": str(text), **others} if not others and tool_name(record):
             return parsed(text)
         case {"value": str(text)} if record["name"].startswith("output.") and tool_name(record):
             return parsed(text)
     return result
+
+
+def exchange_of(record: Record) -> dict[str, Any]:
+    """Return the ``model`` that a LangGraph node has called, and the new ``messages`` with its replies."""
+    return next((each["exchange"] for each in wrappers_of(record) if isinstance(each.get("exchange"), dict)), {})
 
 
 def response_of(record: Record) -> Mapping[str, Any] | None:
@@ -114,6 +127,11 @@ def response_of(record: Record) -> Mapping[str, Any] | None:
 
 def reply_of(record: Record) -> Reply | None:
     """Return the model's response, or None if the record is not a successful model request."""
+    match exchange_of(record):
+        case {"model": str(model), "messages": [*_, {"content": str(text), "calls": list(calls)}]} if is_model_step(
+            record
+        ):
+            return Reply(model, [("text", text)] * bool(text) + [part for call in calls for part in _parts(call)])
     if (response := response_of(record)) is None:
         return None
     items = response["parts"] if isinstance(response.get("parts"), list) else response["output"]
@@ -126,6 +144,8 @@ def _parts(item: Any) -> list[tuple[str, Any]]:
             return [(kind, text)] if text else []
         case {"part_kind": "tool-call", "tool_name": str(name)}:
             return [("call", ToolCall(name, str(item.get("tool_call_id", "")), item.get("args") or {}))]
+        case {"name": str(name), "args": arguments, "id": id}:
+            return [("call", ToolCall(name, str(id), arguments))]
         case {"type": "function_call", "name": str(name)}:
             return [("call", ToolCall(name, str(item.get("call_id", "")), item.get("arguments")))]
         case {"type": "message", "content": list(content)} | {"type": "reasoning", "content": [_, *_] as content}:

@@ -12,6 +12,7 @@ from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.model_steps import (
     Reply,
     ToolCall,
+    exchange_of,
     in_section,
     is_model_step,
     parsed,
@@ -52,6 +53,8 @@ def conversation(run: RunSteps) -> list[Step]:
 def turn_of(step: Step, record: Record) -> Turn:
     reply, is_model = reply_of(record), is_model_step(record)
     shown = record["shown"] if is_model and isinstance(record.get("shown"), dict) else {}
+    if reply and (exchange := exchange_of(record)):
+        shown = {"messages": exchange["messages"][:-1]}
     model = str((reply and reply.model) or shown.get("model") or "")
     superseded = record["what"] == "superseded"
     return Turn(step, scope_of(step.path), is_model, model, tool_name(record), _prompt(shown), reply, superseded)
