@@ -1,7 +1,9 @@
 """A model request outlasts a provider's outage. The frameworks use their real clients, against a mock on loopback."""
 
+import asyncio
 import copy
 import json
+import re
 import socket
 import threading
 import time
@@ -112,7 +114,27 @@ def openai_agents(url, retries=None, options=(), **settings):
     return ask
 
 
-FRAMEWORKS = [pydantic_ai, openai_agents]
+def langgraph(url, policy=None, stream=False):
+    from langchain_openai import ChatOpenAI
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    from streammesh.integrations.langgraph import run_graph
+
+    # This adapter cannot turn off the client's retries.
+    model = ChatOpenAI(model="mock", base_url=url, api_key=KEY, max_retries=0)
+
+    async def chat(state):
+        return {"messages": [await model.ainvoke(state["messages"])]}
+
+    graph = StateGraph(MessagesState).add_node(chat, retry_policy=policy).add_edge(START, "chat").compile()
+
+    async def ask(run):
+        return (await run_graph(run, graph, {"messages": ["Sign?"]}, stream=stream))["messages"][-1].content
+
+    return ask
+
+
+FRAMEWORKS = [pydantic_ai, openai_agents, langgraph]
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 
 
@@ -196,6 +218,14 @@ async def test_waiting_run_says_why(mesh, provider, framework):
     assert "attempt" not in (await RunExplainer(mesh.store, mesh.keys).explain(handle.id)).text
 
 
+@each_framework
+async def test_each_concurrent_request_has_its_own_explanation(mesh, provider, framework):
+    ask, provider.script = framework(provider.url), [failure(status, retry_after="200") for status in (502, 503)]
+    handle, _ = await start(mesh, lambda run: asyncio.gather(run.sleep(900), *map(ask, [run] * 3)), timers=False)
+    text = (await RunExplainer(mesh.store, mesh.keys).explain(handle.id)).text
+    assert sorted(re.findall(r"which failed in attempt 1 of 11: .*?code: (\d+)", text)) == ["502", "503"]
+
+
 async def test_panel_has_no_deadline_that_an_outage_could_miss(mesh, provider):
     roles = [Agent(framework.__name__) for framework in FRAMEWORKS]
     for role, framework in zip(roles, FRAMEWORKS, strict=True):
@@ -219,10 +249,13 @@ async def test_panel_has_no_deadline_that_an_outage_could_miss(mesh, provider):
     assert await handle.result(timeout=10) == "yes"
 
 
-@pytest.mark.parametrize("framework", [pydantic_ai, openai_agents])
+@each_framework
 async def test_explicit_number_of_retries_wins(mesh, provider, framework):
+    from langgraph.types import RetryPolicy
+
+    options = {"policy": RetryPolicy(max_attempts=2, retry_on=Exception)} if framework is langgraph else {"retries": 1}
     provider.script = [failure(503)] * 3
-    assert "503" in str(await outcome(mesh, framework(provider.url, retries=1)))
+    assert "503" in str(await outcome(mesh, framework(provider.url, **options)))
     assert len(provider.requests) == 2
 
 
@@ -233,9 +266,10 @@ async def test_bug_in_a_pydantic_ai_model_gets_three_retries(mesh, caplog):
     assert len(waits(caplog)) == 3
 
 
-async def test_errors_inside_a_stream_are_retried(mesh, provider):
+@pytest.mark.parametrize("framework", [pydantic_ai, langgraph])
+async def test_errors_inside_a_stream_are_retried(mesh, provider, framework):
     provider.script = [(200, {}, [chunk("n"), failure(500, "server_error")[2]])] * 5
-    assert await outcome(mesh, pydantic_ai(provider.url, stream=True)) == "yes"
+    assert await outcome(mesh, framework(provider.url, stream=True)) == "yes"
     assert len(provider.requests) == 6
 
 
