@@ -6,7 +6,6 @@ import io
 import os
 import sys
 import threading
-from contextlib import suppress
 
 #: Python's -X option with the descriptor of the supervisor's stdin. Unlike a variable, no subprocess inherits it.
 STDIN_OPTION = "streammesh_stdin"
@@ -34,9 +33,7 @@ class _PromptInput(io.TextIOWrapper):
 
 
 def use_supervisors_stdin() -> None:
-    """Let a debugger's prompt read the terminal. A supervised agent's descriptor 0 is a pipe that never has input."""
+    """Let a debugger's prompt read the terminal. A supervised agent's descriptor 0 is empty."""
     if descriptor := sys._xoptions.get(STDIN_OPTION):
-        # The application may have closed the descriptor during its import.
-        with suppress(OSError):
-            os.set_inheritable(int(descriptor), False)
-            sys.stdin = _PromptInput(os.fdopen(int(descriptor), "rb", closefd=False), encoding="locale")
+        os.set_inheritable(int(descriptor), False)
+        sys.stdin = _PromptInput(os.fdopen(int(descriptor), "rb", closefd=False), encoding="locale")

@@ -101,6 +101,36 @@ def test_a_forgotten_breakpoint_does_not_hang_a_supervised_agent(cli: Cli, spawn
     assert cli.state("t") == "dead"
 
 
+READS_STDIN = """
+import os, subprocess
+from streammesh import Agent
+
+def read_input():
+    return subprocess.check_output(["cat"], text=True)
+
+agent = Agent("shop")
+agent.capability("read")(read_input)
+if "STREAMMESH_TEST_IMPORTED" in os.environ:
+    print("the subprocess read", repr(read_input()))
+    breakpoint()
+os.environ["STREAMMESH_TEST_IMPORTED"] = "by the supervisor"
+"""
+
+
+def test_a_supervised_agent_gives_input_to_breakpoints_and_none_to_subprocesses(
+    cli: Cli, spawn: Spawner, tmp_path: Path
+) -> None:
+    (tmp_path / "shop.py").write_text(READS_STDIN)
+    cli.ok("enqueue", "read", "--id", "t")
+    command = [sys.executable, "-m", "streammesh", *SUPERVISED, "--burst"]
+    said = subprocess.check_output(
+        command, input="p 6 * 7\ncontinue\n", text=True, env=spawn.environment, cwd=tmp_path, timeout=60
+    )
+    assert "the subprocess read ''" in said
+    assert "(Pdb) 42" in said
+    assert cli.ok("task", "show", "t", "--json").json["result"] == ""
+
+
 @pytest.mark.full
 def test_a_blocked_loop_ends_the_process_only_after_the_prompt() -> None:
     program = (
