@@ -1,12 +1,10 @@
-"""Blocking helpers that inspect RQ queues, move their jobs into the mesh and read RQ cron files."""
+"""Blocking helpers that inspect RQ queues and move their jobs into the mesh."""
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from streammesh.errors import ConfigError, InvalidName, PayloadConflict, PayloadError
@@ -44,21 +42,6 @@ class WaitingJob:
 
     id: str
     function: str
-    payload: Mapping[str, Any]
-    problem: str = ""
-    #: The arguments of ``agent.capability`` that keep the job's behavior.
-    options: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Cron:
-    """A job from an RQ cron file. ``every`` is in seconds. ``problem`` explains why it cannot become a schedule."""
-
-    name: str
-    function: str
-    queue: str
-    cron: str | None
-    every: int | None
     payload: Mapping[str, Any]
     problem: str = ""
     #: The arguments of ``agent.capability`` that keep the job's behavior.
@@ -197,39 +180,3 @@ def _load(client: Any, id: str, trust_pickle: bool) -> tuple[Any, str]:
 def capability_of(function: str) -> str:
     """Derive a valid capability name from a function's name."""
     return re.sub(r"[^a-z0-9._-]", "-", function.lower())
-
-
-def crons(file: Path) -> list[Cron]:
-    """Execute an RQ cron file and return the jobs that it registers with ``rq.cron.register``. Raises `ConfigError`."""
-    from rq.cron import CronScheduler
-    from rq.utils import parse_timeout
-
-    if not file.is_file():
-        raise ConfigError(f"there is no file {file}; pass the path of an RQ cron file")
-    scheduler = CronScheduler(connection=_NullConnection(), logging_level=logging.CRITICAL)  # type: ignore[arg-type]
-    try:
-        scheduler.load_config_from_file(str(file.resolve()))
-    except Exception as error:
-        raise ConfigError(f"{file} cannot be read as an RQ cron file: {error}") from error
-    found: list[Cron] = []
-    for job in scheduler.get_jobs():
-        # Older versions of RQ do not name their cron jobs.
-        name = base = capability_of(getattr(job, "name", job.func_name))
-        number = 1
-        while name in {cron.name for cron in found}:
-            number += 1
-            name = f"{base}-{number}"
-        try:
-            check_features(job.job_options)
-            payload, problem = payload_of(job.func, job.args, job.kwargs), ""
-        except Unconvertible as error:
-            payload, problem = {}, str(error)
-        options = "" if problem else capability_options(parse_timeout(job.job_options.get("job_timeout")))
-        found.append(Cron(name, job.func_name, job.queue_name, job.cron, job.interval, payload, problem, options))
-    return found
-
-
-class _NullConnection:
-    """Stands in for the connection that RQ's scheduler requires but does not use to read a file."""
-
-    connection_pool: Any = None

@@ -8,6 +8,7 @@ import sys
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import asdict
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,6 +18,7 @@ import click
 
 from streammesh.cli.output import Output
 from streammesh.cli.session import Noun, Session, command
+from streammesh.errors import ConfigError, InvalidName, StoreUnavailable, TaskNotFound
 from streammesh.posix_features import require_posix
 from streammesh.text.printable import LINE
 
@@ -30,10 +32,9 @@ def rq_command() -> None:
     """Bridge to RQ, inspect its queues and migrate its jobs."""
 
 
-def _rq_url(function: Any) -> Any:
-    return click.option(
-        "--rq-url", metavar="URL", envvar="RQ_REDIS_URL", help="Redis URL of RQ (default: the mesh's URL)."
-    )(function)
+_rq_url = click.option(
+    "--rq-url", metavar="URL", envvar="RQ_REDIS_URL", help="Redis URL of RQ (default: the mesh's URL)."
+)
 
 
 @command(
@@ -85,8 +86,6 @@ def bridge(
 
 def _prepare_imports() -> None:
     """Make modules in the current directory importable, as --app does, including those that use Django's models."""
-    from streammesh.errors import ConfigError
-
     if (here := os.getcwd()) not in sys.path:
         sys.path.insert(0, here)
     if (settings := os.environ.get("DJANGO_SETTINGS_MODULE")) and find_spec("django"):
@@ -105,12 +104,15 @@ def _note_options(out: Output, needs: Iterable[tuple[str, str]]) -> None:
             out.note(f"declare {capability} with {options} to run {jobs} job{'s' if jobs != 1 else ''} as RQ does")
 
 
-def _client(mesh: Mesh, rq_url: str | None) -> Any:
-    from streammesh.errors import ConfigError
-    from streammesh.store.sync_redis_client import blocking_client
-
+def _require_rq() -> None:
     if find_spec("rq") is None:
         raise ConfigError("RQ is not installed: pip install '/path/to/streammesh[rq]'")
+
+
+def _client(mesh: Mesh, rq_url: str | None) -> Any:
+    from streammesh.store.sync_redis_client import blocking_client
+
+    _require_rq()
     client = blocking_client(rq_url or mesh.url)
     click.get_current_context().call_on_close(client.close)
     return client
@@ -125,55 +127,22 @@ async def info(mesh: Mesh, out: Output, rq_url: str | None) -> None:
     client = _client(mesh, rq_url)
     queues = await asyncio.to_thread(numbers, client)
     capabilities = await mesh.status.capabilities()
+    of_mesh = ("capability", "waiting", "running", "dead", "agents")
     if out.json:
-        fields = ("waiting", "started", "scheduled", "deferred", "failed", "finished", "workers")
-        out.object(
-            {
-                "rq": [
-                    {"queue": stats.queue, **{field: getattr(stats, field) for field in fields}} for stats in queues
-                ],
-                "mesh": [
-                    {
-                        "capability": stats.capability,
-                        "waiting": stats.waiting,
-                        "running": stats.running,
-                        "dead": stats.dead,
-                        "agents": stats.agents,
-                    }
-                    for stats in capabilities
-                ],
-            }
-        )
+        counts = [{field: getattr(stats, field) for field in of_mesh} for stats in capabilities]
+        out.object({"rq": [asdict(stats) for stats in queues], "mesh": counts})
         return
+
+    def table(items: Iterable[object], title: str, fields: tuple[str, ...]) -> None:
+        heads = (title, *map(str.upper, fields[1:]))
+        out.table(heads, [tuple(str(getattr(item, field)) for field in fields) for item in items], right=heads[1:])
+
     if queues:
-        rows = [
-            tuple(
-                map(
-                    str,
-                    (
-                        stats.queue,
-                        stats.waiting,
-                        stats.started,
-                        stats.scheduled,
-                        stats.failed,
-                        stats.finished,
-                        stats.workers,
-                    ),
-                )
-            )
-            for stats in queues
-        ]
-        heads = ("RQ QUEUE", "WAITING", "STARTED", "SCHEDULED", "FAILED", "FINISHED", "WORKERS")
-        out.table(heads, rows, right=heads[1:])
+        table(queues, "RQ QUEUE", ("queue", "waiting", "started", "scheduled", "failed", "finished", "workers"))
     else:
         out.note("no RQ queues on this server; if RQ uses another server, give it with --rq-url")
     if capabilities:
-        more = [
-            tuple(map(str, (stats.capability, stats.waiting, stats.running, stats.dead, stats.agents)))
-            for stats in capabilities
-        ]
-        others = ("CAPABILITY", "WAITING", "RUNNING", "DEAD", "AGENTS")
-        out.table(others, more, right=others[1:])
+        table(capabilities, "CAPABILITY", of_mesh)
 
 
 @command(
@@ -205,7 +174,6 @@ async def drain(
     rq_url: str | None,
 ) -> int:
     """Move the waiting jobs of QUEUE into the mesh as tasks."""
-    from streammesh.errors import InvalidName, StoreUnavailable, TaskNotFound
     from streammesh.rq.queues import WaitingJob, capability_of, not_yet_queued, take, waiting
 
     await asyncio.to_thread(_prepare_imports)
@@ -291,40 +259,41 @@ def _pair(argument: str) -> tuple[str, str]:
 )
 @click.argument("file", type=click.Path(path_type=Path))
 @click.option("--write", is_flag=True, help="Add the schedules. Without this option, they are only listed.")
-@click.option("--tz", default="UTC", show_default=True, metavar="ZONE", help="Time zone of the cron expressions.")
-async def import_cron(mesh: Mesh, out: Output, file: Path, write: bool, tz: str) -> int:
+@click.option(
+    "--tz", metavar="ZONE", help="Time zone of the cron expressions. Required unless RQ runs them in UTC on this host."
+)
+async def import_cron(mesh: Mesh, out: Output, file: Path, write: bool, tz: str | None) -> int:
     """Convert the jobs in an RQ cron file to schedules.
 
     A schedule fires once per occurrence, regardless of the number of agents.
     """
-    from streammesh.rq.queues import capability_of, crons
+    _require_rq()
+    from streammesh.rq.cron_file import crons
+    from streammesh.scheduling.recurrence import zone_of
 
+    zone = zone_of("UTC" if tz is None else tz).key
     await asyncio.to_thread(_prepare_imports)
-    found = await asyncio.to_thread(crons, file)
+    found = await asyncio.to_thread(crons, file, zone_given=tz is not None)
     for job in found:
-        task = capability_of(job.function)
         if write and not job.problem:
-            await mesh.schedule(job.name, task=task, cron=job.cron, every=job.every, tz=tz, input=job.payload)
+            await mesh.schedule(job.name, task=job.task, cron=job.cron, every=job.every, tz=zone, input=job.payload)
         when = f"cron {job.cron!r}" if job.cron else f"every {job.every}s"
         if out.json:
-            out.lines(
-                [
-                    {
-                        "schedule": job.name,
-                        "task": task,
-                        "cron": job.cron,
-                        "every": job.every,
-                        "tz": tz,
-                        "input": dict(job.payload),
-                        "written": write and not job.problem,
-                        "problem": job.problem or None,
-                        "options": job.options or None,
-                    }
-                ]
-            )
+            fields = {
+                "schedule": job.name,
+                "task": job.task,
+                "cron": job.cron,
+                "every": job.every,
+                "tz": zone,
+                "input": dict(job.payload),
+                "written": write and not job.problem,
+                "problem": job.problem or None,
+                "options": job.options or None,
+            }
+            out.lines([fields])
         else:
-            out.line(f"{job.name}  {when}  -> {task}" + (f"  left out: {job.problem}" if job.problem else ""))
-    _note_options(out, ((capability_of(job.function), job.options) for job in found))
+            out.line(f"{job.name}  {when}  -> {job.task}" + (f"  left out: {job.problem}" if job.problem else ""))
+    _note_options(out, ((job.task, job.options) for job in found))
     bad = sum(bool(job.problem) for job in found)
     out.note(
         f"{(n := len(found) - bad)} schedule{'s' if n != 1 else ''} "
