@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 
 from ops.bench.commits import unpack
 from ops.bench.figures import Figure
-from ops.bench.process import Server, quiet
+from ops.bench.process import Child, Server, quiet
 from ops.bench.workload_size import Size
 
 ENVIRONMENTS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "streammesh-bench"
@@ -30,6 +30,13 @@ CALL_SLOTS = 32
 
 THROUGHPUT, ENQUEUE, LATENCY = ("no-op tasks", "/s"), ("bulk enqueue", "/s"), ("call to result, median", "ms")
 DEFAULTS = ("no-op tasks, default concurrency", "/s")
+#: The number of tasks that may run at a time bounds the rate at a distance. ChasquiMQ's default is 100.
+ROUND_TRIP_MS, PEER_SLOTS = 1, 100
+#: The rows with a distant Redis, by the number of slots.
+DISTANT = {
+    slots: (f"no-op tasks, {ROUND_TRIP_MS} ms to Redis, {f'{slots} slots' if slots else 'default concurrency'}", "/s")
+    for slots in (0, CALL_SLOTS, PEER_SLOTS)
+}
 MANY_TYPES = 100
 SPREAD, SPREAD_LATENCY = (f"no-op tasks of {MANY_TYPES} types", "/s"), (f"calls of {MANY_TYPES} types, median", "ms")
 
@@ -68,7 +75,7 @@ def install(python: str, say: Callable[[str], None]) -> None:
         say(f"peers: installing {peer.requirement} in {ENVIRONMENTS / peer.name}")
         subprocess.run([python, "-m", "venv", "--clear", ENVIRONMENTS / peer.name], check=True)
         pip = [str(peer.python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-        if subprocess.run([*pip, peer.requirement, "uvloop"], check=False).returncode:
+        if subprocess.run([*pip, peer.requirement, "uvloop", "pydantic"], check=False).returncode:
             shutil.rmtree(ENVIRONMENTS / peer.name)
             say(f"peers: {peer.requirement} could not be installed with {python}; ardiq needs Python 3.12 or newer")
 
@@ -92,7 +99,7 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         queues.reverse()
     return [
         Figure(*row, tuple(found[row, OURS]), _label(peer), tuple(found[row, peer]))
-        for row in (DEFAULTS, THROUGHPUT, ENQUEUE, LATENCY, SPREAD, SPREAD_LATENCY)
+        for row in (DEFAULTS, *DISTANT.values(), THROUGHPUT, ENQUEUE, LATENCY, SPREAD, SPREAD_LATENCY)
         for peer in peers
         if found[row, peer]
     ]
@@ -122,11 +129,9 @@ def _label(peer: Queue) -> str:
 
 def _round(queue: Queue, size: Size) -> Iterator[tuple[tuple[str, str], float]]:
     count = int(size.drain * queue.share)
-    with Server() as server:
-        with _process(queue, 1, "enqueue", server, count, 0) as figure:
-            figure()
-        with _process(queue, 1, "work", server, count, 0) as figure:
-            yield DEFAULTS, figure()
+    yield DEFAULTS, _drain(queue, count, 0)
+    for slots, row in DISTANT.items():
+        yield row, _drain(queue, count // 2, slots, ROUND_TRIP_MS)
     for types in (1, MANY_TYPES) if queue.has_types else (1,):
         start = partial(_process, queue, types)
         with Server() as server:
@@ -140,6 +145,21 @@ def _round(queue: Queue, size: Size) -> Iterator[tuple[tuple[str, str], float]]:
             yield LATENCY if types == 1 else SPREAD_LATENCY, _latency(queue, types, size)
 
 
+def _drain(queue: Queue, count: int, slots: int, round_trip_ms: float = 0) -> float:
+    """Return the rate at which one worker handles a backlog."""
+    with Server() as server, ExitStack() as stack:
+        with _process(queue, 1, "enqueue", server, count, slots) as figure:
+            figure()
+        url = ""
+        if round_trip_ms:
+            command = [sys.executable, "-P", str(Path(__file__).with_name("latency_proxy.py"))]
+            proxy = Child("proxy", server.url, {"round_trip_ms": round_trip_ms}, command=command)
+            stack.callback(proxy.kill)
+            url = proxy.hear(TIMEOUT)
+        with _process(queue, 1, "work", server, count, slots, url) as figure:
+            return figure()
+
+
 def _latency(queue: Queue, types: int, size: Size) -> float:
     with (
         Server() as server,
@@ -151,11 +171,11 @@ def _latency(queue: Queue, types: int, size: Size) -> float:
 
 @contextmanager
 def _process(
-    queue: Queue, types: int, role: str, server: Server, count: int, slots: int
+    queue: Queue, types: int, role: str, server: Server, count: int, slots: int, url: str = ""
 ) -> Iterator[Callable[[], float]]:
-    """Run one role of `peer_app.py`, and yield a function that waits for its figure."""
-    script = Path(__file__).with_name("peer_app.py")
-    command = [str(part) for part in (queue.python, "-P", script, queue.name, role, server.url, count, slots, types)]
+    """Run one role of `peer_app.py`, and yield a function that waits for its figure. ``url`` may name a proxy."""
+    script, url = Path(__file__).with_name("peer_app.py"), url or server.url
+    command = [str(part) for part in (queue.python, "-P", script, queue.name, role, url, count, slots, types)]
     # Celery exits if it runs as root without this variable.
     env = os.environ | {"C_FORCE_ROOT": "1", "PYTHONWARNINGS": "ignore"}
     env |= {"PYTHONPATH": queue.folder} if queue.folder else {}
