@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from streammesh import Agent, Run, Work
+import pytest
+
+from streammesh import Agent, Mesh, Run, TaskContext, Work
 from streammesh.testing import working
+from tests.support.serving import Serve
 
 agent, tenant, thread_tenant = Agent("shop"), ContextVar("tenant", default=None), ContextVar("thread", default=None)
 
@@ -52,3 +55,17 @@ async def test_hooks_get_the_headers_of_tasks_batches_runs_and_steps(mesh):
         assert await mesh.call("in-batch", headers=headers) == headers
         handle = await mesh.start("report", headers=headers)
         assert await handle.result(timeout=30) == ["run acme", ["step acme", headers], ["task acme", headers]]
+
+
+@pytest.mark.parametrize("value", ["", "two  words\nü", "a\0b", "x" * 20_000], ids=["empty", "spaces", "nul", "long"])
+async def test_headers_of_any_text_arrive_unchanged_alone_and_in_bulk(mesh: Mesh, serve: Serve, value: str) -> None:
+    reader, headers = Agent("reader"), {"first": value, "7": "last"}
+
+    @reader.capability("read")
+    async def read(context: TaskContext, text: str) -> list:
+        return [dict(context.headers), text]
+
+    await serve(reader)
+    tasks = await mesh.enqueue_many("read", [{"text": value}] * 2, headers=headers)
+    tasks.append(await mesh.enqueue("read", {"text": value}, headers=headers))
+    assert await mesh.results(tasks, timeout=30) == [[headers, value]] * 3

@@ -19,7 +19,14 @@ from tests.support.servers import Server
 LARGE = LargeValue.of("ab" * 16, 2_000_000, "0" * 64, "redis")
 PAYLOADS = ("{}", '{"text": "two  words ü"}', LARGE.text)
 #: The arguments `when` and the pairs for every record.
-OPTIONS = (*[("", 0)] * 6, ("+5000", 0), ("", 1, "waiters", "c0ffee"))
+OPTIONS = (
+    *[("", 0)] * 3,
+    *[("", 2, "header.user", "ada", "header.note", "two  words ü")] * 3,
+    ("+5000", 1, "header.user", "ada"),
+    ("", 1, "waiters", "c0ffee"),
+    ("", 2, "waiters", "c0ffee", "header.user", "bob"),
+    ("", 2, "key", "k", "header.user", "bob"),
+)
 STREAM = "tasks:x"
 TROUBLES = ("none", "no stream", "wrong stream type", "full stream", "wrong record type", "limit")
 #: Times, due times and entry IDs.
@@ -53,6 +60,9 @@ def contents(shard: Shard) -> list[str]:
     }
     # Tasks that are enqueued one at a time have different due times.
     rows["due"] = sorted(shard.redis.zrange(shard.key("due"), 0, -1)), False
+    # Their enqueue times differ too, and the indexes sort by them.
+    for word in ("started:~task:headers", "started:~task:expiry"):
+        rows[word] = sorted(_CLOCK.sub("<time>", member) for member, _ in keys.get(word, [()])[0]), False
     return [_CLOCK.sub("<time>", repr(row)) for row in (*sorted(rows.items()), *shard.events())]
 
 

@@ -47,7 +47,6 @@ TASKS = {
     "bulk": Workload("enqueue_many", "unserved", 1000, counted=_NO_AGENT),
     "async": Workload("enqueue_many", "noop", 640, queued=True),
     "options": Workload("enqueue_many", "options", 320, queued=True),
-    # Tasks with headers, like those that handlers and workflows enqueue, take the general path in the scripts.
     "headers": Workload("enqueue_with_headers", "noop", 320, queued=True),
     "def": Workload("enqueue_many", "in_thread", 320, queued=True),
     "typed": Workload("enqueue_many", "typed", 96, queued=True),

@@ -118,14 +118,26 @@ end
 
 -- Indexes a task's headers. Settling does not touch the index, so the sweep polls for the task's expiry.
 local function index_new_task(id, at, digests, now)
-  add_to_index('task', id, index_time(at), '-', digests)
+  add_to_index('task', id, at, '-', digests)
   soft('ZADD', index_key('task', 'expiry'), 'NX', text(now + 600000), id)
+end
+
+-- A faster `index_new_task` for up to 1,000 tasks with the same headers.
+local function index_new_tasks(ids, at, digests, now)
+  local function add(index, rank, before, after)
+    local members = {}
+    for n, id in ipairs(ids) do members[2 * n - 1], members[2 * n] = rank, before .. id .. after end
+    soft('ZADD', index_key('task', index), 'NX', unpack(members))
+  end
+  add('ids', '0', '', id_entry('', at, '-', digests))
+  for _, digest in ipairs(digests) do add('headers', '0', digest .. ' ' .. at .. ' ', '') end
+  add('expiry', text(now + 600000), '', '')
 end
 
 -- Makes the indexes agree with a task that has `digests` (nil for no headers) and was enqueued at `at`.
 local function index_task(id, at, digests, now)
   remove_from_index('task', id, digests and id_entry(id, index_time(at), '-', digests))
-  if digests then index_new_task(id, at, digests, now) end
+  if digests then index_new_task(id, index_time(at), digests, now) end
 end
 
 -- Calls `index_task` after the headers or the enqueue time of a record have changed.

@@ -1,5 +1,5 @@
 -- The identity of a task, from which agents derive its idempotency key (see wire/work_key.py).
--- A plain claim does not read a stored `identity`, so the entry of such a task has a `capability` field.
+-- A claim reads a stored `identity` only if the entry has more than four fields, so such a task gets `capability`.
 
 -- Returns the identity of the task `id`. The other arguments are its fields `identity`, `enqueued_at` and `step`.
 -- An ID is free again once its record has expired, so the enqueue time is part of the identity. That does not apply to
