@@ -1,7 +1,5 @@
 """Gives messages IDs that are the same in every replay. LangGraph would draw random ones."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import operator
@@ -16,9 +14,9 @@ from langgraph.pregel._messages import ensure_message_ids
 from langgraph.types import Command
 
 from streammesh import current_run
-from streammesh.integrations.langgraph.values import image
+from streammesh.integrations.langgraph.values import dump, image, load
 
-_RANDOM_ID = re.compile(r"\w{8}-\w{4}-4\w{3}-\w{4}-\w{12}")
+_RANDOM_ID = re.compile(r"(lc_)?\w{8}-\w{4}-4\w{3}-\w{4}-\w{12}")
 
 
 def with_message_ids(update: Any, channels: Mapping[str, Any]) -> Any:
@@ -30,6 +28,11 @@ def with_message_ids(update: Any, channels: Mapping[str, Any]) -> Any:
     if isinstance(update, list | tuple) and any(isinstance(item, Command) for item in update):
         return [with_message_ids(item, channels) for item in update]
     return _stamped((START, update), channels)[1]
+
+
+def copied(update: Any, channels: Mapping[str, Any]) -> Any:
+    """Return a copy of a value from workflow code, whose messages have IDs. Objects such as clients are not copied."""
+    return with_message_ids(load(dump(update, channels, kept := list[Any]()), channels, kept), channels)
 
 
 def _stamped(write: Any, channels: Mapping[str, Any]) -> Any:
@@ -47,8 +50,8 @@ def with_stable_ids(channel: Any) -> Any:
 
 def _stable(reducer: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     def reduced(left: Any, right: Any) -> Any:
-        known, given, run = {message.id for message in _messages(left)}, image(right), current_run()
-        for message in _messages(result := reducer(left, right)):
+        known, given, run = {message.id for message in messages_in(left)}, image(right), current_run()
+        for message in messages_in(result := reducer(left, right)):
             if run and (id := message.id) not in known and _RANDOM_ID.fullmatch(id or "") and id.encode() not in given:
                 message.id = str(run.uuid())
         return result
@@ -56,7 +59,7 @@ def _stable(reducer: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     return reduced
 
 
-def _messages(value: Any) -> list[Any]:
+def messages_in(value: Any) -> list[Any]:
     if isinstance(value, list | dict):
-        return [found for item in (value.values() if isinstance(value, dict) else value) for found in _messages(item)]
+        return [found for item in (value.values() if isinstance(value, dict) else value) for found in messages_in(item)]
     return [value] if isinstance(value, BaseMessage) else []
