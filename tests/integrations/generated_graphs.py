@@ -10,14 +10,16 @@ import operator
 import random
 import zlib
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Annotated, Any, TypedDict
+from zoneinfo import ZoneInfo
 
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage
 from langchain_core.tools import tool
 from langgraph.graph import END, START, StateGraph, add_messages
+from langgraph.managed import RemainingSteps
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, Overwrite, RetryPolicy, Send, interrupt
 from pydantic import BaseModel
@@ -42,8 +44,8 @@ class Order(BaseModel):
 
 LINE = Line("tea", date(2030, 1, 2))
 VALUES = [
-    *(None, True, 1, 1.0, 2**62, "é\x00", b"\xff", Decimal("1.10"), Size.SMALL, LINE),
-    *(datetime(2030, 1, 2, 3, tzinfo=UTC), timedelta(days=-1, microseconds=1)),
+    *(None, True, 1, 1.0, 2**62, float("inf"), "é\x00", b"\xff", Decimal("1.10"), Size.SMALL, LINE),
+    *(datetime(2030, 1, 2, 3, tzinfo=ZoneInfo("Europe/Oslo")), timedelta(days=-1, microseconds=1)),
     *((), (1, [2, (3,)]), {1, 2}, frozenset([3]), {"b": 1, "a": 2}, {1: "a", (2, 3): "b"}, {"$": "tuple", "value": []}),
     *(Order(), Order(lines={7: LINE}, note=(Size.SMALL, LINE))),
 ]
@@ -68,6 +70,7 @@ class Output(Input):
 
 class DictState(Output):
     last: Any
+    remaining: RemainingSteps
 
 
 @dataclass
@@ -164,7 +167,7 @@ class Builder:
     def block(self, depth, alone):
         nested = [self.parallel, self.conditional, self.loop, self.command, self.send, self.subgraph, self.sequence]
         simple = [self.node, self.silent, self.flaky, self.question, self.calling]
-        racy = [self.tools, self.edit, self.overwrite, self.in_place] if alone else []
+        racy = [self.tools, self.edit, self.overwrite, self.in_place, self.in_place] if alone else []
         return self.rng.choice(nested if depth > 0 and self.rng.random() < 0.75 else simple + racy)(depth - 1, alone)
 
     def sequence(self, depth, alone):
@@ -232,7 +235,19 @@ class Builder:
         return (self.add("overwrite", lambda name, number, _: {"digest": Overwrite(number), "last": (name, LINE)}),) * 2
 
     def in_place(self, *_):
-        return (self.add("in_place", lambda name, number, state: fields(state)["log"].append(name)),) * 2
+        def change(name, number, state):
+            state = fields(state)
+            if number % 3 == 0:
+                state["log"].append(name)
+            elif number % 3 == 1:
+                state["values"].setdefault("notes", []).append(VALUES[number // 3 % len(VALUES)])
+            elif not self.prefix:
+                # A subgraph's messages are also those of its parent, whose other nodes may be reading them.
+                for message in state["messages"][-1:]:
+                    message.content += "!"
+            return {"digest": number} if number % 2 else None
+
+        return (self.add("in_place", change),) * 2
 
     def branches(self, depth, alone):
         return zip(*(self.block(depth, alone) for _ in range(self.rng.randint(2, 3))), strict=True)
