@@ -49,6 +49,6 @@ def replayed(request, mesh):
     return request.param
 
 
-@pytest.fixture(params=["pydantic_ai", "openai_agents"])
+@pytest.fixture(params=["pydantic_ai", "openai_agents", "langgraph"])
 def framework(request, dropped_runs):
     return import_module("tests.integrations.frameworks").FRAMEWORKS[request.param]()

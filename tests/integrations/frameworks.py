@@ -1,4 +1,4 @@
-"""One interface to both LLM adapters, for the behavior that they share.
+"""One interface to all LLM adapters, for the behavior that they share.
 
 ``flow(turns, tools, …)`` returns a workflow. Its model makes the tool calls of each turn, and then answers.
 """
@@ -6,8 +6,11 @@
 import os
 import sys
 from dataclasses import asdict
+from functools import partial
 from importlib import import_module
 from pathlib import Path
+
+import pytest
 
 from tests.integrations.both_ways import State
 
@@ -15,7 +18,7 @@ MCP_SERVER = str(Path(__file__).with_name("mcp_stock_server.py"))
 
 
 class PydanticAI:
-    denial = "deny"
+    denial, notes_in_history = "deny", ("deny", "decline")
 
     def __init__(self):
         self._apps = import_module("tests.integrations.pydantic_ai_apps")
@@ -50,7 +53,7 @@ class PydanticAI:
 
 
 class OpenAIAgents:
-    denial = "reject"
+    denial, notes_in_history = "reject", ("deny", "decline")
 
     def __init__(self):
         self._kit = import_module("tests.integrations.openai_support")
@@ -91,4 +94,34 @@ class OpenAIAgents:
         return flow
 
 
-FRAMEWORKS = {"pydantic_ai": PydanticAI, "openai_agents": OpenAIAgents}
+class LangGraph:
+    """`run_graph` has no options for tools, so `langgraph_support` builds each one from LangGraph's own features."""
+
+    denial, notes_in_history = "deny", ("approve", "deny", "decline")
+
+    def __init__(self):
+        self._kit = import_module("tests.integrations.langgraph_support")
+        self.as_tool, self.tool = self._kit.mesh_tool, self._kit.local_tool
+        self.Context = self._kit.ToolRuntime[State]
+
+    def state(self, ctx):
+        return ctx.context
+
+    def mcp_server(self, log):
+        pytest.skip("not applicable: a graph gets MCP tools from another package, as ordinary tools")
+
+    def flow(self, turns, tools, *, tool_retries=0, on_request=str, **approvals):
+        kit = self._kit
+        graph = kit.chat_graph(kit.Scripted(turns=turns, on_request=on_request), tools, tool_retries)
+
+        async def flow(run):
+            state, input = State(), {"messages": [("user", "Help")]}
+            decide = partial(kit.decide, run, state, **approvals)
+            messages = (await kit.run_graph(run, graph, input, context=state, on_interrupt=decide))["messages"]
+            dumped = [message.model_dump(mode="json") for message in messages]
+            return {"output": messages[-1].content, "messages": dumped, "state": asdict(state)}
+
+        return flow
+
+
+FRAMEWORKS = {"pydantic_ai": PydanticAI, "openai_agents": OpenAIAgents, "langgraph": LangGraph}

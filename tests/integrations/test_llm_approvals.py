@@ -1,4 +1,4 @@
-"""Tool approvals in both LLM adapters."""
+"""Tool approvals in all LLM adapters."""
 
 from dataclasses import astuple
 
@@ -41,7 +41,7 @@ async def test_decision_reaches_the_workflow_and_its_note_reaches_the_model(mesh
     assert result["state"]["notes"] == [[False, "", "", True] if decision == "ignore" else answered]
     # The model answers with the tool results that it has received.
     assert result["output"].count("not approved in time" if decision == "ignore" else "offer 5 EUR") == 1
-    assert ("offer 5 EUR" in str(result["messages"][:-1])) == (decision in ("deny", "decline"))
+    assert ("offer 5 EUR" in str(result["messages"][:-1])) == (decision in framework.notes_in_history)
 
 
 async def test_declining_one_call_keeps_the_other_open_and_a_long_question_is_cut(mesh, framework):

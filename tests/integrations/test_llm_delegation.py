@@ -1,4 +1,4 @@
-"""A workflow as the tool of an agent, in both LLM adapters."""
+"""A workflow as the tool of an agent, in all LLM adapters."""
 
 import pytest
 

@@ -1,6 +1,7 @@
-"""Mesh tools, MCP tools and tool retries in both LLM adapters."""
+"""Mesh tools, MCP tools and tool retries in all LLM adapters."""
 
 import contextlib
+import re
 
 import pytest
 
@@ -12,6 +13,8 @@ from tests.serialization.test_unset_fields import Patch
 from tests.support.library import reaches
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("short_backoff")]
+#: For the rules of `as_tool` itself. A graph has no such function, and its own code builds the payload.
+with_as_tool = pytest.mark.parametrize("framework", ["pydantic_ai", "openai_agents"], indirect=True)
 
 
 def pay() -> str:
@@ -31,6 +34,7 @@ async def list_orders(customer: str, page: int = 1, size: int = 10) -> str:
     return f"{customer} {page} {size}"
 
 
+@with_as_tool
 async def test_open_run_survives_a_new_optional_parameter_and_changed_defaults(mesh, framework, replayed):
     async def changed(customer: str, page: int = 0, size: int = 50, newest: bool = True) -> str:
         return "must not run"
@@ -50,7 +54,7 @@ async def test_mismatch_in_a_mesh_tool_points_to_the_workflow(mesh, replayed, fr
     await run_until_idle(mesh, release(framework, list_orders))
     await mesh.inbox.answer(handle.id, "approve")
     await run_until_idle(mesh, release(framework, renamed, "renamed"))
-    assert "tests/integrations/frameworks.py:" in (await handle.head()).fields["error"]
+    assert re.search(r"tests/integrations/(frameworks|langgraph_support)\.py:", (await handle.head()).fields["error"])
 
 
 async def test_a_mesh_tool_gets_only_the_fields_that_the_model_has_set(mesh, framework):
@@ -65,6 +69,7 @@ async def test_a_mesh_tool_gets_only_the_fields_that_the_model_has_set(mesh, fra
     assert set(effects) == {"{'name'}"}
 
 
+@with_as_tool
 async def test_model_can_neither_see_nor_set_a_bound_parameter(mesh, framework):
     worker = Agent("orders")
 
