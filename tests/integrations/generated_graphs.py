@@ -62,7 +62,7 @@ class Input(TypedDict):
 
 
 class Output(Input):
-    """What a subgraph hands back. Concurrent subgraphs could not both write a channel without a reducer."""
+    """The output of a subgraph. Concurrent subgraphs could not both write a channel without a reducer."""
 
     log: Annotated[list, operator.add]
     values: Annotated[dict, operator.or_]
