@@ -5,6 +5,7 @@ import dataclasses
 import operator
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 from langchain_core.messages import BaseMessage
@@ -44,19 +45,16 @@ def with_stable_ids(channel: Any) -> Any:
     """Return a channel that replaces the random IDs that its custom reducer draws, as by calling `add_messages`."""
     for name in ("operator", "reducer"):
         if (reducer := getattr(channel, name, operator.add)) not in (operator.add, add_messages):
-            setattr(channel := copy.copy(channel), name, _stable(reducer))
+            setattr(channel := copy.copy(channel), name, partial(_reduced, reducer))
     return channel
 
 
-def _stable(reducer: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    def reduced(left: Any, right: Any) -> Any:
-        known, given, run = {message.id for message in messages_in(left)}, image(right), current_run()
-        for message in messages_in(result := reducer(left, right)):
-            if run and (id := message.id) not in known and _RANDOM_ID.fullmatch(id or "") and id.encode() not in given:
-                message.id = str(run.uuid())
-        return result
-
-    return reduced
+def _reduced(reducer: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
+    known, given, run = {message.id for message in messages_in(left)}, image(right), current_run()
+    for message in messages_in(result := reducer(left, right)):
+        if run and (id := message.id) not in known and _RANDOM_ID.fullmatch(id or "") and id.encode() not in given:
+            message.id = str(run.uuid())
+    return result
 
 
 def messages_in(value: Any) -> list[Any]:
