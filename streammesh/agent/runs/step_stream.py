@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from streammesh.agent.tasks.chunk_writer import ChunkWriter, StepEmitter
 from streammesh.runs.engine.outbox import StepStart
 
@@ -30,6 +32,7 @@ class StepStream:
     async def flush(self) -> None:
         """Wait until the buffered chunks are written, so that they precede the step's outcome."""
         if self._emitter is not None:
+            await asyncio.sleep(0)  # A thread that has just ended may have a chunk waiting in the event loop's queue.
             await self._writer.finish(self._emitter)
 
     async def restart(self) -> None:
