@@ -9,7 +9,6 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.serialization import codec
-from streammesh.serialization.unset_fields import sent_json
 from streammesh.wire.keyword_options import KEYWORDS_FIELD
 from streammesh.wire.names import check_name, is_agent_name
 from streammesh.wire.option_checks import number, one_of, seconds
@@ -125,7 +124,7 @@ def terms_of(
             )
     terms: dict[str, Any] = {
         "capability": capability,
-        "payload": sent_json(payload, codec.encode(dict(payload))),
+        "payload": codec.encode(dict(payload)),
         "digest": codec.digest(codec.encode(dict(payload), sort=True)),
         "window": int(window * 1000),
         "confirm": int(confirm * 1000),
