@@ -101,6 +101,15 @@ def test_every_redis_cli_example_printed_by_the_keys_command_succeeds(shop: Cli)
     assert shop.ok("keys", "dead", "-q").lines == [f"{{{shop.namespace}}}:dead:<capability>"]
 
 
+def test_keys_command_reads_each_key_with_commands_for_its_type(shop: Cli) -> None:
+    # Redis reports no wrong type for a key that does not exist, so running the commands does not show this.
+    letters = {"HASH": "H", "LIST": "L", "SET": "S", "STREAM": "X", "ZSET": "Z"}
+    for item in filter(lambda item: "key" in item, shop.ok("keys", "--json").objects):
+        for line in item["lines"]:
+            command = next(word for word in line.split() if word.isupper())
+            assert command in ("TTL", "TYPE") or command[0] == letters[item["type"]], line
+
+
 @pytest.mark.parametrize(
     ("url", "line"),
     [

@@ -18,103 +18,52 @@ if TYPE_CHECKING:
 
 _ROW = re.compile(r"^ {4}(\{mesh\}:\S+) +(STREAM|HASH|ZSET|SET|LIST) +(.+)$", re.MULTILINE)
 
-#: First segment of a key -> the Redis commands that read it.
-READ_COMMANDS = {
-    "meta": ["HGETALL {key}"],
-    "journal": ["LRANGE {key} 0 -1"],
-    "attached": ["HKEYS {key}", "TTL {key}"],
-    "large": ["HKEYS {key}"],
-    "update": ["HGETALL {key}", "TTL {key}"],
-    "bids": ["HGETALL {key}"],
-    "auction-audit": ["XRANGE {key} - +"],
-    "ballots": ["HGETALL {key}"],
-    "vote-audit": ["XRANGE {key} - +"],
-    "tasks": ["XLEN {key}", "XPENDING {key} agents", "XRANGE {key} - + COUNT 3"],
-    "inbox": ["XLEN {key}"],
-    "mail": ["XLEN {key}", "XRANGE {key} - + COUNT 3"],
-    "task": ["HGETALL {key}", "TTL {key}"],
-    "ended": ["LRANGE {key} -10 -1"],
-    "chunks": ["XLEN {key}", "XRANGE {key} - + COUNT 3"],
-    "run": ["HGETALL {key}", "TTL {key}"],
-    "auction": ["HGETALL {key}", "TTL {key}"],
-    "auctions": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "vote": ["HGETALL {key}", "TTL {key}"],
-    "votes": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "asks": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "rq": ["TYPE {key}"],
-    "history": ["HGETALL {key}"],
-    "runs": ["XLEN {key}", "XPENDING {key} agents", "XRANGE {key} - + COUNT 3"],
-    "workflows": ["SMEMBERS {key}"],
-    "started": ["LRANGE {key} -10 -1"],
-    "outbox": ["TYPE {key}", "TTL {key}"],
-    "tally": ["HGETALL {key}"],
-    "halted-runs": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "failed-runs": ["LRANGE {key} -10 -1"],
-    "schedule": ["HGETALL {key}"],
-    "schedules": ["SMEMBERS {key}"],
-    "user": ["TYPE {key}"],
-    "due": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "dead": ["XRANGE {key} - + COUNT 3"],
-    "bulk": ["HGETALL {key}", "TTL {key}"],
-    "chosen": ["LLEN {key}"],
-    "bulks": ["ZRANGE {key} 0 9 REV WITHSCORES"],
-    "totals": ["HGETALL {key}"],
-    "hour": ["HGETALL {key}"],
-    "reported": ["GET {key}"],
-    "letters": ["ZRANGE {key} 0 9 REV WITHSCORES"],
-    "inboxes": ["ZRANGE {key} 0 -1 WITHSCORES"],
-    "caps": ["SMEMBERS {key}"],
-    "corr": ["HGETALL {key}"],
-    "flow": ["LRANGE {key} 0 -1"],
-    "refused": ["HGETALL {key}"],
-    "replies": ["XLEN {key}"],
-    "sweep": ["HGETALL {key}"],
-    "events": ["XREVRANGE {key} + - COUNT 5"],
-    "agents": ["ZRANGE {key} 0 -1 WITHSCORES"],
-    "agent": ["HGETALL {key}"],
-    "vanished": ["ZRANGE {key} 0 -1 WITHSCORES"],
-    "look": ["GET {key}"],
-    "memory": ["TYPE {key}"],
-    "seen": ["SMEMBERS {key}"],
-    "offers": ["HGETALL {key}"],
-    "cap": ["HGETALL {key}"],
-    "members": ["XREVRANGE {key} + - COUNT 5"],
-    "broadcast": ["XREVRANGE {key} + - COUNT 5"],
-    "gossip": ["XLEN {key}", "TTL {key}"],
-    "topic": ["XREVRANGE {key} + - COUNT 5"],
-    "topics": ["HGETALL {key}"],
-    "control": ["XREVRANGE {key} + - COUNT 5"],
-    "reopening": ["HGETALL {key}"],
-    "gated": ["HGETALL {key}"],
-    "limits": ["SMEMBERS {key}"],
-    "limit": ["HGETALL {key}"],
-    "slots": ["SMEMBERS {key}"],
-    "wait": ["ZCARD {key}", "ZRANGE {key} 0 9"],
-    "turns": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "weights": ["HGETALL {key}"],
-    "by-producer": ["HGETALL {key}"],
+#: Redis type -> the commands that read a key, unless one of the following tables has others.
+READ_COMMANDS_BY_TYPE = {
+    "HASH": ["HGETALL {key}"],
+    "LIST": ["LRANGE {key} -10 -1"],
+    "SET": ["SMEMBERS {key}"],
+    "STREAM": ["XREVRANGE {key} + - COUNT 5"],
+    "ZSET": ["ZRANGE {key} 0 9 WITHSCORES"],
 }
-#: Keys that share their first segment with a key of another type.
+#: By the type and the first segment of a key.
+READ_COMMANDS = {
+    "HASH attached": ["HKEYS {key}", "TTL {key}"],
+    "HASH auction": ["HGETALL {key}", "TTL {key}"],
+    "HASH bulk": ["HGETALL {key}", "TTL {key}"],
+    "HASH large": ["HKEYS {key}"],
+    "HASH outbox": ["TYPE {key}", "TTL {key}"],
+    "HASH run": ["HGETALL {key}", "TTL {key}"],
+    "HASH task": ["HGETALL {key}", "TTL {key}"],
+    "HASH update": ["HGETALL {key}", "TTL {key}"],
+    "HASH vote": ["HGETALL {key}", "TTL {key}"],
+    "LIST chosen": ["LLEN {key}"],
+    "LIST flow": ["LRANGE {key} 0 -1"],
+    "LIST journal": ["LRANGE {key} 0 -1"],
+    "STREAM auction-audit": ["XRANGE {key} - +"],
+    "STREAM chunks": ["XLEN {key}", "XRANGE {key} - + COUNT 3"],
+    "STREAM dead": ["XRANGE {key} - + COUNT 3"],
+    "STREAM gossip": ["XLEN {key}", "TTL {key}"],
+    "STREAM inbox": ["XLEN {key}"],
+    "STREAM mail": ["XLEN {key}", "XRANGE {key} - + COUNT 3"],
+    "STREAM replies": ["XLEN {key}"],
+    "STREAM runs": ["XLEN {key}", "XPENDING {key} agents", "XRANGE {key} - + COUNT 3"],
+    "STREAM tasks": ["XLEN {key}", "XPENDING {key} agents", "XRANGE {key} - + COUNT 3"],
+    "STREAM vote-audit": ["XRANGE {key} - +"],
+    "ZSET agents": ["ZRANGE {key} 0 -1 WITHSCORES"],
+    "ZSET bulks": ["ZRANGE {key} 0 9 REV WITHSCORES"],
+    "ZSET inboxes": ["ZRANGE {key} 0 -1 WITHSCORES"],
+    "ZSET letters": ["ZRANGE {key} 0 9 REV WITHSCORES"],
+    "ZSET vanished": ["ZRANGE {key} 0 -1 WITHSCORES"],
+    "ZSET wait": ["ZCARD {key}", "ZRANGE {key} 0 9"],
+}
+#: By the end of a key whose first segment has several uses.
 READ_COMMANDS_BY_SUFFIX = {
-    "<capability>:agents": ["SMEMBERS {key}"],
     "~<group>:<workflow>": ["ZRANGE {key} 0 9 REV"],
     "~question:to": ["ZRANGE {key} 0 9"],
     "~<kind>:ids": ["ZRANGE {key} 0 9"],
     "~<kind>:headers": ["ZRANGE {key} 0 9"],
-    "~<kind>:expiry": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "~archive:state": ["HGETALL {key}"],
-    "~archive:queue": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "~archive:taken": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "~archive:cleanups": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "~archive:excluded": ["HGETALL {key}"],
-    "~storage": ["HGETALL {key}"],
-    "~erase:<filter>": ["HGETALL {key}"],
-    "~limit:workflows": ["HGETALL {key}"],
-    "~limit:line:<bucket>": ["ZRANGE {key} 0 9 WITHSCORES"],
     "~limit:lines": ["ZRANGE {key} 0 9"],
-    "~limit:usage:<limit>": ["ZRANGE {key} 0 9 WITHSCORES"],
-    "~limit:backlog": ["HGETALL {key}"],
-    "~limit:state": ["HGETALL {key}"],
     "<topic>:erased": ["ZRANGE {key} 0 -1"],
     "<topic>:readers": ["ZRANGE {key} 0 -1 WITHSCORES"],
 }
@@ -125,7 +74,7 @@ READ_COMMANDS_BY_SUFFIX = {
     epilog="Placeholders in <> are replaced with real names from this mesh, so you can paste the commands as they are.",
 )
 @click.argument("word", required=False, metavar="[WORD]")
-async def keys(mesh: Mesh, out: Output, word: str | None) -> None:
+async def keys_command(mesh: Mesh, out: Output, word: str | None) -> None:
     """List the mesh's Redis keys, with redis-cli commands to read them.
 
     With WORD, list only the keys that contain it.
@@ -174,7 +123,7 @@ def _listed_keys(mesh: Mesh, cli: str, named: dict[str, str], word: str | None) 
             example = example.replace(f"<{name}>", real)
         templates = next(
             (templates for end, templates in READ_COMMANDS_BY_SUFFIX.items() if key.endswith(end)),
-            READ_COMMANDS[key.partition("}:")[2].partition(":")[0]],
+            READ_COMMANDS.get(f"{kind} {key.split(':')[1]}", READ_COMMANDS_BY_TYPE[kind]),
         )
         lines = [f"{cli} {template.format(key=shlex.quote(example))}" for template in templates] if cli else []
         listed.append({"key": key, "type": kind, "about": about, "lines": lines})
@@ -225,6 +174,3 @@ async def _example_names(mesh: Mesh) -> dict[str, str]:
         "workflow": stream_of(started[0]) if started else "digest",
         "state": "succeeded",
     }
-
-
-keys_command = keys
