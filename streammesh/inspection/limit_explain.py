@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime
 
 from streammesh.limits.limit_store import LimitState
 from streammesh.store.lenient_replies import list_of, number, whole
@@ -13,7 +12,7 @@ from streammesh.store.store import Store
 from streammesh.tasks.record import TaskRecord
 from streammesh.text.commands import command_line
 from streammesh.wire.keys import LANES, Keys
-from streammesh.wire.times import duration
+from streammesh.wire.times import duration, epoch_ms
 
 #: How many holders of a limit are sampled to find the oldest.
 SAMPLED_HOLDERS = 100
@@ -182,12 +181,5 @@ async def holders_of(store: Store, keys: Keys, ids: Sequence[str]) -> list[Holde
     for id, record in zip(ids, records, strict=True):
         if any(list_of(record)):
             key, state, agent, at = (str(value or "") for value in record)
-            found.append(Holder(id, key or "-", state, agent, _ms(at)))
+            found.append(Holder(id, key or "-", state, agent, epoch_ms(at) or 0.0))
     return sorted(found, key=lambda holder: (holder.since, holder.id))
-
-
-def _ms(at: str) -> float:
-    try:
-        return datetime.fromisoformat(at).timestamp() * 1000
-    except ValueError:
-        return 0.0

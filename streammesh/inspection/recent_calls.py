@@ -9,13 +9,13 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
 
 from streammesh.inspection.runs.run_listing import offered_by
 from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
+from streammesh.wire.times import epoch_ms
 
 WINDOW_S = 300
 #: The maximum number of lists that are sampled, of records read from all lists, and of records read from one list.
@@ -119,10 +119,7 @@ async def _runs(store: Store, keys: Keys, ids: Iterable[str]) -> dict[str, tuple
 
 
 def _age(at: str | None, now_ms: float) -> float:
-    try:
-        return now_ms / 1000 - datetime.fromisoformat(at or "").timestamp()
-    except (ValueError, OverflowError):
-        return float("inf")
+    return float("inf") if (then := epoch_ms(at)) is None else (now_ms - then) / 1000
 
 
 def _name(agent: str) -> str:

@@ -20,6 +20,7 @@ from streammesh.errors import Forbidden
 from streammesh.inspection.list_filters import LOOKED_AT, check_limit
 from streammesh.inspection.overview import MeshOverview
 from streammesh.inspection.paging import Found, Query
+from streammesh.registry.agent_info import AgentInfo, queues_of
 from streammesh.store.lenient_replies import list_of
 from streammesh.store.shared_reads import SHARED
 from streammesh.store.store import Store
@@ -78,6 +79,11 @@ class TaskListing:
         self._keys = keys
         #: The ascending positions of a scan, by the cursor and the filters of the one page that may use them.
         self._kept: dict[tuple[str, ...], list[str]] = {}
+
+    async def running_on(self, agent: AgentInfo) -> list[str]:
+        """Return the IDs of the tasks that run on an agent, from the newest 100 running tasks of each capability."""
+        pages = [await self.tasks({TaskState.RUNNING}, capability, 100) for capability in queues_of(agent)]
+        return [record.id for page in pages for record in page.records if record.agent == agent.id]
 
     async def tasks(
         self,

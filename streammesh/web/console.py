@@ -47,7 +47,7 @@ from streammesh.web.outcomes import DONE
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
 from streammesh.wire.text_checks import truncated
-from streammesh.wire.times import duration, iso
+from streammesh.wire.times import duration, epoch_ms, iso
 
 T = TypeVar("T")
 
@@ -286,11 +286,7 @@ def ms_of(value: Any) -> float | None:
     try:
         return float(value)
     except (TypeError, ValueError):
-        pass
-    try:
-        return datetime.fromisoformat(str(value)).timestamp() * 1000
-    except (ValueError, OverflowError):
-        return None
+        return epoch_ms(value)
 
 
 def _ago(ms: float, now: float) -> str:

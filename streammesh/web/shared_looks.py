@@ -37,24 +37,21 @@ class SharedLooks:
 
     async def get(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float = 1.0) -> T:
         """Return the result of `read`, cached for `seconds`, or a stale result if it is slow. Exceptions propagate."""
-        entry = self._entry(key, read, seconds)
+        entry = self.begin(key, read, seconds)
         if entry.before is not None and not await _finishes_soon(entry.reading):
             return cast(T, entry.before.result())
         # A client that disconnects must not cancel the read for other clients.
         return cast(T, await asyncio.shield(entry.reading))
 
-    def begin(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> None:
-        """Prefetch a result that will be needed shortly."""
-        self._entry(key, read, seconds)
-
     async def soon(self, key: Hashable, read: Callable[[], Awaitable[T]], seconds: float) -> T | None:
         """Like `get`, but return None instead of waiting for a slow first result."""
-        entry = self._entry(key, read, seconds)
+        entry = self.begin(key, read, seconds)
         if await _finishes_soon(entry.reading):
             return cast(T, entry.reading.result())
         return cast(T, entry.before.result()) if entry.before is not None else None
 
-    def _entry(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> _CacheEntry:
+    def begin(self, key: Hashable, read: Callable[[], Awaitable[Any]], seconds: float) -> _CacheEntry:
+        """Start the read unless its result is cached. A page calls this to prefetch what it will need shortly."""
         entry = self._entries.get(key)
         if entry is None or entry.until <= time.monotonic():
             last = entry.reading if entry and not entry.reading.cancelled() and not entry.reading.exception() else None

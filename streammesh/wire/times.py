@@ -114,5 +114,5 @@ def epoch_ms(text: object) -> float | None:
         return None
     try:
         return datetime.fromisoformat(text).timestamp() * 1000
-    except ValueError:
+    except (ValueError, OverflowError):
         return None

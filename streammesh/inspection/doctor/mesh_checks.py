@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import Any
 
 from streammesh.inspection.absent_roles import absent_roles
@@ -91,20 +91,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
     `brief` skips the key scan and reads fewer events, for pages that refresh often.
     """
     overview = await MeshOverview(store, keys).overview()
-    (
-        sweep,
-        incidents,
-        roles,
-        runs,
-        storage,
-        archive,
-        packing,
-        outboxes,
-        schedules,
-        limits,
-        topics,
-        streams,
-    ) = await asyncio.gather(
+    sweep, incidents, *others = await asyncio.gather(
         _sweep(store, keys, overview),
         _incidents(store, keys, overview.now_ms, 1 if brief else MAX_EVENTS // 1000),
         _roles(store, keys, overview),
@@ -127,16 +114,7 @@ async def examine_mesh(store: Store, keys: Keys, *, brief: bool = False) -> list
         *incidents,
         *_work(overview, await examine_named_agents(store, keys, overview)),
         *examine_names(overview.known, len(await RunListing(store, keys).workflows(agents=()))),
-        *roles,
-        *runs,
-        *storage,
-        *archive,
-        *packing,
-        *outboxes,
-        *schedules,
-        *limits,
-        *topics,
-        *streams,
+        *chain(*others),
     ]
 
 

@@ -6,17 +6,13 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from streammesh.errors import UnknownAgent
-from streammesh.inspection.task_listing import TaskListing
-from streammesh.registry.agent_info import queues_of
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import entries_of, number, whole
-from streammesh.tasks.record import TaskState
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console, unknown_action
 from streammesh.web.guard import form_of
 from streammesh.wire.times import duration
 
-LIMIT = 100
 #: How many recent membership events are searched for an agent that is no longer running.
 EVENTS_SEARCHED = 1000
 #: The message for each departure reason.
@@ -52,20 +48,12 @@ async def show(console: Console, request: Request) -> Response:
         return await console.page(
             request, "agent_gone.html", title=f"Agent {id}", id=id, why=why or str(error), status=200 if why else 404
         )
-
-    async def running() -> list[str]:
-        listing, held = TaskListing(mesh.store, mesh.keys), []
-        for capability in queues_of(agent):
-            listed = await listing.tasks({TaskState.RUNNING}, capability, LIMIT)
-            held += [record.id for record in listed.records if record.agent == agent.id]
-        return held
-
     return await console.page(
         request,
         "agent.html",
         title=f"Agent {agent.id}",
         agent=agent,
-        held=await console.read(("held", agent.id), running, 2.0),
+        held=await console.read(("held", agent.id), lambda: mesh.tasklist.running_on(agent), 2.0),
         command=command_line("agents show", agent.id),
         redis=["HGETALL", mesh.keys.agent(agent.id)],
     )

@@ -7,7 +7,7 @@ from itertools import islice
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streammesh.inspection.trace import Traced, Traces
+from streammesh.inspection.trace import Traces
 from streammesh.text.commands import command_line
 from streammesh.web.console import Console
 
@@ -18,23 +18,19 @@ _SECTIONS = {"task": "tasks", "run": "runs"}
 
 
 async def show(console: Console, request: Request) -> Response:
-    id, mesh = request.path_params["id"], console.mesh
-    top = await console.read(("flow", id), lambda: Traces(mesh.store, mesh.keys).read(id), 2.0)
+    correlation, mesh = request.path_params["id"], console.mesh
+    top = await console.read(("flow", correlation), lambda: Traces(mesh.store, mesh.keys).read(correlation), 2.0)
     # Keyed by object identity, because nodes in a corrupt mesh may share an ID.
-    depths = {_identity(top): 0}
+    depths = {id(top): 0}
     for node in top.walk():
-        depths |= dict.fromkeys(map(_identity, node.children), depths[_identity(node)] + 1)
+        depths |= dict.fromkeys(map(id, node.children), depths[id(node)] + 1)
     return await console.page(
         request,
         "trace.html",
         title=f"Trace {top.id}",
         top=top,
-        rows=[(node, depths[_identity(node)], _SECTIONS.get(node.kind, "")) for node in islice(top.walk(), LIMIT)],
+        rows=[(node, depths[id(node)], _SECTIONS.get(node.kind, "")) for node in islice(top.walk(), LIMIT)],
         hidden=max(0, len(depths) - LIMIT),
         command=command_line("trace", top.id),
         redis=["LRANGE", mesh.keys.flow(top.id), "0", "-1"],
     )
-
-
-def _identity(node: Traced) -> int:
-    return id(node)
