@@ -56,15 +56,6 @@ def since_option(help: str = "Only entries within this duration or since this ti
     return click.option("--since", type=UNTIL, metavar="DURATION|TIME", help=help)
 
 
-def search_options(what: str) -> Callable[[F], F]:
-    """Declare ``--until``, ``--prefix`` and ``--cursor``. ``what`` is a phrase such as "tasks enqueued"."""
-    until = click.option(
-        "--until", type=UNTIL, metavar="DURATION|TIME", help=f"Only {what} longer ago than this, or before this time."
-    )
-    prefix = click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID.")
-    return lambda function: until(prefix(cursor_option(function)))
-
-
 def limit_option(
     default: int = 50, most: int = 10_000, help: str = "Show only the newest N entries."
 ) -> Callable[[F], F]:

@@ -113,12 +113,6 @@ class Root(click.Group):
         formatter.write_text(EPILOG)
 
 
-def _version(ctx: click.Context, _: click.Parameter, wanted: bool) -> None:
-    if wanted:
-        click.echo(f"streammesh {streammesh.__version__}")
-        ctx.exit()
-
-
 @click.pass_context
 def _root(ctx: click.Context) -> None:
     """Durable tasks and workflows for Python, on Redis Streams."""
@@ -129,20 +123,11 @@ name_options(GLOBALS, "STREAMMESH")
 root = Root(
     name="streammesh",
     callback=_root,
-    params=[
-        *GLOBALS,
-        click.Option(
-            ["--version"],
-            is_flag=True,
-            is_eager=True,
-            expose_value=False,
-            help="Print the version and exit.",
-            callback=_version,
-        ),
-    ],
+    params=[*GLOBALS],
     help=_root.__doc__,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )
+click.version_option(streammesh.__version__, message="streammesh %(version)s", help="Print the version and exit.")(root)
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -9,14 +9,13 @@ import sys
 import time
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
 from itertools import accumulate
 from typing import Any, TypeVar
 
 import click
 
 from streammesh.text.printable import clean, json_text
-from streammesh.wire.times import duration, iso
+from streammesh.wire.times import duration, epoch_ms, iso
 
 T = TypeVar("T")
 
@@ -90,6 +89,14 @@ class Output:
         """Print JSON Lines."""
         for value in values:
             click.echo(json_text(value))
+
+    def report(self, value: Any, text: str) -> None:
+        """Print a command's only result: the object ``value`` for --json, and otherwise the line ``text``."""
+        self.object(value) if self.json else self.line(text)
+
+    def item(self, value: Mapping[str, Any], text: str) -> None:
+        """Like `report`, for one of several results. Its JSON stays on one line."""
+        self.lines([value]) if self.json else self.line(text)
 
     def listed(self, found: Iterable[T], json: Callable[[T], Mapping[str, Any]], id: Callable[[T], str]) -> bool:
         """Print JSON Lines for --json or IDs for -q. Return False if neither is set and nothing was printed."""
@@ -227,13 +234,10 @@ def milliseconds(value: str | float | None) -> float | None:
     if value is None:
         return None
     try:
-        ms = float(value)
+        ms: float | None = float(value)
     except ValueError:
-        try:
-            ms = datetime.fromisoformat(str(value)).timestamp() * 1000
-        except (ValueError, OverflowError):
-            return None
-    return ms if 0 <= ms < _MAX_TIMESTAMP_MS else None
+        ms = epoch_ms(value)
+    return ms if ms is not None and 0 <= ms < _MAX_TIMESTAMP_MS else None
 
 
 def cells(text: str) -> int:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -101,6 +102,11 @@ MOMENT = _Moment()
 UNTIL = _Until()
 
 
+def stacked(*options: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Combine click's decorators into one, as if they were written above each other."""
+    return lambda function: reduce(lambda decorated, option: option(decorated), reversed(options), function)
+
+
 def json_of(given: str, what: str) -> Any:
     """Parse an option that takes JSON, ``@file`` or ``-`` (stdin). Raises UsageError or InvalidPayload."""
     from streammesh.serialization import codec
@@ -158,3 +164,9 @@ class PortOption(click.Option):
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         value = super().resolve_envvar_value(ctx)
         return None if value and value.startswith("tcp://") else value
+
+
+def port_option(name: str, help: str, default: int | None = None) -> Callable[[Any], Any]:
+    """Declare an option for a TCP port."""
+    kind = click.IntRange(0, 65535)
+    return click.option(name, cls=PortOption, type=kind, default=default, show_default=True, help=help)

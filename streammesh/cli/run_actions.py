@@ -221,10 +221,7 @@ class _Selection:
             self.out.note(f"that covers the oldest {len(shown)}; repeat your command to get the next ones")
 
     def _print(self, id: str, verdict: str, about: str) -> None:
-        if self.out.json:
-            self.out.lines([{"id": id, "verdict": verdict, **({"about": about} if about else {})}])
-        else:
-            self.out.line(id)
+        self.out.item({"id": id, "verdict": verdict, **({"about": about} if about else {})}, id)
         if (verdict, about) == ("ok", "nothing"):
             self.out.warn(
                 f"no step of run {id} runs again, because the workflow's own code raised the error. Unless that code "

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.list_options import F, since_option, start_of, state_option
-from streammesh.cli.param_types import UNTIL, header_pairs
+from streammesh.cli.param_types import UNTIL, header_pairs, stacked
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -35,13 +35,7 @@ def run_filters(states: Sequence[str]) -> Callable[[F], F]:
             time_option("--ended-until", "Only runs that ended longer ago than this, or before this time."),
             click.option("--error-type", metavar="CLASS", help="Only runs that failed with this exception class."),
         ]
-
-    def declare(function: F) -> F:
-        for option in reversed(options):
-            function = option(function)
-        return function
-
-    return declare
+    return stacked(*options)
 
 
 async def search_of(mesh: Mesh, filters: Mapping[str, Any]) -> dict[str, Any]:

@@ -75,7 +75,7 @@ class Provider:
         return self.issuer.token(**self._shape(api, client, [*scopes], [*roles]) | claims)
 
     async def gateway(self, *words):
-        flags = serve_module.serve.make_context("serve", [f"--oauth-issuer={self.issuer.url}", *words]).params
+        flags = serve_module.serve_command.make_context("serve", [f"--oauth-issuer={self.issuer.url}", *words]).params
         settings = {name.removeprefix("oauth_"): value for name, value in flags.items() if name.startswith("oauth_")}
         url = await self._gateways.serve(url=PUBLIC, oauth=serve_module._oauth(**settings))
         return self._gateways.client(url, None)

@@ -23,17 +23,11 @@ if TYPE_CHECKING:
     type=click.Choice(["observer", "producer", "caller", "agent", "operator"]),
     help="Role of the Redis user.",
 )
-async def acl(mesh: Mesh, out: Output, role: str) -> None:
+async def acl_command(mesh: Mesh, out: Output, role: str) -> None:
     """Print a Redis ACL rule that allows only the commands and keys a role needs."""
     from streammesh.inspection.acl_roles import ROLES, acl_rule
 
     versions = [info.get("redis_version", "0") for info in (await mesh.store.server_info()).values()]
     numbers = [tuple(int(part) for part in version.split(".")[:2]) for version in versions]
     rule = acl_rule(role, mesh.namespace, min(numbers, default=(7, 2)))
-    if out.json:
-        out.object({"role": role, "about": ROLES[role].about, "rule": rule})
-    else:
-        out.line(rule)
-
-
-acl_command = acl
+    out.report({"role": role, "about": ROLES[role].about, "rule": rule}, rule)

@@ -16,7 +16,7 @@ from streammesh.wire.names import check_name
     metavar="CAPABILITY=DURATION",
     help="Alert if this capability's tasks wait longer than this (default: 5m). Repeatable.",
 )
-def alerts(session: Session, late: tuple[str, ...]) -> None:
+def alerts_command(session: Session, late: tuple[str, ...]) -> None:
     """Print Prometheus alerting rules for the metrics of `streammesh metrics`."""
     from streammesh.client.settings import from_env
     from streammesh.inspection.metrics.alert_rules import alert_rules, rules_text
@@ -30,6 +30,3 @@ def alerts(session: Session, late: tuple[str, ...]) -> None:
         session.output.object(rules)
     else:
         session.output.part(rules_text(rules))
-
-
-alerts_command = alerts

@@ -117,7 +117,7 @@ async def _set_paused(mesh: Mesh, out: Output, names: tuple[str, ...], paused: b
     await _require_known(mesh, names)
     for name in names:
         changed = await (mesh.pause(name, by=by) if paused else mesh.resume(name, by=by))
-        out.lines([{"capability": name, "paused": paused, "changed": changed}]) if out.json else out.line(name)
+        out.item({"capability": name, "paused": paused, "changed": changed}, name)
         if not changed:
             out.note(f"{name} was {'already paused' if paused else 'not paused'}")
 
@@ -151,4 +151,4 @@ async def unpublish(mesh: Mesh, out: Output, name: str) -> None:
             raise WrongState(f"agent {agent.id} still offers {name}; stop that agent, or remove {name} from --expose")
     if not await interfaces.unpublish(mesh.store, mesh.keys, name):
         raise Missing(f"no capability or workflow named {name} is published; check the spelling")
-    out.lines([{"name": name, "published": False}]) if out.json else out.line(name)
+    out.item({"name": name, "published": False}, name)

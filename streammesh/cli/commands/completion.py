@@ -9,7 +9,7 @@ from streammesh.cli.session import Session, command
 
 @command(epilog='Example, for ~/.bashrc: eval "$(streammesh completion bash)"')
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
-def completion(session: Session, shell: str) -> None:
+def completion_command(session: Session, shell: str) -> None:
     """Print the completion script for bash, zsh or fish."""
     from click.shell_completion import get_completion_class
 
@@ -18,6 +18,3 @@ def completion(session: Session, shell: str) -> None:
     kind = get_completion_class(shell)
     assert kind is not None
     click.echo(kind(root, {}, "streammesh", "_STREAMMESH_COMPLETE").source())
-
-
-completion_command = completion

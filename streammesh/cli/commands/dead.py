@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,9 +13,10 @@ from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.list_options import cause_option, full_option, limit_option, since_option, start_of
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import UNTIL
+from streammesh.cli.param_types import UNTIL, stacked
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import key_is_taken, unwanted
+from streammesh.errors import TaskNotFound
 from streammesh.text.commands import command_line
 from streammesh.wire.gateway_calls import FINAL_CALL
 
@@ -32,18 +33,13 @@ def dead_command() -> None:
     """
 
 
-def _filters(function: Callable[..., Any]) -> Callable[..., Any]:
-    for option in reversed(
-        [
-            click.option("--capability", "-c", metavar="NAME", help="Filter by capability. Use inbox for messages."),
-            click.option("--error", metavar="REGEX", help="Filter by a regular expression on 'reason: error'."),
-            cause_option,
-            since_option(),
-            click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only entries older than this."),
-        ]
-    ):
-        function = option(function)
-    return function
+_filters = stacked(
+    click.option("--capability", "-c", metavar="NAME", help="Filter by capability. Use inbox for messages."),
+    click.option("--error", metavar="REGEX", help="Filter by a regular expression on 'reason: error'."),
+    cause_option,
+    since_option(),
+    click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only entries older than this."),
+)
 
 
 async def _search_of(mesh: Mesh, filters: dict[str, Any]) -> dict[str, Any]:
@@ -150,7 +146,6 @@ async def ls(mesh: Mesh, out: Output, limit: int, **filters: Any) -> None:
 async def show(mesh: Mesh, out: Output, id: str, full: bool) -> None:
     """Show a dead letter with its payload and traceback."""
     from streammesh.cli.views.task_json import shown
-    from streammesh.errors import TaskNotFound
     from streammesh.serialization.large_reference import reference_in
 
     letters = await _find_letters(mesh, (id,), True)
@@ -180,17 +175,13 @@ async def show(mesh: Mesh, out: Output, id: str, full: bool) -> None:
         )
 
 
-def _selection_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    for option in reversed(
-        [
-            click.argument("ids", metavar="[ID]...", nargs=-1),
-            click.option("--all", "everything", is_flag=True, help="Select all dead letters that match the filters."),
-            click.option("--dry-run", is_flag=True, help="List the matching dead letters without changing them."),
-            click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
-        ]
-    ):
-        function = option(function)
-    return _filters(function)
+_selection_options = stacked(
+    _filters,
+    click.argument("ids", metavar="[ID]...", nargs=-1),
+    click.option("--all", "everything", is_flag=True, help="Select all dead letters that match the filters."),
+    click.option("--dry-run", is_flag=True, help="List the matching dead letters without changing them."),
+    click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation."),
+)
 
 
 async def _select_letters(
@@ -247,7 +238,7 @@ async def replay(mesh: Mesh, out: Output, **choice: Any) -> None:
         verdict, _, detail = reply.partition(" ")
         if verdict == "ok":
             done += 1
-            out.lines([{"id": id, "verdict": verdict}]) if out.json else out.line(id)
+            out.item({"id": id, "verdict": verdict}, id)
         else:
             reasons = {
                 "open": f"is {detail}",
@@ -283,7 +274,7 @@ async def rm(mesh: Mesh, out: Output, free_records: bool | None, **choice: Any) 
         if verdict != "missing":
             removed += 1
             kept += verdict == "ok kept"
-            out.lines([{"id": id, "verdict": "removed"}]) if out.json else out.line(id)
+            out.item({"id": id, "verdict": "removed"}, id)
     if kept:
         out.note(f"{kept} of the task records were kept, because other work needs them; see `streammesh prune --help`")
     if letters:

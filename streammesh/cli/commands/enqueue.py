@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager
 from datetime import datetime
 from itertools import groupby, islice
 from typing import TYPE_CHECKING, Any
@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from streammesh.cli.bulk_prompt_and_progress import shows_progress
-from streammesh.cli.exit_codes import Ended, WrongState
+from streammesh.cli.exit_codes import Ended, WrongState, code_of
 from streammesh.cli.input_files import read_json_records
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, fields_argument, header_pairs, payload_of
+from streammesh.cli.param_types import DURATION, MOMENT, UNTIL, fields_argument, header_pairs, payload_of, stacked
 from streammesh.cli.session import Session, command
 from streammesh.cli.task_options import deduplicated, task_options
+from streammesh.errors import MeshError, PayloadConflict, ResultTimeout, TaskError
 from streammesh.text.commands import command_line
+from streammesh.wire.names import check_id
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -30,42 +32,36 @@ BATCH_SIZE = 1000
 MAX_REPORTED_ERRORS = 20
 
 
-def _options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that `enqueue` and `call` share."""
-    for option in reversed(
-        [
-            click.argument("capability"),
-            fields_argument,
-            click.option(
-                "-p", "--payload", metavar="JSON|@FILE|-", help="Payload as a JSON object. Fields override it."
-            ),
-            click.option("--id", metavar="ID", help="Task ID. Enqueueing the same ID twice creates only one task."),
-            click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Delay, such as 30s, 5m or 2h."),
-            click.option("--at", type=MOMENT, metavar="ISO", help="Do not start before this time."),
-            click.option(
-                "--deadline", type=UNTIL, metavar="DURATION|ISO", help="Expire the task if it has not finished by then."
-            ),
-            click.option(
-                "--priority",
-                type=click.Choice(["high", "normal", "low"]),
-                default="normal",
-                help="Priority level (default: normal).",
-            ),
-            click.option("--to", metavar="AGENT", help="Run only on this agent (ID or name)."),
-            click.option(
-                "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header for the handler. Repeatable."
-            ),
-        ]
-    ):
-        function = option(function)
-    return task_options(function)
+#: The options that `enqueue` and `call` share.
+_options = stacked(
+    task_options,
+    click.argument("capability"),
+    fields_argument,
+    click.option("-p", "--payload", metavar="JSON|@FILE|-", help="Payload as a JSON object. Fields override it."),
+    click.option("--id", metavar="ID", help="Task ID. Enqueueing the same ID twice creates only one task."),
+    click.option("--in", "delay", type=DURATION, metavar="DURATION", help="Delay, such as 30s, 5m or 2h."),
+    click.option("--at", type=MOMENT, metavar="ISO", help="Do not start before this time."),
+    click.option(
+        "--deadline", type=UNTIL, metavar="DURATION|ISO", help="Expire the task if it has not finished by then."
+    ),
+    click.option(
+        "--priority",
+        type=click.Choice(["high", "normal", "low"]),
+        default="normal",
+        help="Priority level (default: normal).",
+    ),
+    click.option("--to", metavar="AGENT", help="Run only on this agent (ID or name)."),
+    click.option(
+        "--header", "headers", multiple=True, metavar="NAME=VALUE", help="Header for the handler. Repeatable."
+    ),
+)
 
 
 @command(unsafe=False, epilog="Example: streammesh enqueue summarize text=@notes.txt sentences:=3 --id notes")
 @_options
 @click.option("--lines", is_flag=True, help="One task per JSON line, or per item of a JSON array (-p @FILE, or stdin).")
 @click.option("--id-from", metavar="FIELD", help="With --lines: use this payload field as each task's ID.")
-def enqueue(session: Session, lines: bool, id_from: str | None, **options: Any) -> int:
+def enqueue_command(session: Session, lines: bool, id_from: str | None, **options: Any) -> int:
     """Enqueue a task for CAPABILITY and print its ID.
 
     If the ID exists with the same payload, the ID is printed and no task is added. If it exists with a different
@@ -104,10 +100,7 @@ def _task_arguments(options: dict[str, Any]) -> dict[str, Any]:
 async def _enqueue_one(mesh: Mesh, out: Output, task: dict[str, Any]) -> int:
     capability, payload = task.pop("capability"), task.pop("payload")
     handle = await mesh.enqueue(capability, payload, **task)
-    if out.json:
-        out.object({"id": handle.id, "created": handle.created})
-    else:
-        out.line(handle.id)
+    out.report({"id": handle.id, "created": handle.created}, handle.id)
     if not handle.created:
         state = (await handle.record(large_values=False)).state
         if task["debounce"] is not None:
@@ -144,8 +137,6 @@ async def warn_if_unserved(mesh: Mesh, out: Output, capability: str, later: floa
 
 
 async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | None, options: dict[str, Any]) -> int:
-    from streammesh.errors import PayloadConflict
-
     capability = options.pop("capability")
     known = conflicts = total = 0
     bad: list[int] = []
@@ -169,10 +160,7 @@ async def _enqueue_many(mesh: Mesh, out: Output, source: str, id_from: str | Non
                     out.warn(f"{position}: {verdict}")
                     continue
                 known += not verdict.created
-                if out.json:
-                    out.lines([{"id": verdict.id, "created": verdict.created}])
-                else:
-                    out.line(verdict.id)
+                out.item({"id": verdict.id, "created": verdict.created}, verdict.id)
             total += len(chunk)
             advance(len(chunk))
     out.note(f"{total - known - conflicts} enqueued" + (f", {known} already existed" if known else ""))
@@ -202,9 +190,7 @@ def _payloads(
     source: str, id_from: str | None, reject: Callable[[str, int, str], None]
 ) -> Iterator[tuple[str, str | None, dict[str, Any]]]:
     """Yield (position, id, payload) for each valid record, and call ``reject`` for each invalid one."""
-    from streammesh.errors import MeshError
     from streammesh.serialization import codec
-    from streammesh.wire.names import check_id
 
     for unit, number, line in read_json_records(source, "payloads"):
         try:
@@ -221,29 +207,25 @@ def _payloads(
             yield f"{unit} {number}", id, payload
 
 
-def _progress(out: Output) -> Any:
-    """Return a context manager that shows progress on stderr, if stderr is a terminal."""
+@contextmanager
+def _progress(out: Output) -> Iterator[Callable[[int], None]]:
+    """Show progress on stderr, if stderr is a terminal."""
     if not shows_progress(out):
-        return nullcontext(lambda count: None)
-    from contextlib import contextmanager
-
+        yield lambda count: None
+        return
     from rich.console import Console
     from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-    @contextmanager
-    def bar() -> Iterator[Callable[[int], None]]:
-        columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} enqueued"), TimeElapsedColumn())
-        with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-            row = progress.add_task("", total=None)
-            yield lambda count: progress.advance(row, count)
-
-    return bar()
+    columns = (SpinnerColumn(), TextColumn("{task.completed:,.0f} enqueued"), TimeElapsedColumn())
+    with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
+        row = progress.add_task("", total=None)
+        yield lambda count: progress.advance(row, count)
 
 
 @command(unsafe=False, epilog="Example: streammesh call summarize text='…' --timeout 30s | jq .summary")
 @_options
 @click.option("--timeout", type=DURATION, metavar="DURATION", help="Exit with 5 after this long. The task continues.")
-def call(session: Session, timeout: float | None, **options: Any) -> int:
+def call_command(session: Session, timeout: float | None, **options: Any) -> int:
     """Enqueue a task for CAPABILITY, wait for it, and print its result as JSON.
 
     If the task does not succeed, the reason is printed to stderr and the exit code is 1.
@@ -266,9 +248,6 @@ async def _call(mesh: Mesh, out: Output, task: dict[str, Any], timeout: float | 
 async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: float | None) -> int:
     """Wait for each task and print its outcome. Return the highest exit code, which is 0 if all succeeded."""
     import asyncio
-
-    from streammesh.cli.exit_codes import code_of
-    from streammesh.errors import ResultTimeout, TaskError
 
     loop = asyncio.get_running_loop()
     end = None if timeout is None else loop.time() + timeout
@@ -294,7 +273,3 @@ async def await_outcomes(mesh: Mesh, out: Output, ids: Sequence[str], timeout: f
         else:
             out.lines([{"id": id, "state": "succeeded", "result": result}]) if out.json else out.result(result)
     return worst
-
-
-enqueue_command = enqueue
-call_command = call

@@ -21,7 +21,6 @@ _KINDS = {"replaced": "run", "entry": "task", "letter": "dead-letter"}
 
 
 @command(
-    name="erase",
     epilog="The command scans the key names and, with --header, reads the first line of every archived run. If it is "
     "interrupted, repeat it with the same filter. It does not rewrite the AOF, backups or logs: see "
     "docs/operations/erasing-data.md.",
@@ -78,10 +77,7 @@ async def erase_command(
         confirmed("erase", records, "records", yes)
         with progress_bar(out, len(items), uncounted="searching") as erasure.on_progress:
             erased = await erasure.carry_out(items)
-        if out.json:
-            out.object(asdict(erased))
-        else:
-            out.line(f"erased {_counts(erased)}")
+        out.report(asdict(erased), f"erased {_counts(erased)}")
     for warning in erased.warnings:
         out.warn(warning)
 

@@ -13,8 +13,10 @@ from streammesh.cli.exit_codes import Missing, WrongState
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Noun, command
+from streammesh.errors import MeshError, PayloadError
 from streammesh.text.commands import command_line
 from streammesh.text.printable import json_text
+from streammesh.wire.names import check_id
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -60,7 +62,6 @@ def gossip_command() -> None:
 
 async def _ask(mesh: Mesh, ids: Sequence[str], question: dict[str, Any], timeout: float) -> list[dict[str, Any]]:
     """Return each agent's reply, or {"agent", "error"} for an agent that does not reply."""
-    from streammesh.errors import MeshError
 
     async def request(id: str) -> dict[str, Any]:
         try:
@@ -272,9 +273,7 @@ async def set_(mesh: Mesh, out: Output, key: str, value: str, agent: str, timeou
 
     VALUE is parsed as JSON. If it is not valid JSON, it is published as a string.
     """
-    from streammesh.errors import PayloadError
     from streammesh.serialization import codec
-    from streammesh.wire.names import check_id
 
     if check_id(key, "gossip key").startswith("mesh."):
         raise click.UsageError(f"{key!r} is reserved; choose a key that does not start with 'mesh.'")
@@ -287,7 +286,4 @@ async def set_(mesh: Mesh, out: Output, key: str, value: str, agent: str, timeou
     state = await mesh.messages.request(agent_id, "gossip", {"ask": "get", "key": key}, timeout)
     _gossiping([state])
     await mesh.messages.request(agent_id, "gossip", {"ask": "set", "key": key, "value": decoded}, timeout)
-    if out.json:
-        out.object({"agent": agent_id, "key": key, "value": decoded})
-    else:
-        out.line(agent_id)
+    out.report({"agent": agent_id, "key": key, "value": decoded}, agent_id)

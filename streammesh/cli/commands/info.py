@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +28,7 @@ COLUMNS = ("CAPABILITY", "WAITING", "RUNNING", "DELAYED", "DEAD", "OLDEST", "IN/
 @command(looks=True, epilog="WAITING is an exact count. IN/s and OUT/s are measured over --sample.")
 @click.option("--sample", type=DURATION, default="500ms", show_default=True, help="How long to measure rates. 0 skips.")
 @click.option("--all", "everything", is_flag=True, help="Include capabilities that have no tasks and no agents.")
-async def info(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:
+async def info_command(mesh: Mesh, out: Output, sample: float, everything: bool) -> None:
     """Show the status of the server, agents and queues."""
     first = await mesh.status.overview()
     if sample and first.capabilities:
@@ -97,8 +98,6 @@ def runs_line(runs: RunNumbers) -> str:
 
 async def _schedules_line(mesh: Mesh, seen: Overview) -> str:
     """Format a line such as ``schedules: 3 active · 1 paused``, or return an empty string if there are none."""
-    from collections import Counter
-
     states = Counter(schedule.state for schedule in await mesh.schedules.all())
     unserved = ", ".join(
         f"{schedule.name} starts {schedule.target}" for schedule in await mesh.schedules.unserved(seen.agents)
@@ -224,7 +223,7 @@ def _rounded(rates: dict[str, Rates] | None, capability: str, which: str) -> flo
 @command(looks=True, epilog="Press Ctrl-C to stop. Without a terminal, each refresh prints a table or a JSON object.")
 @click.option("--interval", type=DURATION, default="1s", show_default=True, help="Time between refreshes.")
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Exit after N refreshes.")
-async def top(mesh: Mesh, out: Output, interval: float, count: int | None) -> None:
+async def top_command(mesh: Mesh, out: Output, interval: float, count: int | None) -> None:
     """Show a live view of queues and agents."""
     server = await server_of(mesh)
     earlier = await mesh.status.overview()
@@ -301,7 +300,3 @@ def _live(out: Output) -> Any:
             live.update(Text.from_ansi("\n".join(out.safe(line) for line in lines)), refresh=True)
 
     return draw
-
-
-info_command = info
-top_command = top

@@ -26,7 +26,7 @@ from streammesh.cli.session import Session, command
     metavar="DURATION",
     help="Report an MCP call as pending after this time (default: 45s).",
 )
-def mcp(session: Session, expose: tuple[str, ...], pending_after: float | None) -> int:
+def mcp_command(session: Session, expose: tuple[str, ...], pending_after: float | None) -> int:
     """Serve MCP tools over standard input and output."""
     try:
         from streammesh.gateway.calls import Calls
@@ -43,6 +43,3 @@ def mcp(session: Session, expose: tuple[str, ...], pending_after: float | None) 
         return 0
 
     return asyncio.run(main())
-
-
-mcp_command = mcp

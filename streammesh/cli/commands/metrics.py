@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     "> mesh.prom.new && mv mesh.prom.new mesh.prom",
 )
 @click.option("--once", is_flag=True, help="Print the metrics once and exit. This is the default.")
-async def metrics(mesh: Mesh, out: Output, once: bool) -> None:
+async def metrics_command(mesh: Mesh, out: Output, once: bool) -> None:
     """Print the mesh's metrics in the Prometheus text format."""
     from streammesh.inspection.metrics.prometheus_text import prometheus_text, read_metrics
     from streammesh.inspection.metrics.runnable_work import read_counts
@@ -32,6 +32,3 @@ async def metrics(mesh: Mesh, out: Output, once: bool) -> None:
         out.lines({"metric": name, **labels, "value": value} for name, labels, value in samples)
     else:
         out.part(prometheus_text(found, mesh.namespace))
-
-
-metrics_command = metrics

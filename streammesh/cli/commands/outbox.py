@@ -36,10 +36,7 @@ async def forget(mesh: Mesh, out: Output, name: str) -> None:
 
     if not await forget_outbox(mesh.store, mesh.keys, name):
         raise _unknown(name)
-    if out.json:
-        out.object({"forgotten": name})
-    else:
-        out.line(f"forgot the outbox {name}")
+    out.report({"forgotten": name}, f"forgot the outbox {name}")
 
 
 @command(

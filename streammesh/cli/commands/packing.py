@@ -39,10 +39,7 @@ async def on(mesh: Mesh, out: Output) -> None:
 
     with progress_bar(out, 0) as advance:
         count = await turn_on(mesh.store, mesh.keys, partial(advance, "packing"))
-    if out.json:
-        out.object({"packing": True, "packed": count})
-    else:
-        out.line(f"packing is on; journals packed now: {count}")
+    out.report({"packing": True, "packed": count}, f"packing is on; journals packed now: {count}")
 
 
 @command(packing_command, epilog="Redis needs the memory for the unpacked journals. `streammesh prune` frees some.")
@@ -52,10 +49,9 @@ async def off(mesh: Mesh, out: Output) -> None:
 
     with progress_bar(out, 0) as advance:
         count, lost = await turn_off(mesh.store, mesh.keys, partial(advance, "unpacking"))
-    if out.json:
-        out.object({"packing": False, "unpacked": count, "unreadable": sorted(lost)})
-    else:
-        out.line(f"packing is off; journals unpacked: {count}")
+    out.report(
+        {"packing": False, "unpacked": count, "unreadable": sorted(lost)}, f"packing is off; journals unpacked: {count}"
+    )
     for error in [*lost.values()][:MAX_SHOWN]:
         out.warn(error)
     if lost:

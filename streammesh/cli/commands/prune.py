@@ -14,6 +14,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import command
 from streammesh.text.commands import with_commands
+from streammesh.wire.times import iso
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -30,7 +31,6 @@ _NO_DEDUPLICATION = "IDs stop deduplicating: enqueueing or starting one again re
 
 
 @command(
-    name="prune",
     epilog="The command keeps the tasks and children of open and failed runs, and tasks that have a dead letter. If "
     "the archive is on, it archives runs first. It works on a full server, and you can interrupt it at any time. "
     "Example: streammesh prune --older-than 1d --workflow ship_order --dry-run",
@@ -79,7 +79,6 @@ async def prune_command(
 ) -> None:
     """Delete finished runs and tasks before their retention ends, to free memory. Their IDs stop deduplicating."""
     from streammesh.erasure.pruning import PruneFilter, Pruning
-    from streammesh.wire.times import iso
 
     if older_than is None and not (workflows or capabilities or states):
         raise click.UsageError(

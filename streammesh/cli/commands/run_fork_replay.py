@@ -16,6 +16,7 @@ from streammesh.cli.output import Output
 from streammesh.cli.param_types import json_of, payload_of
 from streammesh.cli.run_filters import run_filters
 from streammesh.cli.session import Session, command
+from streammesh.errors import NonDeterminism
 from streammesh.text.commands import command_line
 
 if TYPE_CHECKING:
@@ -53,10 +54,7 @@ async def fork(
             f"Missing option '--from'. To get a recommendation: {command_line('run fork --dry-run', id)}"
         )
     forked = await mesh.run(id).fork(path, new, payload_of(given, ()) if given is not None else None)
-    if out.json:
-        out.object({"id": forked.id, "created": forked.created, "forked_of": id, "forked_from": path})
-    else:
-        out.line(forked.id)
+    out.report({"id": forked.id, "created": forked.created, "forked_of": id, "forked_from": path}, forked.id)
     if not forked.created:
         out.note("this fork already exists; no new run was started")
 
@@ -225,7 +223,6 @@ def replay(
     """
     from streammesh.cli.app_loader import find_agent
     from streammesh.cli.replay_matching import replay_exported, replay_matching, runs_in_file
-    from streammesh.errors import NonDeterminism
     from streammesh.runs.encrypted_values import is_unchecked
     from streammesh.runs.release_check import ReleaseCheck, advice_on, read_run, unchecked_warning
 

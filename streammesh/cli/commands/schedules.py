@@ -17,6 +17,7 @@ from streammesh.cli.task_options import deduplicated, task_options
 from streammesh.store.lenient_replies import number, whole
 from streammesh.text.commands import command_line, with_commands
 from streammesh.wire.reserved_entry_fields import ATTEMPT_TIMEOUT, RETRY_LIMIT
+from streammesh.wire.times import duration
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -197,10 +198,7 @@ async def _apply(mesh: Mesh, out: Output, names: tuple[str, ...], action: Callab
     """Apply the action and print one line per schedule. Raises ScheduleNotFound at the first unknown name."""
     for name in names:
         verdict, _, state = (await action(mesh.schedules.named(name))).partition(" ")
-        if out.json:
-            out.lines([{"name": name, "verdict": verdict, **({"state": state} if state else {})}])
-        else:
-            out.line(name)
+        out.item({"name": name, "verdict": verdict, **({"state": state} if state else {})}, name)
         if verdict == "unchanged":
             out.note(f"schedule {name} is {state}: nothing was changed")
 
@@ -233,7 +231,7 @@ async def rm(mesh: Mesh, out: Output, names: tuple[str, ...], stale: bool, by: s
     for name in names or [record.name for record in found]:
         if not await mesh.schedules.named(name).remove(by=by):
             raise Missing(f"there is no schedule {name}; see `{command_line('schedule ls')}`")
-        out.lines([{"name": name, "verdict": "ok"}]) if out.json else out.line(name)
+        out.item({"name": name, "verdict": "ok"}, name)
 
 
 @command(
@@ -255,8 +253,6 @@ async def run_now(mesh: Mesh, out: Output, name: str, by: str) -> None:
 
 
 def _when(record: ScheduleRecord) -> str:
-    from streammesh.wire.times import duration
-
     if "cron" in record.fields:
         return f"{record.fields['cron']} ({record.fields.get('tz', 'UTC')})"
     return f"every {duration(number(record.fields.get('every')))}" if "every" in record.fields else ""

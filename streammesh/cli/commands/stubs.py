@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from streammesh.cli.exit_codes import Ended
 from streammesh.cli.session import Session, command
 
 if TYPE_CHECKING:
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 @command(epilog="Example: streammesh stubs --app library:agent > library_stubs.py")
 @click.option("--app", metavar="MODULE:AGENT", help="Agent to import from the current directory or PYTHONPATH.")
-def stubs(session: Session, app: str | None) -> None:
+def stubs_command(session: Session, app: str | None) -> None:
     """Print a Python module with stubs for an agent's capabilities and workflows.
 
     With --app, the stubs have the types of all parameters and results. Without it, the parameter names come from the
@@ -53,7 +54,6 @@ def _declared(agent: Agent) -> list[Offered]:
 
 async def _live(mesh: Mesh) -> str:
     """Return the stub module for everything that the live agents offer."""
-    from streammesh.cli.exit_codes import Ended
     from streammesh.cli.views.stubs import Offered, module_text
     from streammesh.inspection.runs.run_listing import offered_by
 
@@ -74,6 +74,3 @@ async def _live(mesh: Mesh) -> str:
         workflow, _, version = stream.partition("@")
         found.append(Offered("workflow", workflow, int(version or 1)))
     return module_text(f"the mesh {mesh.namespace!r}", found)
-
-
-stubs_command = stubs

@@ -23,7 +23,7 @@ FAILURE_STATES = frozenset(("failed", "dead", "died", "boundary", "not_understoo
 
 @command(looks=True, epilog="Example: streammesh trace digest-17 --json | jq '.. | select(.error?) | .error'")
 @click.argument("correlation")
-async def trace(mesh: Mesh, out: Output, correlation: str) -> int:
+async def trace_command(mesh: Mesh, out: Output, correlation: str) -> int:
     """Show the tasks, messages, runs, votes and auctions of a trace as a tree.
 
     CORRELATION is the ID of the task, message or run that started the trace, or of any task or run in it. The exit
@@ -117,7 +117,7 @@ def _complete_event_type(ctx: click.Context, param: click.Parameter, incomplete:
 @click.option("--correlation", metavar="ID", help="Filter by correlation ID.")
 @click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
 @since_option("Start with the events within this duration or since this time (default: all stored events).")
-async def events(
+async def events_command(
     mesh: Mesh,
     out: Output,
     follow: bool,
@@ -137,7 +137,3 @@ async def events(
 
     wanted = EventFilter(kind or "", word or "", actions)
     await tail(mesh, out, capability, await start_of(mesh, since), follow, wanted, correlation)
-
-
-trace_command = trace
-events_command = events

@@ -13,7 +13,9 @@ from streammesh.cli.list_options import limit_option
 from streammesh.cli.output import Output
 from streammesh.cli.param_types import DURATION, json_of
 from streammesh.cli.session import Noun, command
+from streammesh.errors import PayloadError, VoteError
 from streammesh.registry.agent_info import queues_of
+from streammesh.serialization import codec
 from streammesh.text.commands import command_line
 from streammesh.wire.roles import role_capability
 
@@ -134,7 +136,7 @@ async def open_(
         electorate = await mesh.votes.electorate(chosen or capability, topic=topic)
         id = await mesh.votes.open(motion, electorate, id=id, weighted=isinstance(chosen, dict))
     if no_wait:
-        out.object({"id": id, "voters": electorate}) if out.json else out.line(id)
+        out.report({"id": id, "voters": electorate}, id)
         return 0
     return _report_decision(out, await mesh.votes.decision(id))
 
@@ -204,9 +206,6 @@ def _print_decision(out: Output, decision: Decision) -> None:
 @limit_option(most=1000)
 async def ls(mesh: Mesh, out: Output, limit: int) -> None:
     """List votes and answer collections, newest first. Closed ones are kept for a day."""
-    from streammesh.errors import PayloadError
-    from streammesh.serialization import codec
-
     listed = await mesh.votes.listed(limit)
     rows = []
     for id, fields in listed:
@@ -320,16 +319,13 @@ async def cast(
     receipt = await mesh.votes.choose(id, agent, given)
     if receipt.word == "invalid":
         raise click.UsageError(f"this ballot is not valid for vote {id}; see: {command_line('vote show', id)}")
-    out.object({"id": id, "agent": agent, "verdict": receipt.word, "state": receipt.state}) if out.json else out.line(
-        receipt.state
-    )
+    out.report({"id": id, "agent": agent, "verdict": receipt.word, "state": receipt.state}, receipt.state)
 
 
 @command(vote_command)
 @click.argument("id")
 async def close(mesh: Mesh, out: Output, id: str) -> int:
     """Close a vote that is due and print its decision. Exit with 5 if it stays open."""
-    from streammesh.errors import VoteError
     from streammesh.voting.record import deadline_of
 
     state, _, left = await mesh.votes.close(id, by="cli")
@@ -372,7 +368,7 @@ async def recount(mesh: Mesh, out: Output, id: str) -> int:
 async def cancel(mesh: Mesh, out: Output, id: str, by: str) -> int:
     """Close an open vote without a decision."""
     state = await mesh.votes.cancel(id, by=by)
-    out.object({"id": id, "state": state}) if out.json else out.line(state)
+    out.report({"id": id, "state": state}, state)
     if state != "cancelled":
         out.note(f"vote {id} was already closed: {state}")
     return 0 if state == "cancelled" else 6

@@ -13,7 +13,7 @@ import click
 
 from streammesh.cli.exit_codes import Ended
 from streammesh.cli.input_files import read_text
-from streammesh.cli.param_types import PortOption
+from streammesh.cli.param_types import port_option
 from streammesh.cli.session import Session, command
 from streammesh.cli.stop_signals import stop_signals
 
@@ -29,14 +29,7 @@ if TYPE_CHECKING:
     "console. Prometheus reads /metrics with `Authorization: Bearer TOKEN`."
 )
 @click.option("--host", default="127.0.0.1", show_default=True, metavar="ADDRESS", help="Address to listen on.")
-@click.option(
-    "--port",
-    cls=PortOption,
-    type=click.IntRange(0, 65535),
-    default=8080,
-    show_default=True,
-    help="Port. 0 picks a free one.",
-)
+@port_option("--port", "Port. 0 picks a free one.", default=8080)
 @click.option(
     "--token-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -50,7 +43,7 @@ if TYPE_CHECKING:
 @click.option("--read-only", is_flag=True, help="Disable all changes. The Redis user needs only read permissions.")
 @click.option("--allow-host", "hosts", multiple=True, metavar="NAME", help="Accept this Host header. Repeatable.")
 @click.option("--base-path", default="", metavar="/PATH", help="Path prefix behind a proxy, which may strip it.")
-def web(
+def web_command(
     session: Session,
     host: str,
     port: int,
@@ -118,6 +111,3 @@ async def console(mesh: Mesh, rules: Access, listening: socket, base: str = "") 
             yield f"http://{shown}:{port}{base}/login?code={rules.code(user)}"
     finally:
         await instance.close()
-
-
-web_command = web
