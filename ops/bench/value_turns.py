@@ -41,6 +41,7 @@ async def take_turns(
     while line := await asyncio.to_thread(sys.stdin.readline):
         fields, seconds = json.loads(line)
         work, total, end = Work(*fields), 0, time.monotonic() + seconds
+        result: Any = None
         while not total or time.monotonic() < end:
             count, result = await batch(work)
             total += count
