@@ -376,7 +376,7 @@ async def test_agent_with_middleware_is_counted_and_shown_as_a_conversation(mesh
         return [message.text for message in (await run_graph(run, agent, HELLO))["messages"]]
 
     handle, host = await started(mesh, flow)
-    await answer(mesh, host, {"decisions": [{"type": "approve"}]})
+    await answer(mesh, host, "approve")
     assert await handle.result(10) == ["hello", "", "found", "done"]
     assert effects == ["model got 1", "search", "model got 3"]
     usage = await handle.usage()
