@@ -14,6 +14,7 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
 import httpx
+import numpy as np
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, ModelCallLimitMiddleware
@@ -219,6 +220,7 @@ def say(_):
 QUICK = RetryPolicy(initial_interval=0.001, jitter=False)
 HELLO = {"messages": [("user", "hello")]}
 GRAPHS = {
+    "NumPy scalars": lambda: (chain(Notes, lambda _: {"value": [np.float32(0.1), np.int64(2), np.bool_(1)]}), {}),
     "values": lambda: (chain(Notes, values, lambda s: {"log": [s["value"][-1]._score, s["left"]]}), {}),
     "local classes": local_classes,
     "text of a message": lambda: (chain(Notes, lambda _: {"value": AIMessage("a").text}), {}),
@@ -344,6 +346,20 @@ async def test_question_has_the_schema_and_is_repeated_after_an_invalid_answer(m
     assert await handle.result(10) == {"value": 4, "log": ["asked"]}
 
 
+async def test_restarts_of_a_node_keep_its_idempotency_key(mesh):
+    def charge(state):
+        effects.append(idempotency_key())
+        return {"log": [interrupt(state["value"]), interrupt("Sure?")]}
+
+    async def echo(question):
+        return question.value
+
+    graph = chain(Notes, charge, charge).compile()
+    log = await outcome(mesh, graph, {"value": {"draft": []}}, "log", on_interrupt=echo)
+    assert log == [{"draft": []}, "Sure?"] * 2
+    assert [*Counter(effects).values()] == [3, 3]
+
+
 async def test_on_interrupt_that_repeats_an_invalid_answer_fails_the_run(mesh):
     async def always_odd(_):
         return {"amount": {"euros": 3}}
@@ -408,6 +424,16 @@ async def test_outage_is_waited_out_with_the_same_state_and_idempotency_key(mesh
     assert effects == [effects[0], "model got 2"] * 3
 
 
+def giving_up(model):
+    def node(state):
+        try:
+            return chat(model)(state)
+        except httpx.HTTPError as error:
+            raise Reject("gave up") from error
+
+    return node
+
+
 def charging(model):
     def node(state):
         chat(model)(state)
@@ -426,18 +452,24 @@ def as_tool(model, **options):
     return asked.add_node(ToolNode([search, consult], **options)).add_edge("n0", "tools")
 
 
+class Flaky(Exception):
+    """A default `RetryPolicy` retries this, although it is not an outage."""
+
+
 TWICE = RetryPolicy(max_attempts=2)
 #: The graph for a model, the model's replies, and how many of them are used.
 FAILURES = {
     "wrong key": (lambda model: chain(MessagesState, chat(model)), [http_error(401)], 1),
     "other service": (lambda model: chain(MessagesState, charging(model)), ["hi"], 1),
-    "own policy": (lambda model: chain(MessagesState, chat(model), retry_policy=TWICE), [http_error(503)] * 2, 2),
+    "own policy": (lambda model: chain(MessagesState, chat(model), retry_policy=TWICE), [Flaky()] * 2, 2),
+    "outage after a policy": (lambda m: chain(MessagesState, chat(m), retry_policy=TWICE), [http_error(503)] * 3, 4),
     "policy of a subgraph": (
         lambda model: chain(MessagesState, chain(MessagesState, chat(model)).compile(), retry_policy=TWICE),
-        [http_error(503)] * 2,
+        [Flaky()] * 2,
         2,
     ),
     "rejection": (lambda model: chain(MessagesState, chat(model), retry_policy=TWICE), [Reject("no")], 1),
+    "rejected outage": (lambda model: chain(MessagesState, giving_up(model)), [http_error(503)], 1),
     "after a tool": (
         lambda model: chain(MessagesState, lambda state: search.invoke({}) and chat(model)(state)),
         [http_error(503)],
@@ -463,7 +495,7 @@ async def test_only_a_transient_error_of_a_model_is_retried_by_default(mesh, nam
 
 
 async def test_retry_of_the_run_starts_with_the_first_attempt_and_keeps_a_finished_branch(mesh):
-    model = Model(replies=[*[ConnectionError()] * 3, "hi"])
+    model = Model(replies=[*[Flaky()] * 3, "hi"])
     builder = chain(MessagesState, chat(model), retry_policy=TWICE)
     graph = builder.add_node("other", lambda _: search.invoke({}) and None).add_edge(START, "other").compile()
 
@@ -519,6 +551,9 @@ REFUSED = {
     "add that graph as a node": lambda: chain(Notes, lambda state: ASKING.with_retry().bound.invoke(state)).compile(),
     "current_run().ask": lambda: in_workflow(lambda _: interrupt("Go?")).compile(),
     "the routers of node 'n0'": with_late_router,
+    "<locals>.Local cannot be journaled": lambda: chain(
+        Notes, lambda _: local_classes()[0].compile().invoke({})
+    ).compile(),
     "a router that changes": lambda: (
         chain(Validated, say).add_conditional_edges("n0", lambda state: state.messages.clear() or END).compile()
     ),

@@ -114,7 +114,7 @@ def openai_agents(url, retries=None, options=(), **settings):
     return ask
 
 
-def langgraph(url, policy=None, stream=False):
+def langgraph(url, stream=False):
     from langchain_openai import ChatOpenAI
     from langgraph.graph import START, MessagesState, StateGraph
 
@@ -126,7 +126,7 @@ def langgraph(url, policy=None, stream=False):
     async def chat(state):
         return {"messages": [await model.ainvoke(state["messages"])]}
 
-    graph = StateGraph(MessagesState).add_node(chat, retry_policy=policy).add_edge(START, "chat").compile()
+    graph = StateGraph(MessagesState).add_node(chat).add_edge(START, "chat").compile()
 
     async def ask(run):
         return (await run_graph(run, graph, {"messages": ["Sign?"]}, stream=stream))["messages"][-1].content
@@ -249,13 +249,10 @@ async def test_panel_has_no_deadline_that_an_outage_could_miss(mesh, provider):
     assert await handle.result(timeout=10) == "yes"
 
 
-@each_framework
+@pytest.mark.parametrize("framework", [pydantic_ai, openai_agents])
 async def test_explicit_number_of_retries_wins(mesh, provider, framework):
-    from langgraph.types import RetryPolicy
-
-    options = {"policy": RetryPolicy(max_attempts=2, retry_on=Exception)} if framework is langgraph else {"retries": 1}
     provider.script = [failure(503)] * 3
-    assert "503" in str(await outcome(mesh, framework(provider.url, **options)))
+    assert "503" in str(await outcome(mesh, framework(provider.url, retries=1)))
     assert len(provider.requests) == 2
 
 
