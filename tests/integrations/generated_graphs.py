@@ -167,7 +167,11 @@ class Builder:
     def block(self, depth, alone):
         nested = [self.parallel, self.conditional, self.loop, self.command, self.send, self.subgraph, self.sequence]
         simple = [self.node, self.silent, self.flaky, self.question, self.calling]
-        racy = [self.tools, self.edit, self.overwrite, self.in_place, self.in_place] if alone else []
+        racy = (
+            [self.tools, self.edit, self.overwrite, self.in_place, self.in_place, self.alias, self.sent_alias]
+            if alone
+            else []
+        )
         return self.rng.choice(nested if depth > 0 and self.rng.random() < 0.75 else simple + racy)(depth - 1, alone)
 
     def sequence(self, depth, alone):
@@ -248,6 +252,30 @@ class Builder:
             return {"digest": number} if number % 2 else None
 
         return (self.add("in_place", change),) * 2
+
+    def alias(self, *_):
+        """Puts one object in two places. A later node changes it through one of them."""
+
+        def share(name, number, state):
+            state = fields(state)
+            if number % 3 == 0:
+                state["log"].append(box := [name])
+                return {"last": box}
+            if number % 3 == 1 and (boxes := [item for item in state["log"] if isinstance(item, list)]):
+                return {"last": boxes[number % len(boxes)]}
+            return {"last": (box := [name]), "log": [box]}
+
+        first = self.add("alias", share)
+        last = self.add("change_alias", lambda name, number, state: fields(state)["last"].append({name: number}))
+        self.graph.add_edge(first, last)
+        return first, last
+
+    def sent_alias(self, *_):
+        """Concurrent workers change the objects that a router has taken from the state."""
+        source = self.add("plan", lambda name, number, _: {"last": [{"task": n} for n in range(number % 3 + 1)]})
+        worker = self.add("change_task", lambda name, number, task: task.update(done=number))
+        self.route(source, lambda _, state: [Send(worker, task) for task in state["last"]])
+        return source, self.join([worker], False)
 
     def branches(self, depth, alone):
         return zip(*(self.block(depth, alone) for _ in range(self.rng.randint(2, 3))), strict=True)

@@ -217,9 +217,105 @@ def say(_):
     return {"messages": [("ai", "one"), AIMessage("two")]}
 
 
+class Plan(TypedDict, total=False):
+    tasks: list
+    current: Any
+    log: Annotated[list, operator.add]
+
+
+class Job(BaseModel):
+    done: bool = False
+
+
+class Jobs(BaseModel):
+    tasks: list[Job] = []
+    current: Job | None = None
+
+
+def plan(_):
+    return {"tasks": [{"n": 1}, {"n": 2}]}
+
+
+def pick(state):
+    return {"current": state["tasks"][-1]}
+
+
+def finish(state):
+    state["current"]["done"] = True
+
+
+def add_task(state):
+    state["tasks"].insert(0, task := {"n": 3})
+    return {"current": task}
+
+
+def plan_loop():
+    def pick_job(state):
+        return {"current": next(job for job in state.tasks if not job.done)}
+
+    builder = chain(Jobs, lambda _: {"tasks": [Job(), Job()]}, pick_job, lambda s: setattr(s.current, "done", True))
+    return builder.add_conditional_edges("n2", lambda s: END if all(job.done for job in s.tasks) else "n1"), {}
+
+
+def sent_tasks():
+    builder = chain(Plan, plan).add_node("work", lambda task: task.update(done=True))
+    return builder.add_conditional_edges("n0", lambda s: [Send("work", task) for task in s["tasks"]]), {}
+
+
+def concurrent(*nodes):
+    """The nodes start together, and each takes the given time before it returns."""
+    builder = chain(Plan, plan).add_node(finish)
+    for number, (node, delay) in enumerate(nodes):
+
+        async def slow(state, node=node, delay=delay):
+            return await asyncio.sleep(delay, node(state))
+
+        builder.add_node(f"c{number}", slow).add_edge("n0", f"c{number}").add_edge(f"c{number}", "finish")
+    return builder, {}
+
+
+class Calling(MessagesState):
+    current: Any
+
+
+class Logged(TypedDict):
+    log: Annotated[list, operator.add]
+
+
 QUICK = RetryPolicy(initial_interval=0.001, jitter=False)
 HELLO = {"messages": [("user", "hello")]}
 GRAPHS = {
+    "object in two fields": lambda: (chain(Plan, plan, pick, finish), {}),
+    "object twice in the input": lambda: (chain(Plan, finish), {"tasks": [task := {}], "current": task}),
+    "object twice in a result": lambda: (chain(Plan, lambda _: {"tasks": [t := {}], "current": t}, finish), {}),
+    "object added in place": lambda: (chain(Plan, plan, add_task, finish), {}),
+    "object from a workflow node": lambda: (
+        chain(Plan, plan)
+        .add_node(pick, metadata={"runs_in": "workflow"})
+        .add_node(finish)
+        .add_edge("n0", "pick")
+        .add_edge("pick", "finish"),
+        {},
+    ),
+    "part of a message": lambda: (
+        chain(Calling, say, lambda s: {"current": s["messages"][0].additional_kwargs}, finish),
+        HELLO,
+    ),
+    "plan loop": plan_loop,
+    "sent objects": sent_tasks,
+    "change by a subgraph": lambda: (
+        chain(
+            Plan, plan, StateGraph(Plan, output_schema=Logged).add_node(add_task).add_edge(START, "add_task").compile()
+        ),
+        {},
+    ),
+    "reader ends first": lambda: concurrent((add_task, 0.05), (lambda _: None, 0)),
+    "reader ends last": lambda: concurrent((add_task, 0), (lambda _: None, 0.05)),
+    "object moved meanwhile": lambda: concurrent((pick, 0.05), (lambda s: s["tasks"].reverse(), 0)),
+    "router that changes a model": lambda: (
+        chain(Validated, say).add_conditional_edges("n0", lambda s: append_message(vars(s)) or END),
+        HELLO,
+    ),
     "NumPy scalars": lambda: (chain(Notes, lambda _: {"value": [np.float32(0.1), np.int64(2), np.bool_(1)]}), {}),
     "values": lambda: (chain(Notes, values, lambda s: {"log": [s["value"][-1]._score, s["left"]]}), {}),
     "local classes": local_classes,
@@ -349,6 +445,7 @@ async def test_question_has_the_schema_and_is_repeated_after_an_invalid_answer(m
 async def test_restarts_of_a_node_keep_its_idempotency_key(mesh):
     def charge(state):
         effects.append(idempotency_key())
+        state["value"]["draft"].append("line")
         return {"log": [interrupt(state["value"]), interrupt("Sure?")]}
 
     async def echo(question):
@@ -356,7 +453,7 @@ async def test_restarts_of_a_node_keep_its_idempotency_key(mesh):
 
     graph = chain(Notes, charge, charge).compile()
     log = await outcome(mesh, graph, {"value": {"draft": []}}, "log", on_interrupt=echo)
-    assert log == [{"draft": []}, "Sure?"] * 2
+    assert log == [{"draft": ["line"]}, "Sure?", {"draft": ["line"] * 2}, "Sure?"]
     assert [*Counter(effects).values()] == [3, 3]
 
 
@@ -554,9 +651,6 @@ REFUSED = {
     "<locals>.Local cannot be journaled": lambda: chain(
         Notes, lambda _: local_classes()[0].compile().invoke({})
     ).compile(),
-    "a router that changes": lambda: (
-        chain(Validated, say).add_conditional_edges("n0", lambda state: state.messages.clear() or END).compile()
-    ),
     "a lock cannot be journaled": lambda: chain(Notes, lambda _: {"value": threading.Lock()}).compile(),
     "a Send cannot be journaled": lambda: sending(timeout=1),
 }
@@ -565,6 +659,11 @@ REFUSED = {
 @pytest.mark.parametrize("reason", REFUSED)
 async def test_unsupported_feature_is_named(mesh, reason):
     assert reason in await outcome(mesh, REFUSED[reason](), {}, config={"configurable": {"thread_id": "t"}})
+
+
+async def test_change_to_an_object_without_a_json_form_is_named(mesh):
+    graph = chain(Notes, lambda state: state["value"].fill(1)).compile()
+    assert "a change to a ndarray cannot be journaled" in await outcome(mesh, graph, {"value": np.zeros(2)})
 
 
 async def test_run_graph_is_refused_outside_workflow_code():

@@ -15,7 +15,8 @@ from langgraph.pregel._messages import ensure_message_ids
 from langgraph.types import Command
 
 from streammesh import current_run
-from streammesh.integrations.langgraph.values import dump, image, load
+from streammesh.integrations.langgraph.shared_objects import StateView
+from streammesh.integrations.langgraph.values import Reader, Writer, image
 
 _RANDOM_ID = re.compile(r"(lc_)?\w{8}-\w{4}-4\w{3}-\w{4}-\w{12}")
 
@@ -31,9 +32,11 @@ def with_message_ids(update: Any, channels: Mapping[str, Any]) -> Any:
     return _stamped((START, update), channels)[1]
 
 
-def copied(update: Any, channels: Mapping[str, Any]) -> Any:
-    """Return a copy of a value from workflow code, whose messages have IDs. Objects such as clients are not copied."""
-    return with_message_ids(load(dump(update, channels, kept := list[Any]()), channels, kept), channels)
+def copied(update: Any, channels: Mapping[str, Any], view: StateView | None = None) -> Any:
+    """Copy a value from workflow code, except for clients and the objects in ``view``, and give its messages IDs."""
+    encoded = Writer(channels, view.references() if view else None, kept := list[Any]()).dump(update)
+    reader = Reader(channels, lambda *path: view.follow(*path) if view and type(path[0]) is str else kept[path[0]])
+    return with_message_ids(reader.value(encoded), channels)
 
 
 def _stamped(write: Any, channels: Mapping[str, Any]) -> Any:
@@ -41,15 +44,16 @@ def _stamped(write: Any, channels: Mapping[str, Any]) -> Any:
     return writes[0]
 
 
-def with_stable_ids(channel: Any) -> Any:
+def with_stable_ids(channel: Any, on_reduce: Callable[[], None]) -> Any:
     """Return a channel that replaces the random IDs that its custom reducer draws, as by calling `add_messages`."""
     for name in ("operator", "reducer"):
         if (reducer := getattr(channel, name, operator.add)) not in (operator.add, add_messages):
-            setattr(channel := copy.copy(channel), name, partial(_reduced, reducer))
+            setattr(channel := copy.copy(channel), name, partial(_reduced, reducer, on_reduce))
     return channel
 
 
-def _reduced(reducer: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
+def _reduced(reducer: Callable[[Any, Any], Any], on_reduce: Callable[[], None], left: Any, right: Any) -> Any:
+    on_reduce()
     known, given, run = {message.id for message in messages_in(left)}, image(right), current_run()
     for message in messages_in(result := reducer(left, right)):
         if run and (id := message.id) not in known and _RANDOM_ID.fullmatch(id or "") and id.encode() not in given:
