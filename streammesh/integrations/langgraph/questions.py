@@ -14,7 +14,7 @@ from streammesh.integrations.llm.approvals import _fitting
 _REFUSALS = frozenset(("no", "n", "deny", "denied", "reject", "rejected", "decline", "declined", "cancel"))
 
 
-class Refusal(str):
+class NegativeAnswer(str):
     """An answer such as "no". It is false, because nodes write both ``if answer:`` and ``if answer == "no":``."""
 
     __slots__ = ()
@@ -53,7 +53,7 @@ async def answer(
     if word.startswith(("{", "[")) and "options" not in asked:
         with suppress(ValueError):
             return json.loads(given)
-    return Refusal(given) if word.rstrip(".!") in _REFUSALS or word == "false" else given
+    return NegativeAnswer(given) if word.rstrip(".!") in _REFUSALS or word == "false" else given
 
 
 async def _decision(run: Run, action: dict[str, Any], allowed: list[str]) -> Any:
