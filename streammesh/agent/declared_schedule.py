@@ -70,6 +70,8 @@ class DeclaredSchedule:
             ) from None
         task = None if target.kind == "workflow" else target.name
         task_options(task, options.get("input") or {}, options)
+        if input := options.get("input"):
+            options = {**options, "input": target.takes.typed(codec.fields_of(input), target.name)}
         return DeclaredSchedule(check_name(name or target.name, "schedule"), target, options)
 
     async def put(self, mesh: Mesh, agent: str, *, restore: bool = False) -> None:

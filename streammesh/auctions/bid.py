@@ -9,6 +9,7 @@ from typing import Any
 
 from streammesh.errors import ConfigError
 from streammesh.serialization import codec
+from streammesh.serialization.unset_fields import UNSET_FIELD, unset_of
 from streammesh.wire.keyword_options import KEYWORDS_FIELD
 from streammesh.wire.names import check_name, is_agent_name
 from streammesh.wire.option_checks import number, one_of, seconds
@@ -137,6 +138,8 @@ def terms_of(
         terms["deadline"] = int(deadline * 1000)
     if keywords:
         terms[KEYWORDS_FIELD] = keywords
+    if unset := unset_of(payload):
+        terms[UNSET_FIELD] = unset
     return terms
 
 

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Records the winner's answer to an award. On confirm, the work becomes a running task in the winner's inbox. On
 -- decline, the next best bidder gets the award.
--- Uses streams, limits, tasks, auction_endings, enqueue, auctions, task_identity
+-- Uses streams, limits, tasks, auction_endings, enqueue, auctions, task_identity, inheritance
 -- KEYS 1 prefix of the shard
 -- ARGV 1 auction ID  2 agent  3 award number  4 'confirm' | 'decline'
 -- Returns {'ok', entry, task ID, attempt, failures, entry fields, task identity} | {'declined'} | {'stale'} (the agent
@@ -20,7 +20,8 @@ local stream = TAG .. 'inbox:' .. agent
 local function confirmation(entry, attempt, failures)
   local got = redis.call('XRANGE', stream, entry, entry)
   local stored = redis.call('HMGET', task_key, 'identity', 'enqueued_at')
-  return {'ok', entry, work, tonumber(attempt), tonumber(failures) or 0, got[1] and got[1][2] or {},
+  local flat = got[1] and with_fields(got[1][2], {['~unset'] = auction['~unset']}) or {}
+  return {'ok', entry, work, tonumber(attempt), tonumber(failures) or 0, flat,
     task_identity(work, stored[1], stored[2])}
 end
 

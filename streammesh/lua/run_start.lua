@@ -7,8 +7,8 @@
 --      field/value pairs for the head: waiters, parent, path, close, 'signal <token>' (marks a start with signals),
 --      the input digest (if the caller chose the ID), key, and the flow fields correlation, causation, hops, via,
 --      traceparent, by and bounds. The pairs `cause` and `call_ids` (see `start_run`) and `link` (see `follow_link`)
---      are not stored, nor are final pairs `~header.<name>`, which are the caller's headers for `note_join`. The pair
---      `~keywords` goes into the start record.
+--      are not stored, nor are final pairs `~header.<name>`, which are the caller's headers for `note_join`. The pairs
+--      `~keywords` and `~unset` go into the start record.
 -- Returns one status per item: 'ok' | 'attached <state>' | 'late <state>' (the run has ended, so the signals were not
 --      delivered) | 'conflict <state>' | 'other workflow <name>', 'other version <number>' or 'other input <state>'
 --      (the existing run differs) | 'refused <guard> <limit>' | 'refused due <ms>' (the run would start that long after

@@ -118,7 +118,7 @@ async def _send(mesh: Mesh, batch: RowBatch, message: OutboxMessage, link: str, 
         options = {"id": message.id, "origin": message.origin, "link": link, **message.options}
         # With `via`, `erase` does not take the work that this task starts for the work of a client's task.
         cause = ("causation", message.cause, "via", "~0") if message.cause else ()
-        await mesh.queue.enqueue(message.name, message.payload, keywords=message.keywords, cause=cause, **options)
+        await mesh.queue.enqueue(message.name, message.fields, keywords=message.keywords, cause=cause, **options)
     elif message.verb == "start":
         if await _start(mesh, message, link) and batch.lost and message.target in batch.lost:
             batch.lost.remove(message.target)
@@ -138,7 +138,7 @@ async def _start(mesh: Mesh, message: OutboxMessage, link: str) -> bool:
     if message.keywords:
         pairs[KEYWORDS_FIELD] = message.keywords
     id = mesh.journal.id_for_key(message.id, pairs.get("key"))
-    created, confirmed = await mesh.journal.start(message.name, message.payload, id=id, version=version, pairs=pairs)
+    created, confirmed = await mesh.journal.start(message.name, message.fields, id=id, version=version, pairs=pairs)
     if not confirmed:
         raise unconfirmed(mesh.run(id), f"run {id}")
     return created

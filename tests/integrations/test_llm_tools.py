@@ -9,6 +9,7 @@ from streammesh import Agent, Reject, idempotency_key
 from streammesh.errors import ConfigError, StepFailed, TaskDead
 from streammesh.testing import run_until_idle, working
 from tests.integrations.both_ways import both_ways, effects, finish
+from tests.serialization.test_unset_fields import Patch
 from tests.support.library import reaches
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("short_backoff")]
@@ -54,6 +55,19 @@ async def test_mismatch_in_a_mesh_tool_points_to_the_workflow(mesh, replayed, fr
     await mesh.inbox.answer(handle.id, "approve")
     await run_until_idle(mesh, release(framework, renamed, "renamed"))
     assert re.search(r"tests/integrations/(frameworks|langgraph_support)\.py:", (await handle.head()).fields["error"])
+
+
+@with_as_tool
+async def test_a_mesh_tool_gets_only_the_fields_that_the_model_has_set(mesh, framework):
+    worker = Agent("profiles")
+
+    @worker.capability("update")
+    async def update(patch: Patch) -> None:
+        effects.append(str(patch.model_fields_set))
+
+    turns = [[("update", {"patch": {"name": "Ada"}})]]
+    await both_ways(mesh, framework.flow(turns, [framework.as_tool(update)]), worker)
+    assert set(effects) == {"{'name'}"}
 
 
 @with_as_tool

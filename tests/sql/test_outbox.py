@@ -18,6 +18,7 @@ from streammesh.testing import run_until_idle
 from streammesh.wire.keys import Keys
 from streammesh.wire.names import check_run_id
 from streammesh.wire.task_options import ENQUEUE_KEYWORDS
+from tests.serialization.test_unset_fields import ADA, profiles
 from tests.sql.libraries import POOLS, POSTGRES, SQLITE, resolved
 from tests.support.eventually import eventually
 from tests.tasks.test_record_options import GIVEN, STORED, stored
@@ -103,6 +104,22 @@ async def test_records_equal_those_of_direct_calls(sql, mesh):
         relayed = (mesh.task if n < 5 else mesh.run)(f"relayed-{n}")
         assert await stable_fields(relayed) == await stable_fields(direct)
         assert not (await call(mesh, f"relayed-{n}")).created
+
+
+@pytest.mark.parametrize("kind", SQLITE[:1])
+async def test_unset_fields_stay_unset_and_a_repeated_id_compares_only_values(sql, mesh):
+    agent, update, edit, seen = profiles()
+    await mesh.enqueue("update", patch=ADA, via="whole task", id="whole-task")
+    await mesh.start("edit", patch=ADA, via="whole run", id="whole-run")
+    await sql.send(
+        lambda outbox: outbox.enqueue(update, ADA, "task"),
+        lambda outbox: outbox.start(edit, ADA, "run"),
+        lambda outbox: outbox.enqueue(update.with_options(id="whole-task"), ADA, "whole task"),
+        lambda outbox: outbox.start(edit.with_options(id="whole-run"), ADA, "whole run"),
+    )
+    await drain(sql, mesh)
+    await run_until_idle(mesh, agent)
+    assert seen["task"] == seen["run"] == {"name": "Ada"}
 
 
 @pytest.mark.parametrize("kind", POSTGRES)

@@ -30,7 +30,7 @@ class Miscounted:
 def test_ids_are_distinct_and_sort_by_creation_time(count: int, kind) -> None:
     payloads = kind([{"n": n} for n in range(count)]) if kind else Miscounted(count)
     before = new_id()
-    ids = [id for batch in batches(payloads, None, new_id) for id, _ in batch]
+    ids = [id for batch in batches(payloads, None, new_id, {}) for id, _ in batch]
     assert len(set(ids)) == len(ids) == count
     assert all(re.fullmatch("[0-9a-f]{23}", id) for id in ids)
     times = [id[:11] for id in (before, *ids, new_id())]
@@ -39,4 +39,4 @@ def test_ids_are_distinct_and_sort_by_creation_time(count: int, kind) -> None:
 
 def test_ids_of_tasks_with_limits_stay_in_the_first_shard() -> None:
     keys = Keys("mesh", 4)
-    assert {keys.shard_of(id) for batch in batches([{}] * 50, None, keys.new_id) for id, _ in batch} == {0}
+    assert {keys.shard_of(id) for batch in batches([{}] * 50, None, keys.new_id, {}) for id, _ in batch} == {0}

@@ -53,6 +53,8 @@ end
 local function start_occurrence(name, schedule, id, occurrence, due, now)
   local at, given, deadline = iso(now), headers_of_schedule(schedule), occurrence_deadline(schedule, due)
   given.deadline = deadline and text(deadline) or nil
+  local digest, unset = string.match(schedule['~unset'] or '', '^(%S+) (.*)$')
+  if digest == schedule.digest then given['~unset'] = unset end
   if schedule.workflow then
     -- `start_run` reads its pairs from ARGV.
     local pairs_at = next(given) and #ARGV + 1 or 0

@@ -82,14 +82,14 @@ def taken_over(records: Sequence[Record], path: str) -> tuple[list[int], int]:
 
 
 def opening(
-    records: Sequence[Record], of: str, path: str, input: Mapping[str, Any] | None = None
+    records: Sequence[Record], of: str, path: str, input: Mapping[str, Any] | None = None, unset: str = ""
 ) -> tuple[bytes, list[int]]:
     """Return a fork's first record and the indexes of the records that follow it. Raises StepNotFound.
 
     The record is incomplete JSON. The script appends the time of the fork and ``"]]}``.
     """
     indexes, after = taken_over(records, path)
-    first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life")))
+    first = only(records[0], (name for name in records[0] if name not in ("fork", "clock", "seed", "life", "unset")))
     if input is not None:
         first["input"] = input
         first.pop("keywords", None)
@@ -100,6 +100,10 @@ def opening(
     if input is not None or "new_input" in records[0].get("fork", ()):
         first["fork"]["new_input"] = True
         _note_old_input(first, records)
+    if input is None:
+        unset = records[0].get("fork", records[0]).get("unset", "")
+    if unset:  # Release 0.7 copies the record's other members to a fork, even if it replaces the input.
+        first["fork"]["unset"] = unset
     clock = "".join(f"{codec.encode(entry).decode()}," for entry in records[0].get("clock", ()) if entry[0] <= after)
     text = encode_with_reference(first, "first record of the fork").decode()
     return f'{text[:-1]},"clock":[{clock}[{after},"'.encode(), indexes
