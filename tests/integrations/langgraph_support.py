@@ -6,6 +6,7 @@ An approval is an `interrupt` in the tool, retries are a `RetryPolicy`, and a me
 import inspect
 from collections.abc import Callable
 from functools import wraps
+from types import SimpleNamespace
 from typing import Any
 
 from langchain_core.language_models import BaseChatModel
@@ -74,7 +75,8 @@ def chat_graph(model, tools, tool_retries):
 def local_tool(function, approval=False):
     @wraps(function)
     def after_approval(**arguments):
-        approved, note = interrupt(f"Allow {function.__name__}?")
+        given = {name: value for name, value in arguments.items() if not isinstance(value, ToolRuntime)}
+        approved, note = interrupt({"text": f"Allow {function.__name__}?", "args": given})
         results = [function(**arguments) if approved else "denied", note]
         return " ".join(filter(None, results))
 
@@ -86,7 +88,8 @@ def local_tool(function, approval=False):
 async def decide(run, context, interrupt, question=None, on_decision=None, timeout=None):
     """An ``on_interrupt`` function that returns what the `interrupt` in `local_tool` expects."""
     approvers = Approvers("deny", "", timeout, question, on_decision)
-    approval = await approvers.decide(run, Runtime(context=context), None, interrupt.value)
+    call = SimpleNamespace(**interrupt.value)
+    approval = await approvers.decide(run, Runtime(context=context), call, call.text)
     return approval.approved, message_for_model(approval)
 
 

@@ -50,9 +50,13 @@ async def test_declining_one_call_keeps_the_other_open_and_a_long_question_is_cu
 
     async def respond(inbox, question):
         assert question.text.endswith("more characters are not shown)")
-        await (inbox.decline(question.id) if question.id.endswith(".0") else approve(inbox, question))
+        # Concurrent tools may ask in either order.
+        await (inbox.decline(question.id) if "1" in question.text[:20] else approve(inbox, question))
+
+    def long_question(_, call):
+        return f"{getattr(call, 'args', None) or call.arguments}" + "é\x01" * 20_000
 
     calls = [("refund", {"order": 1}), ("refund", {"order": 2})]
-    flow = framework.flow([calls], [framework.tool(refund, approval=True)], question=lambda *_: "é\x01" * 20_000)
+    flow = framework.flow([calls], [framework.tool(refund, approval=True)], question=long_question)
     await both_ways(mesh, flow, respond=respond)
     assert effects == [2]

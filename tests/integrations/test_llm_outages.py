@@ -73,6 +73,8 @@ def chunk(text, finish_reason=None):
 
 @pytest.fixture
 def provider(monkeypatch):
+    # Other tests forbid real clients for the whole process.
+    monkeypatch.setattr("pydantic_ai.models.ALLOW_MODEL_REQUESTS", True)
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
     with ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
         server.script, server.requests, server.url = [], [], f"http://127.0.0.1:{server.server_port}"
