@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
 from functools import cache, partial
+from itertools import chain
 from math import isfinite, nan
 from operator import attrgetter, methodcaller
 from typing import Any
@@ -44,6 +45,8 @@ def holds_nan(value: Any, plain_models: bool) -> bool:
 @cache
 def _reader(kind: Any, plain_models: bool) -> Callable[[Any], Iterable[Any]]:
     """Return a function that lists the parts of an instance."""
+    if kind is list:
+        return partial(_parts_of_list, plain_models)
     if issubclass(kind, (dict, *ARRAYS_AND_SETS)):
         return methodcaller("values") if issubclass(kind, dict) else iter
     if issubclass(kind, (Enum, float)):
@@ -52,6 +55,15 @@ def _reader(kind: Any, plain_models: bool) -> Callable[[Any], Iterable[Any]]:
         by_fields = hasattr(kind, "__pydantic_core_schema__") and not schema_mentions(kind, _OWN_OUTPUT)
         return (lambda _: ()) if plain_models else partial(_parts_of_model, () if by_fields else ("python", "json"))
     return attrgetter(*names) if len(names := dataclass_names(kind) or ()) > 1 else _fields
+
+
+def _parts_of_list(plain_models: bool, items: list[Any]) -> list[Any]:
+    """Check the fields of many instances of one class without a Python loop, and omit them if none can be a float."""
+    if len(items) > 4 and len(kinds := {*map(type, items)}) == 1 and fields_of(kind := kinds.pop()):
+        with suppress(AttributeError):
+            parts = [*chain.from_iterable(map(_reader(kind, plain_models), items))]
+            return [] if FINITE.issuperset(map(type, parts)) else parts
+    return items
 
 
 def _fields(value: Any) -> list[Any]:

@@ -64,6 +64,12 @@ def _decimal(value: Any) -> Decimal:
     return found
 
 
+def decimals(values: list[Any]) -> list[Decimal]:
+    """Build finite decimals from strings in one pass. Return [] if `_decimal` has to decide."""
+    found = [*map(Decimal, values)] if {*map(type, values)} == {str} else []
+    return found if all(map(Decimal.is_finite, found)) else []
+
+
 def _timedelta(value: Any) -> timedelta:
     with suppress(OverflowError):
         if isinstance(value, str) and EXACT_SECONDS.fullmatch(value):

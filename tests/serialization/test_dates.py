@@ -35,6 +35,22 @@ def test_model_with_an_ambiguous_dst_time_is_serialized(month: int, day: int, fo
     assert codec.decode(codec.encode(Receipt(at=at, earlier={at})))["at"] == at.isoformat()
 
 
+@pytest.mark.parametrize("last", ["NaN", "-Infinity", "", "1,5", None, True, [0, [1], 0], 1.123456789012345678])
+def test_invalid_decimal_in_a_list_is_named_by_its_index(last: object) -> None:
+    shape = shape_of(list[Decimal])
+    assert shape is not None
+    assert [*map(str, shape.build(["1.50", "-0", 2]) + shape.build(["1.50", "-0"]))] == [
+        "1.50",
+        "-0",
+        "2",
+        "1.50",
+        "-0",
+    ]
+    with pytest.raises(ValueMismatch) as caught:
+        shape.build(["1.50", "2", last])
+    assert "[2]" in str(caught.value)
+
+
 def test_decimal_is_not_built_from_a_possibly_rounded_float() -> None:
     shape = shape_of(Decimal)
     assert shape is not None

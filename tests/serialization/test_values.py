@@ -444,6 +444,8 @@ HIDDEN: dict[str, Any] = {
     "dataclasses in a dict": lambda value: {"a": [Price(None), Price(value)]},
     "a model": lambda value: Wrapped(value=value),
     "a model in a dataclass": lambda value: Price(Wrapped(value=[value])),
+    "the last of many dataclasses": lambda value: [*map(Price, [None] * 9 + [value])],
+    "a list in many dataclasses": lambda value: [*map(Price, [None] * 9 + [[value]])],
     "a named tuple": lambda value: {"p": Point(1, value)},
     "a set": lambda value: {value},
     "an enum": lambda value: Enum("Odd", {"ONE": [value]}).ONE,  # type: ignore[attr-defined]
