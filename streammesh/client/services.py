@@ -13,6 +13,7 @@ from streammesh.client.default_clients import default_clients
 from streammesh.client.otel_spans import Spans, TracedJournal, TracedTasks
 from streammesh.client.persistence_check import check_persistence
 from streammesh.client.settings import from_env
+from streammesh.client.storage_url import open_storage
 from streammesh.client.testing_hooks import TestingHooks
 from streammesh.client.under_test import in_test
 from streammesh.errors import ConfigError, MeshMismatch
@@ -29,7 +30,6 @@ from streammesh.store.fork_and_loop_guard import uncopied
 from streammesh.store.lenient_replies import whole
 from streammesh.store.patience import DEFAULT_PATIENCE, DefaultPatience
 from streammesh.store.reply_listener import Replies
-from streammesh.store.storage.url import open_storage
 from streammesh.store.store import Store
 from streammesh.tasks.queue import Tasks
 from streammesh.text.commands import command_line, redis_line

@@ -10,12 +10,12 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from streammesh.client.mesh import Mesh
 from streammesh.errors import ConfigError
-from streammesh.sql.drivers.selection import driver_for
 from streammesh.sql.outbox import TransactionalOutbox
 from streammesh.sql.relay import OutboxRelay
 from streammesh.sql.statements import Statements
 from streammesh.sql.tables import Table
 from streammesh.sql.transactions import exactly_once
+from streammesh.sql_drivers.selection import driver_for
 from streammesh.wire.names import check_id
 from streammesh.wire.option_checks import seconds
 

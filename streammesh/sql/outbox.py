@@ -12,12 +12,12 @@ from streammesh.declarations.declared import Callee, WithOptions, given, options
 from streammesh.errors import ConfigError
 from streammesh.runtime.protected_tasks import in_workflow
 from streammesh.serialization import codec
-from streammesh.sql.database_errors import explain_missing_table
-from streammesh.sql.drivers.driver import SqlResult
-from streammesh.sql.drivers.selection import execute_for
 from streammesh.sql.messages import KEYWORDS, OPTIONS, OutboxMessage, prefixes_of
 from streammesh.sql.statements import Statements
 from streammesh.sql.tables import Table
+from streammesh.sql_drivers.database_errors import explain_missing_table
+from streammesh.sql_drivers.driver import SqlResult
+from streammesh.sql_drivers.selection import execute_for
 from streammesh.wire.task_options import take_options
 
 P = ParamSpec("P")

@@ -19,10 +19,7 @@ from streammesh.inspection.outbox_reports import OutboxReport, SentTable, publis
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.runtime.trace_context import suppress_instrumentation
 from streammesh.sql.chain import Chain
-from streammesh.sql.database_errors import UnusableConnection, describe
-from streammesh.sql.dedicated_connection import Statement
 from streammesh.sql.delivery import OutboxRow, Outcomes, RowBatch, deliver, parse
-from streammesh.sql.drivers.driver import Driver
 from streammesh.sql.lost_rows import count_lost
 from streammesh.sql.other_outboxes import unread_schemas
 from streammesh.sql.passing_signals import signals_to_open_runs
@@ -34,6 +31,9 @@ from streammesh.sql.sent_statements import Sent
 from streammesh.sql.statements import CLEANUP_ROWS, Statements
 from streammesh.sql.waiting_signals import HELD, MISSING, read_errors, waits_in
 from streammesh.sql.watermark import Watermark
+from streammesh.sql_drivers.database_errors import UnusableConnection, describe
+from streammesh.sql_drivers.dedicated_connection import Statement
+from streammesh.sql_drivers.driver import Driver
 from streammesh.text.printable import logger
 
 _log = logger("streammesh.sql")

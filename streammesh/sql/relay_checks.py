@@ -14,11 +14,11 @@ from streammesh.inspection.outbox_reports import Rewind, note_loss, note_rewind
 from streammesh.inspection.outbox_requests import RECOVER_S, Request, answer, open_requests
 from streammesh.sql import lost_rows, waiting_signals
 from streammesh.sql.chain import Chain
-from streammesh.sql.database_errors import describe, is_disconnect
 from streammesh.sql.erased_rows import erase_rows
 from streammesh.sql.relay_connection import Transaction, asking_redis
 from streammesh.sql.sent_rows import Loss, SentRows
 from streammesh.sql.statements import Statements
+from streammesh.sql_drivers.database_errors import describe, is_disconnect
 from streammesh.text.commands import command_line
 from streammesh.text.printable import logger
 from streammesh.wire.sent_rows import target_digest

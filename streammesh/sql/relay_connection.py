@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
 from streammesh.errors import StoreUnavailable
-from streammesh.sql.database_errors import UnusableConnection, is_disconnect
-from streammesh.sql.dedicated_connection import DedicatedConnection, Statement, dedicated_connection
-from streammesh.sql.drivers.driver import Driver, SqlResult
 from streammesh.sql.statements import Statements
+from streammesh.sql_drivers.database_errors import UnusableConnection, is_disconnect
+from streammesh.sql_drivers.dedicated_connection import DedicatedConnection, Statement, dedicated_connection
+from streammesh.sql_drivers.driver import Driver, SqlResult
 
 T = TypeVar("T")
 

@@ -12,11 +12,11 @@ from typing import NamedTuple
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
 from streammesh.sql.chain import Chain
-from streammesh.sql.dedicated_connection import Statement
 from streammesh.sql.lost_rows import pages
 from streammesh.sql.relay_connection import Transaction, asking_redis
 from streammesh.sql.sent_statements import REPLACED, RESEND_VALUES, MeshRows, Sent
 from streammesh.sql.statements import Statements
+from streammesh.sql_drivers.dedicated_connection import Statement
 from streammesh.wire.names import new_id
 from streammesh.wire.sent_rows import target_digest
 from streammesh.wire.times import duration

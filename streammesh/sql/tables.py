@@ -15,9 +15,9 @@ from contextvars import Context
 from functools import partial
 from typing import Any, NamedTuple
 
-from streammesh.sql.drivers.driver import Driver, SqlResult
 from streammesh.sql.relay_connection import RelayConnection
 from streammesh.sql.statements import Statements, qualified
+from streammesh.sql_drivers.driver import Driver, SqlResult
 from streammesh.text.printable import logger
 
 _log = logger("streammesh.sql")

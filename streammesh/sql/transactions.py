@@ -28,7 +28,9 @@ from streammesh.runtime.protected_tasks import running_loop
 from streammesh.serialization import codec
 from streammesh.serialization.value_errors import Unbuildable, ValueMismatch
 from streammesh.sql.arguments import check_equal, digests_of
-from streammesh.sql.database_errors import (
+from streammesh.sql.statements import Statements
+from streammesh.sql.tables import Table
+from streammesh.sql_drivers.database_errors import (
     AFTER_COMMIT,
     describe,
     explain_missing_table,
@@ -37,10 +39,8 @@ from streammesh.sql.database_errors import (
     is_pool_timeout,
     is_read_only,
 )
-from streammesh.sql.drivers.driver import Driver, SqlResult
-from streammesh.sql.outside_writes import WriteWatch, watching
-from streammesh.sql.statements import Statements
-from streammesh.sql.tables import Table
+from streammesh.sql_drivers.driver import Driver, SqlResult
+from streammesh.sql_drivers.outside_writes import WriteWatch, watching
 from streammesh.text.printable import logger
 from streammesh.wire.work_key import ENDED, WorkAttempt, current_attempt
 

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import MeshError, StorageUnavailable
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.metrics.prometheus_text import read_metrics
 from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.serialization.large_reference import MARK
-from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE
 from tests.support.driven_archive import Archive, archive, archived, make_agent, ttl, waiting
 from tests.support.eventually import eventually
@@ -34,7 +34,7 @@ CRASHING = """
 import asyncio, os, signal, sys
 from streammesh import Mesh
 from streammesh.runs.archive.archiver import Archiver
-from streammesh.store.storage.url import open_storage
+from streammesh.client.storage_url import open_storage
 
 async def main(url, namespace, storage_url):
     storage = open_storage(storage_url, namespace)

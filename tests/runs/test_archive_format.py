@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from streammesh import Agent, Mesh, Run
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import InvalidPayload
 from streammesh.runs.archive.file_format import read_head, read_heads
 from streammesh.runs.archive.line_reader import LineReader
 from streammesh.runs.archive.run_writer import RunLines
 from streammesh.store.storage import value_chunks
-from streammesh.store.storage.url import open_storage
 from tests.support.run_lines import parse_runs
 from tests.support.serving import Serve
 

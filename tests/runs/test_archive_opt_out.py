@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import ConfigError
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.runs.archive import queue as archive_queue
-from streammesh.store.storage.url import open_storage
 from tests.support.driven_archive import Archive, archive, ttl
 from tests.support.eventually import eventually
 from tests.support.library import reaches

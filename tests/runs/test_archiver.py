@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import InvalidPayload, StorageUnavailable
 from streammesh.inspection.doctor import archive_check
 from streammesh.inspection.index_sweep import sweep_indexes
 from streammesh.runs.archive.queue import ArchiveQueue
 from streammesh.runs.engine.journal_records import read_record
-from streammesh.store.storage.url import open_storage
 from streammesh.testing.leaks import leaked_keys
 from tests.releases.release_code import release_python, unpack_release
 from tests.support.acl_users import Users

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Ballot, Mesh, Run, TeamUsage, TokenUsage
-from streammesh.store.storage.url import open_storage
+from streammesh.client.storage_url import open_storage
 from streammesh.testing import run_until_idle
 from tests.support.archived_runs import move_to_archive
 from tests.support.billed_models import pydantic_response

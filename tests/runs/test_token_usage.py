@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh, TokenUsage
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import RunNotFound
 from streammesh.inspection.runs.run_history import RunHistory
 from streammesh.runs.model_steps import output_of, reply_of
 from streammesh.runs.token_usage import usage_of
-from streammesh.store.storage.url import open_storage
 from streammesh.sync import Mesh as SyncMesh
 from tests.cli.conftest import Cli
 from tests.releases.release_code import release_python, unpack_release

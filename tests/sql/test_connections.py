@@ -11,8 +11,8 @@ from psycopg_pool import AsyncConnectionPool, ConnectionPool
 from sqlalchemy import NullPool, create_engine, event
 
 from streammesh.sql import Database, relay, relay_connection, transactions
-from streammesh.sql.database_errors import UnusableConnection, is_disconnect
 from streammesh.sql.relay_connection import RelayConnection
+from streammesh.sql_drivers.database_errors import UnusableConnection, is_disconnect
 from tests.sql.libraries import POOLS, POSTGRES, Library, query
 from tests.sql.relays import drained, relaying, task, task_ids
 from tests.sql.test_transactions import credit_on, in_a_task
@@ -195,7 +195,7 @@ async def test_the_relay_has_the_settings_of_a_pool_but_not_its_only_connection(
 
 
 async def test_a_borrowed_connection_returns_to_its_pool_intact(sql, monkeypatch):
-    monkeypatch.setattr("streammesh.sql.dedicated_connection.CLOSE_S", 30)
+    monkeypatch.setattr("streammesh.sql_drivers.dedicated_connection.CLOSE_S", 30)
     with ConnectionPool(sql.url, min_size=1, close_returns=True) as pool:
         db = Database(create_engine("postgresql+psycopg://", poolclass=NullPool, creator=pool.getconn))
         async with aclosing(RelayConnection(db._driver)) as connection, connection.begin() as tx:

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from streammesh.errors import TaskError
 from streammesh.sql import Database
-from streammesh.sql.outside_writes import is_write
+from streammesh.sql_drivers.outside_writes import is_write
 from tests.sql.libraries import Library, resolved
 from tests.sql.test_transactions import Order, credit_on, in_a_task
 

@@ -495,7 +495,7 @@ async def test_a_call_through_run_in_executor_commits_once(sql, mesh, own_pool):
 
 @pytest.mark.parametrize("kind", ["psycopg", "psycopg-async"])
 async def test_a_url_limits_its_concurrent_connections(sql, kind, monkeypatch):
-    monkeypatch.setattr("streammesh.sql.drivers.psycopg.MAX_CONNECTIONS", 2)
+    monkeypatch.setattr("streammesh.sql_drivers.psycopg.MAX_CONNECTIONS", 2)
     limited, running = Library(kind, sql.url), set()
 
     @limited.transaction
@@ -511,7 +511,7 @@ async def test_a_url_limits_its_concurrent_connections(sql, kind, monkeypatch):
 
 @pytest.mark.parametrize("kind", ["django"])
 async def test_a_backlog_of_django_steps_uses_few_connections_and_leaves_none_open(sql, mesh, monkeypatch):
-    monkeypatch.setattr("streammesh.sql.drivers.django.MAX_CONNECTIONS", 2)
+    monkeypatch.setattr("streammesh.sql_drivers.django.MAX_CONNECTIONS", 2)
     agent, connection, running, used = Agent("shop"), sql.source, set(), []
 
     @Database(connection).transaction

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from streammesh import Mesh, sync
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import ConfigError, StorageUnavailable
 from streammesh.store.storage.external_storage import ExternalStorage, safe_name
 from streammesh.store.storage.s3 import PART_BYTES
-from streammesh.store.storage.url import open_storage
 from tests.support.closed_port import CLOSED
 from tests.support.eventually import eventually
 from tests.support.external_storage import KEY, SECRET, s3_url_at

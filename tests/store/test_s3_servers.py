@@ -8,10 +8,10 @@ import os
 import pytest
 
 from streammesh import Mesh
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import StorageUnavailable
 from streammesh.store.storage import timeouts as storage_timeouts
 from streammesh.store.storage.timeouts import TimedStorage
-from streammesh.store.storage.url import open_storage
 from tests.support.eventually import eventually
 from tests.support.external_storage import KEY
 from tests.support.fake_s3 import serve_fake_s3

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import StorageUnavailable
 from streammesh.store.storage.external_storage import safe_name
-from streammesh.store.storage.url import open_storage
 
 
 @pytest.fixture

@@ -12,11 +12,11 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.agent.liveness import storage_watch
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import RunNotFound, StorageUnavailable
 from streammesh.store.storage import guarded_storage
 from streammesh.store.storage import ownership as storage_ownership
 from streammesh.store.storage.ownership import ClaimPending
-from streammesh.store.storage.url import open_storage
 from streammesh.testing import working
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.large_values_app import text_of

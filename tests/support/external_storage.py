@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import StorageUnavailable
-from streammesh.store.storage.url import open_storage
 from tests.support.servers import free_port
 
 KEY, SECRET = "test-key", "test-secret-7f3a"

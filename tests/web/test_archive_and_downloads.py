@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from streammesh import Mesh
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import RunFailed, TaskError
-from streammesh.store.storage.url import open_storage
 from tests.runs import test_archived_generations as billing
 from tests.support.archived_runs import LARGE, make_agent, move_to_archive
 from tests.support.driven_archive import Archive

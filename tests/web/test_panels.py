@@ -10,10 +10,10 @@ import pytest
 from streammesh import Agent, Ballot, Mesh, Message, Run, Veto
 from streammesh.cli.output import Output
 from streammesh.cli.views.run import show_run, step_json
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import RunFailed
 from streammesh.inspection.runs.run_explain import RunCause
 from streammesh.inspection.runs.run_history import RunHistory
-from streammesh.store.storage.url import open_storage
 from streammesh.testing import MeshClock, working
 from tests.support.archived_runs import move_to_archive
 from tests.support.eventually import eventually

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from streammesh import Agent, Mesh, Run
+from streammesh.client.storage_url import open_storage
 from streammesh.errors import StepFailed
-from streammesh.store.storage.url import open_storage
 from tests.support.archived_runs import LARGE, move_to_archive
 from tests.support.billed_models import billing_agent, openai_response, retry_until_done
 from tests.support.run_ids import made

@@ -15,7 +15,7 @@ from typing import Any
 
 from streammesh.runtime.protected_tasks import background_task
 from streammesh.runtime.trace_context import suppress_instrumentation
-from streammesh.sql.drivers.driver import Driver, SqlResult, Unpooled
+from streammesh.sql_drivers.driver import Driver, SqlResult, Unpooled
 
 #: A statement and its values.
 Statement = tuple[str, Mapping[str, Any]]

@@ -13,9 +13,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from streammesh.errors import ConfigError
-from streammesh.sql.database_errors import is_read_only
-from streammesh.sql.drivers.driver import Driver, SqlResult, Unpooled
-from streammesh.sql.outside_writes import current_watch, note_statement
+from streammesh.sql_drivers.database_errors import is_read_only
+from streammesh.sql_drivers.driver import Driver, SqlResult, Unpooled
+from streammesh.sql_drivers.outside_writes import current_watch, note_statement
 
 #: With a savepoint, a function that calls session.commit() cannot commit without its result.
 _SESSION_OPTIONS = {"join_transaction_mode": "create_savepoint", "expire_on_commit": False}

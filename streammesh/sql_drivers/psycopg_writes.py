@@ -12,7 +12,7 @@ from weakref import WeakSet
 
 from psycopg.sql import Composable
 
-from streammesh.sql.outside_writes import current_watch, note_statement
+from streammesh.sql_drivers.outside_writes import current_watch, note_statement
 
 _watched_pools = WeakSet[Any]()
 

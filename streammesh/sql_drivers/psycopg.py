@@ -16,10 +16,10 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.rows import tuple_row
 
 from streammesh.errors import ConfigError
-from streammesh.sql.database_errors import is_read_only
-from streammesh.sql.drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, Unpooled, pyformat
-from streammesh.sql.drivers.psycopg_writes import watch_pool
-from streammesh.sql.outside_writes import note_statement
+from streammesh.sql_drivers.database_errors import is_read_only
+from streammesh.sql_drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, Unpooled, pyformat
+from streammesh.sql_drivers.outside_writes import note_statement
+from streammesh.sql_drivers.psycopg_writes import watch_pool
 
 
 def driver_for(source: Any) -> Driver | None:

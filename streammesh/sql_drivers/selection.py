@@ -6,7 +6,7 @@ from importlib import import_module
 from types import ModuleType
 
 from streammesh.errors import ConfigError
-from streammesh.sql.drivers.driver import Driver, Execute
+from streammesh.sql_drivers.driver import Driver, Execute
 
 _MODULES = {"sqlalchemy": "sqlalchemy", "psycopg": "psycopg", "psycopg_pool": "psycopg", "django": "django"}
 
@@ -39,7 +39,7 @@ def execute_for(connection: object) -> Execute:
 def _module_for(value: object) -> ModuleType | None:
     for kind in type(value).__mro__:
         if name := _MODULES.get(kind.__module__.partition(".")[0]):
-            return import_module(f"streammesh.sql.drivers.{name}")
+            return import_module(f"streammesh.sql_drivers.{name}")
     return None
 
 
@@ -50,6 +50,6 @@ def _module_for_url(url: str) -> ModuleType:
             "sqlalchemy.create_engine(url)"
         )
     try:
-        return import_module("streammesh.sql.drivers.psycopg")
+        return import_module("streammesh.sql_drivers.psycopg")
     except ImportError as error:
         raise ConfigError("Database() needs psycopg 3 for a URL: pip install 'psycopg[binary]'") from error

@@ -9,9 +9,9 @@ from typing import Any
 
 from django.db import connections, transaction
 
-from streammesh.sql.database_errors import AFTER_COMMIT, is_read_only
-from streammesh.sql.drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, Unpooled, pyformat
-from streammesh.sql.outside_writes import note_statement
+from streammesh.sql_drivers.database_errors import AFTER_COMMIT, is_read_only
+from streammesh.sql_drivers.driver import MAX_CONNECTIONS, Driver, SqlResult, Unpooled, pyformat
+from streammesh.sql_drivers.outside_writes import note_statement
 
 
 def driver_for(source: Any) -> Driver | None:

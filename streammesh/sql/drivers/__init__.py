@@ -1,1 +1,0 @@
-"""One driver for each database library. A driver's module is imported only if the application uses that library."""
