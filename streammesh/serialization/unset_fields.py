@@ -6,14 +6,25 @@ alongside it, in the format that docs/reference/keys.md describes under "Unset f
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Any, Literal, get_args, get_origin
 
+from streammesh.errors import PayloadError
 from streammesh.serialization import codec
-from streammesh.serialization.pydantic_models import ARRAYS, LEAVES, dataclass_names, fields_of, has_factory, same
+from streammesh.serialization.plain_models import is_plain_class
+from streammesh.serialization.pydantic_models import (
+    ARRAYS,
+    LEAVES,
+    dataclass_names,
+    fields_of,
+    has_factory,
+    is_default,
+    same,
+)
 from streammesh.text.printable import logger
 
 #: The field with the names. The claim script adds it to a task's fields, because 0.7 would see a header in the entry.
@@ -114,29 +125,63 @@ def _may_hold_models(annotation: Any) -> bool:
     return origin is not Literal and (not is_container or any(map(_may_hold_models, inner)))
 
 
-def restore_unset(built: Any, names: str) -> None:
-    """Mark the fields ``names`` as unset in the models of ``built``. Names that do not match it are ignored."""
+def restore_unset(built: Any, names: str, sent: Any, validated: bool) -> None:
+    """Mark the fields ``names`` as unset in the models of ``built``, which was deserialized from the JSON ``sent``.
+
+    A validator may have sorted a list or filled a field. ``validated`` says whether an annotation has one. If the
+    value has changed, only the names that cannot be wrong apply. Names that do not match the value are ignored.
+    """
     # Any client can write the text.
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
-        _restore([built], codec.decode_own(names))
+        _restore([built], codec.decode_own(names), validated, cache(lambda: _has_changed(built, sent)))
 
 
-def _restore(values: list[Any], node: Any) -> None:
+def _restore(values: list[Any], node: Any, validated: bool, has_changed: Callable[[], bool]) -> None:
     """Apply one node to all ``values``."""
-    if type(node) is list:
+    if type(node) is list and not (validated and len(node) > 2 and has_changed()):
         for value in values:
             if isinstance(value, ARRAYS) and len(value) == sum(node[::2]):
                 items = iter(value)
                 for count, inner in zip(node[::2], node[1::2], strict=True):
-                    _restore([*islice(items, count)], inner)
+                    _restore([*islice(items, count)], inner, validated, has_changed)
     elif type(node) is dict:
         names, nested = node.get("", ()), node.keys() - {""}
+        validated = validated or any(map(_has_code, {*map(type, values)}))
         for value in values:
             if (given := getattr(value, "__pydantic_fields_set__", None)) is not None:
-                given.difference_update(names)
+                filled = _filled(value, names) if validated else ()
+                given.difference_update({*names}.difference(filled) if filled and has_changed() else names)
             elif isinstance(value, dict):
                 for key, item in value.items():
-                    _restore([item], node.get(codec.key_of(key)))
-            if nested:
-                for name in nested.intersection(fields_of(type(value)) or ()):
-                    _restore([getattr(value, name, None)], node[name])
+                    _restore([item], node.get(codec.key_of(key)), validated, has_changed)
+            for name in nested.intersection(fields_of(type(value)) or ()) if nested else ():
+                _restore([getattr(value, name, None)], node[name], validated, has_changed)
+
+
+@cache
+def _has_code(kind: Any) -> bool:
+    """Return whether building an instance may run code that changes its fields."""
+    if hasattr(kind, "__pydantic_validator__"):
+        return not is_plain_class(kind)
+    return dataclass_names(kind) is not None and codec.runs_own_code(kind)
+
+
+def _filled(model: Any, names: list[str]) -> list[str]:
+    """Return the ``names`` whose values are not this process's defaults."""
+    fields = fields_of(type(model)) or {}
+    return [name for name in names if name in fields and not is_default(fields[name], getattr(model, name))]
+
+
+def _has_changed(built: Any, sent: Any) -> bool:
+    def differs(now: Any, before: Any) -> bool:
+        # The classes of sender and receiver may have different fields.
+        if type(now) is type(before) is dict:
+            return any(differs(now[key], before[key]) for key in now.keys() & before.keys())
+        if type(now) is type(before) is list:
+            return len(now) != len(before) or any(map(differs, now, before))
+        return bool(now != before)
+
+    with suppress(PayloadError):
+        now = codec.decode_own(codec.encode(built, limit=codec.MAX_VALUE_BYTES))
+        return now != sent and differs(now, sent)
+    return True

@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
+from itertools import permutations
 from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack
 from uuid import UUID, uuid4
@@ -193,6 +194,56 @@ def test_a_validator_that_reorders_a_list_cannot_unset_a_field_that_was_set():
     assert arrived[0].model_dump(exclude_unset=True)["name"] == "Ada"
 
 
+class Line(BaseModel):
+    id: int
+    quantity: int | None = None
+    note: str | None = None
+
+
+def by_id(lines):
+    return sorted(lines, key=lambda line: line.id)
+
+
+@dataclass
+class Unsorted:
+    lines: list[Line]
+
+
+@dataclass
+class SortedAfterInit(Unsorted):
+    def __post_init__(self):
+        self.lines = by_id(self.lines)
+
+
+@dataclass
+class SortedByAnnotation:
+    lines: Annotated[list[Line], AfterValidator(by_id)]
+
+
+class SortedModel(BaseModel):
+    lines: Annotated[list[Line], AfterValidator(by_id)]
+    added: int = 0
+
+
+@pytest.mark.parametrize("receiver", [SortedAfterInit, SortedByAnnotation, SortedModel])
+def test_a_receiver_that_sorts_never_unsets_a_field_that_was_set(receiver):
+    edits = [{"id": 1, "note": None}, {"id": 2, "quantity": 5}, {"id": 3, "note": "gift"}]
+    for order in permutations(edits):
+        lines = arrival(Unsorted, Unsorted([Line(**edit) for edit in order]), receiver)[1].lines
+        dumps = [line.model_dump(exclude_unset=True) for line in lines]
+        assert all(edit.items() <= dump.items() for edit, dump in zip(edits, dumps, strict=True))
+        assert dumps == edits or [*order] != edits
+
+
+def test_a_field_that_only_the_receivers_validator_fills_is_set():
+    def with_note(line):
+        line.note = "checked"
+        return line
+
+    arrived = arrival(Line, Line(id=1), Annotated[Line, AfterValidator(with_note)])[1]
+    assert arrived.model_dump(exclude_unset=True) == {"id": 1, "note": "checked"}
+
+
 def test_a_changed_default_among_like_models_stays_set():
     patches = [Patch(name="Ada") for _ in range(3)]
     assert unset_of(arrival(list[Patch], patches)[0]) == '{"value":[3,{"":["email","plan","tags"]}]}'
@@ -227,7 +278,7 @@ def test_too_many_names_leave_all_fields_set(caplog):
     ],
 )
 def test_malformed_names_are_ignored(node):
-    restore_unset({"value": [patch := Patch(name="Ada")]}, f'{{"value":{node}}}')
+    restore_unset({"value": [patch := Patch(name="Ada")]}, f'{{"value":{node}}}', {}, validated=True)
     assert patch.model_fields_set == {"name"}
 
 
