@@ -28,7 +28,18 @@ from streammesh.testing import plugin
 from streammesh.testing.leaks import leaked_keys
 from tests.support import programs, seeds, selection, skips, stall
 from tests.support.eventually import eventually
-from tests.support.external_storage import directory_url, s3_url, seaweedfs, storage_url  # noqa: F401 (fixtures)
+from tests.support.external_storage import (  # noqa: F401 (fixtures)
+    asyncpg_url,
+    closing_storages,
+    directory_url,
+    pgbouncer_url,
+    postgres,
+    postgres_url,
+    s3_url,
+    seaweedfs,
+    sqlite_url,
+    storage_url,
+)
 from tests.support.fake_s3 import fake_s3  # noqa: F401 (fixture)
 from tests.support.servers import FLAVOURS, Server
 from tests.support.serving import Serve

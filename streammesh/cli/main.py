@@ -47,7 +47,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "doctor": ("doctor", "Check the server, mesh and client, and suggest fixes."),
         "archive": ("archive", "List archived runs, and manage the archive."),
         "outbox": ("outbox", "Recover the lost rows of SQL outboxes, and retire outboxes."),
-        "storage": ("storage", "Assign the external storage to this mesh."),
+        "storage": ("storage", "Set up, copy or adopt the external storage."),
         "packing": ("packing", "Turn the packing of old journals on or off."),
         "prune": ("prune", "Delete finished runs and tasks early, to free memory."),
         "erase": ("erase", "Permanently delete the runs and tasks of a customer."),

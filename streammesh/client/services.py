@@ -192,8 +192,8 @@ class Services:
         - ``credential_provider``: A redis-py credential provider, for IAM or Entra ID tokens. It replaces the password
           in the URL. ``?credential_provider=myapp.auth:provider`` in the URL does the same, also for the CLI.
         - ``storage``: The URL of the external storage for large values and archived runs, such as
-          ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is ``$STREAMMESH_STORAGE_URL``,
-          except for a ``memory://`` mesh.
+          ``postgresql://app@db/shop``, ``file:///var/lib/streammesh`` or ``s3://bucket/prefix``. The default is
+          ``$STREAMMESH_STORAGE_URL``, except for a ``memory://`` mesh.
 
         By default, calls, steps and results wait for the replicas that are up. ``durability`` replaces that with a
         fixed level. You can also set it in the URL, with ``?durability=…``.
@@ -498,6 +498,8 @@ class Services:
             await self.replies.close()
         if "roster" in self.__dict__:
             await self.roster.close()
+        if self._external:
+            await self._external.close()
         await self.store.close()
         if self._embedded:
             await in_own_thread(self._embedded.release)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from streammesh.errors import ConfigError
 from streammesh.store.storage.external_storage import DirectoryStorage, ExternalStorage
 
@@ -10,10 +12,14 @@ def open_storage(url: object, namespace: str) -> ExternalStorage:
     """Return the storage of a mesh, without doing I/O. Raises ConfigError."""
     if isinstance(url, str) and url.startswith("file:///"):
         return DirectoryStorage(url, namespace)
+    if isinstance(url, str) and re.match(r"(postgres|(postgresql|sqlite)(\+\w+)?)://", url):
+        from streammesh.sql_storage.backend import SqlStorage
+
+        return SqlStorage(url, namespace)
     if not isinstance(url, str) or not url.startswith("s3://"):
         raise ConfigError(
-            "unsupported storage URL; the storage URL must be a string such as file:///absolute/directory or "
-            "s3://bucket/prefix"
+            "unsupported storage URL; the storage URL must be a string such as file:///absolute/directory, "
+            "s3://bucket/prefix, postgresql://user@host/database or sqlite:////absolute/file"
         )
     try:
         from streammesh.store.storage.s3 import S3Storage

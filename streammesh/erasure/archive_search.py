@@ -8,19 +8,19 @@ from streammesh.erasure.redis_search import owner_in
 from streammesh.erasure.selection import ErasedWork, Item
 from streammesh.erasure.shared_work import marked
 from streammesh.errors import InvalidPayload
-from streammesh.runs.archive.file_format import folder_of, read_heads
-from streammesh.store.storage.external_storage import ExternalStorage, safe_name
+from streammesh.runs.archive.file_format import find_heads, folder_of, read_heads
+from streammesh.store.storage.external_storage import ExternalStorage, RunQuery, safe_name
 from streammesh.wire.keys import Keys
 
 
 class ArchiveSearch:
-    """Searches the archive. With a header filter, the first search reads every object. Later ones read relatives."""
+    """Searches the archive. The first search also looks for the headers. Later ones read only relatives."""
 
     def __init__(self, storage: ExternalStorage, keys: Keys, erased: ErasedWork) -> None:
         self._storage = storage
         self._keys = keys
         self._erased = erased
-        self._reads_all = bool(erased.selection.header)
+        self._headers = [(name.removeprefix("header."), value) for name, value in erased.selection.header.items()]
         #: The keys of the objects whose first line cannot be read.
         self.damaged: set[str] = set()
 
@@ -28,15 +28,17 @@ class ArchiveSearch:
         """Return the archived runs that match the filter, or are related to erased work."""
         stems = {safe_name(root).partition("~")[0] for root in self._erased.roots}
         # In a folder's name, these stand for the separators of an ID, or end the ID.
-        starts = {""} if self._reads_all else {stem + end for stem in stems for end in "_~/"}
+        starts = {stem + end for stem in stems for end in "_~/"}
 
         def on_damaged(key: str, _: InvalidPayload) -> None:
             self.damaged.add(key)
 
+        searches = [find_heads(self._storage, RunQuery(headers=self._headers), on_damaged)] if self._headers else []
+        # Without an index, the search for headers reads every object.
+        if starts and (self._storage.indexed or not searches):
+            searches.append(read_heads(self._storage, None, on_damaged, starts))
         items: set[Item] = set()
-        if not starts:
-            return items
-        async for found in read_heads(self._storage, None, on_damaged, starts):
+        async for found in (found for search in searches async for found in search):
             on_read()
             id, fields = found.head.id, found.head.fields
             verdict = self._erased.selection.verdict(fields)
@@ -44,7 +46,7 @@ class ArchiveSearch:
                 shard, owner, at = self._keys.shard_of(id), owner_in(fields), fields.get("started_at", "")
                 item = Item("archived", id, shard, found.life, found.key, verdict=verdict, owner=owner, started_at=at)
                 items.add(marked(item, self._erased.selection, fields))
-        self._reads_all = False
+        self._headers = []
         return items
 
     async def remove_remains(self) -> None:

@@ -116,7 +116,7 @@ class Erasure:
             # Before the next search, which finds what a relay has sent in the meantime.
             await self._outboxes.delete(self._erased.run_ids())
             await self._messages.delete()
-            await self._outwait_archivers()
+            await asyncio.gather(self._outwait_archivers(), self._outwait_replica())
             # An entry of a damaged index can outlast its deletion. It has only a digest and an ID.
             if not (items := [item for item in await self._search() if item.stamp is not None or item not in deleted]):
                 break
@@ -259,6 +259,12 @@ class Erasure:
             while lease and (left := lease - await self._now_ms(shard)) > 0:
                 self.on_progress("waiting for the archiver", 0)
                 await asyncio.sleep(min(left / 1000, 0.5))
+
+    async def _outwait_replica(self) -> None:
+        """The next search finds the archived runs that a failover of the storage has brought back meanwhile."""
+        if self._store.external and self._erased.run_ids() and (lag := await self._store.external.lag()):
+            self.on_progress("waiting for the storage's replica", 0)
+            await asyncio.sleep(lag)
 
     async def _now_ms(self, shard: int) -> float:
         server = self._store.servers.owner(self._keys.prefix(shard))

@@ -146,17 +146,18 @@ class Query:
         """Yield all matches in unordered batches, by reading every record."""
         SHARED.set(None)  # as in `Query.search`
         names = (*self.fields, *self.headers[::2])
-        async for batch in matching(store, keys, self.kind, names, self._matches, self.prefix):
+        async for batch in matching(store, keys, self.kind, names, self.matches, self.prefix):
             yield {
                 id: {name: record[name] for name in self.fields if name in record}
                 for id, record in batch
                 if self.since <= self.position(id, record) < self.before
             }
 
-    def _matches(self, record: Mapping[str, Any]) -> bool:
+    def matches(self, record: Mapping[str, Any]) -> bool:
+        """Check every filter except the prefix and the position."""
         if record.get("state") not in self.states or not self.conditions.met_by(record):
             return False
-        name = record["capability"]
+        name = record.get("capability")
         if self.name not in ("", name, f"{name}@{record.get('version') or 1}"):
             return False
-        return [record[field] for field in self.headers[::2]] == [*self.headers[1::2]]
+        return [record.get(field) for field in self.headers[::2]] == [*self.headers[1::2]]

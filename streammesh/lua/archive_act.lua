@@ -1,6 +1,6 @@
 #!lua flags=allow-oom
 -- Performs the small updates of the archive's state. Only `on` and `exclude` act while the archive is off.
--- Uses archive_queue, archive_attempts
+-- Uses archive_queue, archive_attempts, archive_search
 -- KEYS 1 prefix of the shard
 -- ARGV 1 action, then its arguments:
 --        on       location of the storage. Turns the archive on, unless it is on.
@@ -12,6 +12,7 @@
 --        retry    no arguments. Returns the members that were set aside and get another attempt.
 --        exclude  grace ms, then pairs of a workflow and '1' if it opts out or else ''. Returns the workflows that are
 --          excluded.
+--        watch, search, archived, searched: see lib/archive_search.lua
 -- Returns a list, which is empty unless the action says otherwise
 -- Called by runs.archive.queue.ArchiveQueue.act
 local now = clock()
@@ -19,7 +20,9 @@ local action, state, queue, reply = ARGV[1], archive_state(), archive_queue(), {
 local MAX_CLEANUPS = 1000
 local on = redis.call('HMGET', state, 'where', 'seen')
 
-if action == 'on' then
+if SEARCH_ACTIONS[action] then
+  reply = SEARCH_ACTIONS[action](now, unpack(ARGV, 2))
+elseif action == 'on' then
   if not on[1] then
     note_archive_pass(ARGV[2], now)
     -- Tells this archive from one that release 0.3 has written to. See store/storage/inventory.py.
@@ -32,6 +35,8 @@ elseif action == 'exclude' then
     local declared = finite(soft('HGET', archive_excluded(), workflow))
     if declared and now - declared > tonumber(ARGV[2]) then
       redis.call('HDEL', archive_excluded(), workflow)
+      -- The runs that have ended so far must not count as lost.
+      if on[1] then redis.call('HSET', state, 'included ' .. workflow, iso(now)) end
     elseif declared then
       reply[#reply + 1] = workflow
     end

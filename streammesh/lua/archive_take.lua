@@ -17,8 +17,7 @@ local function prune()
   for _, member in ipairs(redis.call('ZRANGE', archive_taken(), 0, 15)) do
     if not redis.call('ZSCORE', queue, member) then forget_attempts(member) end
   end
-  if math.abs(now - (finite(redis.call('HGET', state, 'pruned')) or 0)) < 60000 then return end
-  redis.call('HSET', state, 'pruned', text(now))
+  if not take_turn('pruned', 60000, now) then return end
   for name, value in pairs(fields(redis.call('HGETALL', state))) do
     local kind, member = string.match(name, '^(%a+) (.+)$')
     if kind == 'erased' then

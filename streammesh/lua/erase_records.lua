@@ -40,11 +40,14 @@ local function forget_record(kind, id)
 end
 
 -- Notes a run, and tells an archiver that is writing the queue member `member` to delete its object.
-local function note_run(id, life, member)
+local function note_run(id, life, member, object)
   local lease_end = member and soft('ZSCORE', archive_queue(), member)
   if lease_end and redis.call('EXISTS', archive_state()) == 1 then
     redis.call('HSET', archive_state(), 'erased ' .. id .. ' ' .. life, text(now))
   end
+  -- The search for lost runs remembers a key and a position, which contain IDs.
+  local known = soft('HMGET', archive_state(), 'last', 'search') or {false}
+  if known[1] == object or string.find(known[2] or '', '(' .. id .. ' ', 1, true) then start_search(object) end
   add_note('run ' .. id .. ' ' .. life, lease_end and finite(lease_end))
 end
 
@@ -162,7 +165,7 @@ for i = first, #ARGV, 5 do
   elseif kind == 'task' then
     erase_task(id)
   elseif kind == 'archived' then
-    note_run(id, life)
+    note_run(id, life, nil, place)
   elseif kind == 'replaced' then
     note_run(id, life, 'replaced ' .. place)
     redis.call('DEL', TAG .. 'journal:' .. place, TAG .. 'large:' .. place)

@@ -138,6 +138,12 @@ def reply_of(record: Record) -> Reply | None:
     return Reply(str(response.get("model_name") or ""), [part for item in items for part in _parts(item)])
 
 
+def model_name(record: Record) -> str:
+    """Return the name of the model that a step has called, or ''."""
+    reply, shown = reply_of(record), record.get("shown") if is_model_step(record) else None
+    return str((reply and reply.model) or (isinstance(shown, dict) and shown.get("model")) or "")
+
+
 def _parts(item: Any) -> list[tuple[str, Any]]:
     match item:
         case {"part_kind": "text" | "thinking" as kind, "content": str(text)}:

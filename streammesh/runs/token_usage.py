@@ -115,7 +115,8 @@ class UsageCounter:
         self._latest: dict[str, int] = {}
         self._converter = JournalConverter()
 
-    def add(self, record: Record) -> None:
+    def add(self, record: Record) -> TokenUsage:
+        """Return what the record adds to the total."""
         self._index += 1
         record = self._converter.convert(record)
         if record["what"] == "start":
@@ -124,18 +125,21 @@ class UsageCounter:
             for path in record["steps"]:
                 self._ended.pop(self._latest.get(path, -1), None)
         elif is_adapter_step(record):
-            self._add_step(record)
+            return self._add_step(record)
+        return NO_USAGE
 
-    def _add_step(self, record: Record) -> None:
+    def _add_step(self, record: Record) -> TokenUsage:
+        used = NO_USAGE
         if self._index >= self._inherited:
             original = repeated_index(record)
             if original in self._ended and self._ended[original] == record.get("at"):
                 self.copied.add(original)
             else:
-                self.total += usage_of(record)
+                self.total += (used := usage_of(record))
                 self.uncounted += needs_result(record)
         if record["what"] == "superseded":
             self._ended[self._index], self._latest[record["path"]] = record.get("at"), self._index
+        return used
 
     def __str__(self) -> str:
         """Describe the total. The text is empty for a run without model requests."""

@@ -19,7 +19,7 @@ _MISSING_TABLE_FIX = "create the tables of streammesh.sql with a migration, or c
 
 
 class UnusableConnection(ConnectionError):
-    """The relay's connection is silent, or leads to a read-only server."""
+    """A dedicated connection is silent, or leads to a read-only server."""
 
 
 def is_conflict(error: BaseException) -> bool:
@@ -55,6 +55,16 @@ def is_read_only(error: BaseException) -> bool:
 def is_pool_timeout(error: BaseException) -> bool:
     """Return whether a pool of SQLAlchemy or psycopg had no free connection in time."""
     return any(type(layer).__name__ in ("TimeoutError", "PoolTimeout") for layer in _layers(error))
+
+
+def sqlstate_of(error: BaseException) -> str:
+    """Return the SQLSTATE, or ''. A constraint or a missing table in SQLite gets the code that PostgreSQL has."""
+    for layer in _layers(error):
+        if type(layer).__module__ == "sqlite3":
+            return "23000" if type(layer).__name__ == "IntegrityError" else "42P01" * ("no such table" in str(layer))
+        if state := _sqlstate(layer):
+            return state
+    return ""
 
 
 def describe(error: BaseException) -> str:

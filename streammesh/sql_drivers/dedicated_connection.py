@@ -104,7 +104,7 @@ class _InThread(DedicatedConnection):
         self._closed = False
 
     def open(self) -> asyncio.Future[None]:
-        threading.Thread(target=self._serve, name="streammesh-relay", daemon=True).start()
+        threading.Thread(target=self._serve, name="streammesh-sql", daemon=True).start()
         return super().open()
 
     def _submit(self, operation: Callable[[], Any]) -> asyncio.Future[Any]:

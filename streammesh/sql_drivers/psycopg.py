@@ -29,6 +29,11 @@ def driver_for(source: Any) -> Driver | None:
     return PoolDriver(source) if hasattr(source, "getconn") else None
 
 
+def driver_at(url: str) -> Driver:
+    """Return the driver for a storage URL. Psycopg would read the text of a SQL_ASCII database as bytes."""
+    return UrlDriver(f"{url}{'&' if '?' in url else '?'}client_encoding=utf8")
+
+
 def is_connection(value: object) -> bool:
     """Return whether ``value`` is a connection."""
     return isinstance(value, Connection | AsyncConnection)

@@ -8,7 +8,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event, text
+from sqlalchemy import Connection, Engine, create_engine, event, make_url, text
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
@@ -30,6 +30,17 @@ def driver_for(source: Any) -> Driver | None:
     if is_connection(engine) or not isinstance(getattr(engine, "sync_engine", engine), Engine):
         return None
     return SqlAlchemyDriver(engine, sessions)
+
+
+def driver_at(url: str) -> Driver:
+    """Return the driver for a storage URL."""
+    if make_url(url).get_driver_name() != "asyncpg":
+        return SqlAlchemyDriver(create_engine(url), None)
+    from sqlalchemy.ext.asyncio import create_async_engine
+
+    # Behind PgBouncer, a prepared statement lasts only for its transaction, and other clients share its name.
+    unnamed = {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": str}
+    return SqlAlchemyDriver(create_async_engine(url, connect_args=unnamed), None)
 
 
 def is_connection(value: object) -> bool:

@@ -15,6 +15,8 @@ from streammesh.inspection.runs.run_conditions import RunConditions
 SEARCH_PARAMETERS = ("header", "prefix", "since", "until", "cursor")
 #: The further query parameters of run lists.
 RUN_CONDITIONS = ("ended_since", "ended_until", "error_type", "top_level")
+#: Only the run list has this parameter, because an archived run cannot be retried.
+ARCHIVE = "include_archive"
 _TIMES = ("since", "until", "ended_since", "ended_until")
 
 
@@ -33,7 +35,8 @@ class ListFilter:
     @property
     def search(self) -> dict[str, str]:
         """The search parameters that are set."""
-        return {name: self.values[name] for name in (*SEARCH_PARAMETERS, *RUN_CONDITIONS) if name in self.values}
+        names = (*SEARCH_PARAMETERS, *RUN_CONDITIONS, ARCHIVE)
+        return {name: self.values[name] for name in names if name in self.values}
 
     @property
     def has_times(self) -> bool:
@@ -66,7 +69,7 @@ class ListFilter:
         times = {name: time.isoformat() for name in _TIMES if (time := self._time(name))}
         words = []
         for name, value in (self.search | times).items():
-            words += ["--top-level"] if name == "top_level" else [f"--{name.replace('_', '-')}", value]
+            words += [f"--{name.replace('_', '-')}", *([] if name in ("top_level", ARCHIVE) else [value])]
         return words
 
     def _time(self, name: str) -> datetime | None:

@@ -8,6 +8,7 @@ import shutil
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+from tests.sql_storage.conftest import query
 from tests.support.external_storage import s3_url_at
 from tests.support.fake_s3 import FakeS3
 
@@ -113,3 +114,33 @@ class FaultyBucket:
 
     def unfinished_uploads(self):
         return []
+
+
+class FaultyDatabase:
+    """A PostgreSQL that crashes, or whose connections break. ``server`` is private to the test."""
+
+    def __init__(self, server):
+        self._server, self.url = server, server.url()
+        self.faults = [self.crashed, self.disconnected]
+
+    def _query(self, statement):
+        return query(self.url, statement)
+
+    @asynccontextmanager
+    async def crashed(self):
+        await asyncio.to_thread(self._server.crash)
+        yield
+        await asyncio.to_thread(self._server.start)
+
+    @asynccontextmanager
+    async def disconnected(self):
+        self._query(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE client_port > 0 AND pid <> pg_backend_pid()"
+        )
+        yield
+
+    def age_unfinished_uploads(self):
+        self._query("UPDATE streammesh_storage.streammesh_objects SET written_at = 0 WHERE key IS NULL")
+
+    def unfinished_uploads(self):
+        return self._query("SELECT id FROM streammesh_storage.streammesh_objects WHERE key IS NULL")

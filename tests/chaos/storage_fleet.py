@@ -10,8 +10,9 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from streammesh import Mesh
 from streammesh.errors import StoreUnavailable
 from streammesh.testing import MeshClock
-from tests.chaos.storage_faults import FaultyBucket, FaultyDirectory
+from tests.chaos.storage_faults import FaultyBucket, FaultyDatabase, FaultyDirectory
 from tests.support.eventually import eventually
+from tests.support.postgres import Postgres
 from tests.support.servers import Server
 from tests.support.topologies import Cluster
 
@@ -80,6 +81,8 @@ async def staged(request, kind, topology, rng, app, *, movable=False):
     async with AsyncExitStack() as stack:
         if kind == "directory":
             storage = FaultyDirectory(tmp_path)
+        elif kind == "postgres":
+            storage = FaultyDatabase(stack.enter_context(Postgres()))
         else:
             real, empty = [await asyncio.to_thread(request.getfixturevalue, name) for name in ("seaweedfs", "fake_s3")]
             storage = await stack.enter_async_context(FaultyBucket(real, f"{app}-{topology}", empty))

@@ -102,7 +102,7 @@ end
 
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["server", "cluster"])
-@pytest.mark.parametrize("kind", ["directory", "s3"])
+@pytest.mark.parametrize("kind", ["directory", "s3", "postgres"])
 async def test_crashes_and_storage_outages_lose_no_acknowledged_work_and_leak_no_large_values(request, kind, topology):
     rng = random.Random(f"{request.config.getoption('--chaos-seed')} {kind} {topology}")
     async with staged(request, kind, topology, rng, "storage_app") as (mesh, fleet, storage):

@@ -100,6 +100,8 @@ archive off
 packing off
 packing on
 storage adopt -y -> 2
+storage copy file:///old -> 2
+storage create-tables -> 2
 outbox recover orders --resend -y -> 4
 outbox forget orders -> 4
 rq info

@@ -55,7 +55,7 @@ def test_declared_dependencies_match_the_imported_packages(project: dict[str, An
     }
     declared = {imported_as.get(name, name) for name in declared}
     imported = set(architecture.ALLOWED_IMPORTERS) - {"pytest"}  # the plugin runs inside pytest
-    imported -= {"sqlalchemy", "psycopg", "django"}  # used only if the application has them
+    imported -= {"sqlalchemy", "django"}  # used only if the application has them
     imported -= {"typing_extensions"}  # only type checkers import it
     assert imported <= declared
     assert declared - imported == {"streammesh", *NOT_IMPORTED}

@@ -69,6 +69,8 @@ PAGES = [Page(path) for path in (ROOT / "README.md", *sorted((ROOT / "docs").rgl
 HOWTOS = [page for page in PAGES if page.path.parent.name == "howto"]
 README = PAGES[0]
 QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
+#: test_history_guide.py runs it on PostgreSQL.
+HISTORY = Page(ROOT / "docs" / "operations" / "history.md")
 #: tests/ops/test_containers.py follows the quickstart from this block on.
 QUICKSTART_COMPOSE = next(block for block in QUICKSTART.blocks if block.kind == "yaml")
 QUICKSTART_WITHOUT_DOCKER = QUICKSTART.blocks[: QUICKSTART.blocks.index(QUICKSTART_COMPOSE)]
@@ -319,7 +321,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         pytest.param(page, marks=[pytest.mark.model] if "hf_hub_download" in page.text else [])
         for page in PAGES
-        if page not in (QUICKSTART, *HOWTOS) and any(not held_by(line) for line in page.lines)
+        if page not in (QUICKSTART, HISTORY, *HOWTOS) and any(not held_by(line) for line in page.lines)
     ],
     ids=str,
 )
@@ -438,6 +440,8 @@ def test_every_code_block_has_a_known_language(page: Page) -> None:
         "docs/quickstart.md": {"yaml"},
         "docs/gateway/http.md": {"html"},
         "docs/gateway/deployment.md": {"nginx"},
+        "docs/operations/history.md": {"sql"},
+        "docs/reference/history.md": {"sql"},
         "docs/reference/sql.md": {"sql"},
     }.get(str(page), ())
     assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid", *run_elsewhere}

@@ -9,7 +9,6 @@ from streammesh import Mesh
 from streammesh.testing import run_until_idle
 from tests.releases.sql_app import engine_for, make_agent
 from tests.releases.stored_meshes import NAMESPACE, load, recordings, restore
-from tests.sql.conftest import postgres  # noqa: F401 (fixture)
 from tests.sql.libraries import query
 
 OLD, NEW = "booked by old", "booked by new"

@@ -78,7 +78,7 @@ async def gauges(mesh: Mesh) -> list[float]:
 
 async def state(mesh: Mesh) -> set[str]:
     fields = await mesh.store.command("HKEYS", mesh.keys.archive_state())
-    return set(fields) - {"where", "seen", "pruned", "needs_marker"}
+    return set(fields) - {"where", "seen", "pruned", "needs_marker", "last", "watched"}
 
 
 def before_the_commit(archive: Archive, action: Callable[[], Awaitable[object]]) -> None:

@@ -89,7 +89,7 @@ async def finish_run(mesh: Mesh, id: str, count: int, size: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("storage_url", ["directory", "s3"], indirect=True)
+@pytest.mark.parametrize("storage_url", ["directory", "s3", "postgres"], indirect=True)
 @pytest.mark.parametrize(
     ("runs", "count", "size", "limit"),
     [

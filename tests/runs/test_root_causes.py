@@ -9,8 +9,10 @@ import pytest
 
 from streammesh import Agent, Mesh, Reject, Run, idempotency_key, injected
 from streammesh.errors import InvalidPayload, PayloadTooLarge, RunFailed, StepFailed, TaskDead
+from streammesh.inspection.paging import Query
 from streammesh.inspection.runs.archive_listing import search_archive
 from streammesh.inspection.runs.run_conditions import RunConditions
+from streammesh.inspection.runs.run_listing import FIELDS
 from streammesh.runs.engine.recorded_errors import error_of
 from streammesh.testing import assert_replays, run_until_idle
 from tests.support.archived_runs import move_to_archive
@@ -287,8 +289,8 @@ async def test_a_search_of_the_archive_finds_a_run_by_its_cause(url, namespace, 
         await run_until_idle(mesh, bank([]))
         for error in ERRORS:
             await move_to_archive(mesh, error)
-        unfiltered = dict.fromkeys(("workflow", "headers", "since", "until", "prefix"))
+        failed = Query.of("run", FIELDS, ["failed"], *[None] * 6)
         for error, (_, (kind, _)) in ERRORS.items():
             conditions = RunConditions.of(None, None, kind, False)
-            found = search_archive(mesh.store.external, ["failed"], pytest.fail, conditions=conditions, **unfiltered)
+            found = search_archive(mesh.store.external, failed.narrowed(conditions), pytest.fail)
             assert [run.head.id async for run in found] == [error]

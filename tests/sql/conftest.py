@@ -1,18 +1,9 @@
-"""A PostgreSQL server for the session, and a new database for each test."""
+"""A new database for each test."""
 
 import pytest
 
 from streammesh.sql import relay, relay_checks
 from tests.sql.libraries import TABLES, Library
-from tests.support.postgres import Postgres, find_program
-
-
-@pytest.fixture(scope="session")
-def postgres():
-    if find_program("postgres") is None:
-        pytest.skip("needs PostgreSQL")
-    with Postgres() as server:
-        yield server
 
 
 @pytest.fixture(autouse=True)

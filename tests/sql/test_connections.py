@@ -53,7 +53,7 @@ def pair(postgres):
 
 
 def relay_threads():
-    return {thread for thread in threading.enumerate() if thread.name == "streammesh-relay"}
+    return {thread for thread in threading.enumerate() if thread.name == "streammesh-sql"}
 
 
 @pytest.mark.parametrize("kind", POSTGRES + POOLS)

@@ -1,4 +1,4 @@
-"""The directory and S3 backends of the external storage."""
+"""The backends of the external storage."""
 
 from __future__ import annotations
 

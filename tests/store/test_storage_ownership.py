@@ -16,6 +16,7 @@ from streammesh.client.storage_url import open_storage
 from streammesh.errors import RunNotFound, StorageUnavailable
 from streammesh.store.storage import guarded_storage
 from streammesh.store.storage import ownership as storage_ownership
+from streammesh.store.storage.copying import StorageCopy
 from streammesh.store.storage.ownership import ClaimPending
 from streammesh.testing import working
 from tests.support.eventually import eventually, eventually_sync
@@ -228,6 +229,18 @@ async def test_a_copy_of_redis_at_another_address_cannot_use_the_storage(start_r
     original.kill()
     await assert_unavailable(await connect(copy.url), "has a copy of that server's data")
     assert files(tmp_path / "storage") == before
+
+
+async def test_a_redis_restored_at_another_address_gets_objects_from_a_backup(start_redis, connect, tmp_path):
+    original = start_redis()
+    await (storage := (await connect(original.url)).store.external).put("values/a", b"a")
+    backup = open_storage(shutil.copytree(tmp_path / "storage", tmp_path / "backup").as_uri(), storage.namespace)
+    await storage.delete("values/a")
+    await storage.put("values/b", b"b")
+    restored = await connect(start_redis(copy_of=original).url)
+    await (copy := StorageCopy(restored.store, backup, restored.store.external)).plan()
+    await copy.carry_out(lambda *_: None)
+    assert [await storage.get(key) for key in ("values/a", "values/b")] == [b"a", b"b"]
 
 
 async def test_redis_copy_at_the_same_address_is_denied_the_storage_even_after_restarts(

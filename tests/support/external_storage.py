@@ -1,4 +1,4 @@
-"""Fixtures for external storage: a directory, and a SeaweedFS server on loopback.
+"""Fixtures for external storage: a directory, a SQLite file, and PostgreSQL and SeaweedFS on loopback.
 
 Every S3 URL has explicit credentials and a loopback endpoint, so the client never contacts a cloud service.
 """
@@ -84,6 +84,56 @@ def directory_url(tmp_path: Path) -> str:
     return (tmp_path / "storage").as_uri()
 
 
-@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.full)])
+@pytest.fixture(scope="session")
+def postgres():
+    pytest.importorskip("psycopg")
+    from tests.support.postgres import Postgres, find_program
+
+    if find_program("postgres") is None:
+        pytest.skip("needs PostgreSQL")
+    with Postgres() as server:
+        yield server
+
+
+@pytest.fixture
+async def closing_storages(monkeypatch):
+    """Close the connections of each database storage that the test opens without a client."""
+    from streammesh.sql_storage.backend import SqlStorage
+
+    opened, init = [], SqlStorage.__init__
+    monkeypatch.setattr(SqlStorage, "__init__", lambda self, *args: (init(self, *args), opened.append(self))[0])
+    yield
+    for storage in opened:
+        await storage.close()
+
+
+@pytest.fixture
+def sqlite_url(tmp_path, closing_storages):
+    return f"sqlite:///{tmp_path}/history.db"
+
+
+@pytest.fixture
+def postgres_url(postgres, closing_storages):
+    return postgres.create_database()
+
+
+@pytest.fixture
+def pgbouncer_url(postgres, postgres_url):
+    from tests.support.postgres import PgBouncer
+
+    with PgBouncer(postgres) as pooler:
+        yield pooler.url(postgres_url.rpartition("/")[2])
+
+
+@pytest.fixture
+def asyncpg_url(pgbouncer_url):
+    """Also through PgBouncer, because asyncpg prepares every statement."""
+    return pgbouncer_url.replace("postgresql", "postgresql+asyncpg")
+
+
+DATABASES = ("sqlite", "postgres", "pgbouncer", "asyncpg")
+
+
+@pytest.fixture(params=["directory", *(pytest.param(kind, marks=pytest.mark.full) for kind in ("s3", *DATABASES))])
 def storage_url(request: pytest.FixtureRequest) -> str:
     return str(request.getfixturevalue(f"{request.param}_url"))

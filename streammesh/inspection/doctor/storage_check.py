@@ -48,7 +48,9 @@ async def probe_storage(store: Store) -> list[Finding]:
         return []
     try:
         await storage.probe()
+        lag = await storage.unguarded.lag()
     except StorageUnavailable as error:
         fix = "check STREAMMESH_STORAGE_URL in this shell; agents need permission to put, get, list and delete"
         return [Finding("storage", "fault", f"from this machine, {error}", fix)]
-    return [Finding("storage", "ok", f"this machine can put, get, list and delete in {storage.where}")]
+    replica = "; it has an asynchronous replica, so large values stay in Redis" if lag else ""
+    return [Finding("storage", "ok", f"this machine can put, get, list and delete in {storage.where}{replica}")]

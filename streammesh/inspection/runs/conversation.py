@@ -15,6 +15,7 @@ from streammesh.runs.model_steps import (
     exchange_of,
     in_section,
     is_model_step,
+    model_name,
     parsed,
     reply_of,
     tool_name,
@@ -55,8 +56,7 @@ def turn_of(step: Step, record: Record) -> Turn:
     shown = record["shown"] if is_model and isinstance(record.get("shown"), dict) else {}
     if reply and (exchange := exchange_of(record)):
         shown = {"messages": exchange["messages"][:-1]}
-    model = str((reply and reply.model) or shown.get("model") or "")
-    superseded = record["what"] == "superseded"
+    model, superseded = model_name(record), record["what"] == "superseded"
     return Turn(step, scope_of(step.path), is_model, model, tool_name(record), _prompt(shown), reply, superseded)
 
 

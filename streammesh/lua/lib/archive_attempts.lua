@@ -23,6 +23,20 @@ local function note_archive_pass(where, now)
   end
 end
 
+-- Returns true at most once in `interval` ms. The state's `field` has the time.
+local function take_turn(field, interval, now)
+  if math.abs(now - (finite(redis.call('HGET', archive_state(), field)) or 0)) < interval then return false end
+  redis.call('HSET', archive_state(), field, text(now))
+  return true
+end
+
+-- Starts the search for runs that the storage has lost, and forgets the object `missing`. See archive_search.lua.
+local function start_search(missing)
+  if redis.call('EXISTS', archive_state()) == 1 then redis.call('HSET', archive_state(), 'search', '-') end
+  redis.call('HDEL', archive_state(), 'searching')
+  if redis.call('HGET', archive_state(), 'last') == missing then redis.call('HDEL', archive_state(), 'last') end
+end
+
 local function forget_attempts(member)
   redis.call('HDEL', archive_state(), 'attempts ' .. member, 'why ' .. member)
   redis.call('ZREM', archive_taken(), member)

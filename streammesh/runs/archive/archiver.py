@@ -3,6 +3,9 @@
 While the archive is on, a run that finishes joins a queue and gets no expiry (`lua/lib/archive_queue.lua`). An agent
 writes the run, and only then sets the expiry. An object is never replaced, and repeating a write after a crash creates
 no duplicate (see `place_of`). `lua/lib/archive_attempts.lua` describes how a run that crashes agents is set aside.
+
+If a failover of the storage could lose the write, the run stays queued, and is released by a later attempt that finds
+its object. `lost_runs` repairs the losses that come to light after a release.
 """
 
 from __future__ import annotations
@@ -12,16 +15,22 @@ import json
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, nullcontext, suppress
-from typing import TypeVar
+from functools import cache
+from itertools import chain
+from typing import Any, NamedTuple, TypeVar
 
 from streammesh.errors import Forbidden, MeshError, StoreUnavailable
 from streammesh.runs.archive.cleanup import clean_up, outdated_copies
-from streammesh.runs.archive.file_format import StreamedRun, place_of, stored_record
+from streammesh.runs.archive.file_format import StreamedRun, life_of, place_of, stored_record
+from streammesh.runs.archive.lost_runs import LostRuns
 from streammesh.runs.archive.queue import UNATTENDED_AFTER_MS, ArchiveQueue
 from streammesh.runs.archive.run_writer import RunLines
+from streammesh.runs.packing.stored_form import packed_length
 from streammesh.runs.record import RunRecord
-from streammesh.runs.run_store import Journal, JournalChanged
-from streammesh.store.lenient_replies import fields_of
+from streammesh.runs.run_store import Journal, JournalChanged, is_placeholder
+from streammesh.serialization.large_reference import MARK
+from streammesh.store.batcher import Batch
+from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.store.store import Store
@@ -30,9 +39,11 @@ from streammesh.wire.keys import Keys
 from streammesh.wire.text_checks import truncated
 
 #: How many runs of a shard an agent leases together, and how many runs it writes concurrently in all shards.
-BATCH, CONCURRENT_WRITES = 16, 32
+BATCH, CONCURRENT_WRITES = 64, 64
 #: A larger run needs full read and upload buffers, so an agent writes only one such run at a time.
 SMALL_RUN_BYTES = 512 * 1024
+#: A journal of up to this many records is read in one round trip with the run's record.
+SHORT_JOURNAL = 32
 #: A shard that is silent for this long, and for a lease, gives up its turns to the other shards.
 SHARD_PATIENCE_S = 10.0
 #: These errors are not the fault of a run.
@@ -40,6 +51,14 @@ _OUTAGES = (StoreUnavailable, Forbidden)
 
 _T = TypeVar("_T")
 _log = logging.getLogger("streammesh.agent")
+
+
+class _Write(NamedTuple):
+    """A run and the key of its object, which ``existed`` before this attempt, or may exist after an interruption."""
+
+    run: StreamedRun
+    key: str
+    existed: bool
 
 
 class Archiver:
@@ -52,6 +71,9 @@ class Archiver:
         self._storage = storage
         self._lease = lease
         self._queue = ArchiveQueue(store, keys)
+        self._lost = LostRuns(self._queue, storage)
+        #: A shard's runs share their round trips. That keeps them in step, so they also share SQL transactions.
+        self._reads = cache(lambda shard: Batch(self._read_all))
         self._turns = asyncio.Semaphore(CONCURRENT_WRITES)
         self._large, self._suspect = asyncio.Lock(), asyncio.Lock()
         #: For each shard, the members whose attempt does not count. They are kept until Redis can be told.
@@ -73,8 +95,9 @@ class Archiver:
             raise
 
     async def _next_batch(self, shard: int) -> bool:
-        """Archive some runs, and return whether there were any."""
+        """Archive some runs, and return whether there may be more."""
         await self._storage.verify(owner=True)
+        searching = await self._lost.look(shard)
         members, suspect_waits, cleanups = await self._take(shard, alone=False)
         await self._archive_batch(shard, members, self._turns)
         for cleanup in cleanups:
@@ -84,7 +107,7 @@ class Archiver:
             async with self._all_turns():
                 suspects, *_ = await self._take(shard, alone=True)
                 await self._archive_batch(shard, suspects, asyncio.Semaphore())
-        return bool(members) or suspect_waits
+        return bool(members) or suspect_waits or searching
 
     @asynccontextmanager
     async def _all_turns(self) -> AsyncIterator[None]:
@@ -109,9 +132,9 @@ class Archiver:
         writes: dict[str, asyncio.Timeout] = {}
         unsettled = set(members)
 
-        async def attempt(member: str) -> None:
+        async def attempt(member: str, lag: float) -> None:
             try:
-                if await self._archive(shard, member, turns, writes):
+                if await self._archive(shard, member, turns, writes, lag):
                     unsettled.remove(member)
             except _OUTAGES:
                 raise
@@ -122,7 +145,8 @@ class Archiver:
 
         renewal = asyncio.create_task(self._renew(shard, writes))
         try:
-            outcomes = await asyncio.gather(*map(attempt, members), return_exceptions=True)
+            lag = await self._storage.lag()
+            outcomes = await asyncio.gather(*(attempt(member, lag) for member in members), return_exceptions=True)
         finally:
             renewal.cancel()
             self._excused[shard] |= unsettled
@@ -150,11 +174,10 @@ class Archiver:
                     write.reschedule(0)
 
     async def _archive(
-        self, shard: int, member: str, turns: asyncio.Semaphore, writes: dict[str, asyncio.Timeout]
+        self, shard: int, member: str, turns: asyncio.Semaphore, writes: dict[str, asyncio.Timeout], lag: float
     ) -> bool:
-        """Write a run and release it. Return whether it has left the queue."""
-        #: The run whose write has started, and its key. The object may exist even if the write was interrupted.
-        started: list[tuple[StreamedRun, str]] = []
+        """Write a run and release it. Return whether the attempt is settled."""
+        started: list[_Write] = []
         version: str | None = None
         write = asyncio.timeout(None)
         try:
@@ -170,42 +193,45 @@ class Archiver:
         except _OUTAGES:
             # The storage may have completed the write without confirming it.
             if started:
-                await self._delete_if_erased(shard, *started[0])
+                await self._delete_if_erased(shard, started[0])
             raise
         finally:
             writes.pop(member, None)
-        reply = "changed" if version is None else await self._in_time(self._queue.release(shard, member, version))
-        if started and reply != "ok" and not await self._delete_if_erased(shard, *started[0]):
+        reply = "changed"
+        if version is not None:
+            key, hold = (started[0].key, 0.0 if started[0].existed else lag) if started else ("", 0.0)
+            reply = await self._in_time(self._queue.release(shard, member, version, key, hold))
+        if started and reply != "ok" and not await self._delete_if_erased(shard, started[0]):
             # This write was slow, and may have arrived after that of a retry.
-            run = started[0][0]
+            run = started[0].run
             retried = fields_of(await self._in_time(self._store.command("HGETALL", self._keys.run(run.head.id))))
             if retried.get("archive") == "done":
                 await self._delete_failed_copies(shard, RunRecord(run.head.id, retried), run.life, run.head.id)
         return reply != "changed"
 
-    async def _write(self, shard: int, member: str, started: list[tuple[StreamedRun, str]]) -> str:
+    async def _write(self, shard: int, member: str, started: list[_Write]) -> str:
         """Write a run, unless it needs no write, and return its version. Raises JournalChanged."""
-        head, id = await self._head(member), member.removeprefix("replaced ")
-        if head is None:
+        id = member.removeprefix("replaced ")
+        reads = ("LRANGE", self._keys.journal(id), 0, SHORT_JOURNAL), ("HGETALL", self._keys.archive_excluded(shard))
+        record, items, excluded = await self._reads(shard).put([self._head_command(member), *reads])
+        if (head := _head_in(member, record)) is None:
             return ""
         # Release 0.3 queued every run, even if its workflow had opted out.
-        workflow = f"{head.workflow}@{head.fields.get('version', '1')}".removesuffix("@1")
-        excluded, length = await asyncio.gather(
-            self._store.look("HEXISTS", self._keys.archive_excluded(shard), workflow),
-            self._store.command("LLEN", self._keys.journal(id)),
-        )
-        if excluded:
+        if f"{head.workflow}@{head.fields.get('version', '1')}".removesuffix("@1") in fields_of(excluded):
             return _version(head)
+        whole = _whole_run(head, list_of(items))
+        length = 0 if whole else await self._store.command("LLEN", self._keys.journal(id))
         small = await self._journal.weigh(id, length, SMALL_RUN_BYTES, page=32) <= SMALL_RUN_BYTES
         lines = RunLines(self._store, self._keys, self._storage)
         async with nullcontext() if small else self._large:
             while True:
-                run = await self._journal.streamed(head, id)
-                key, written = await place_of(self._storage, run)
-                started[:] = [(run, key)]
+                # Only a large result makes the loop repeat.
+                run, whole = whole or await self._journal.streamed(head, id), None
+                key, written = await place_of(self._storage, run.head, run.life)
+                started[:] = [_Write(run, key, written)]
                 with suppress(UnreadableValue):
                     if not written:
-                        async with aclosing(self._checked(member, run, lines)) as pieces:
+                        async with aclosing(self._checked(shard, member, run, lines)) as pieces:
                             await self._storage.put(key, pieces, replace=False)
                     break
         for error in lines.unreadable.values():
@@ -219,29 +245,30 @@ class Archiver:
         for key in await outdated_copies(self._storage, head, life, self._journal.read(journal)):
             await clean_up(self._storage, self._queue, shard, f"erased {key}")
 
-    async def _checked(self, member: str, run: StreamedRun, lines: RunLines) -> AsyncGenerator[bytes, None]:
+    async def _checked(self, shard: int, member: str, run: StreamedRun, lines: RunLines) -> AsyncGenerator[bytes, None]:
         async with aclosing(lines.of(run)) as pieces:
             async for piece in pieces:
                 yield piece
         # If the run was retried, replaced, erased or archived meanwhile, the copy may be incomplete.
-        if _version(await self._head(member)) != _version(run.head):
+        (record,) = await self._reads(shard).put([self._head_command(member)])
+        if _version(_head_in(member, record)) != _version(run.head):
             raise JournalChanged
 
-    async def _delete_if_erased(self, shard: int, run: StreamedRun, key: str) -> bool:
+    async def _delete_if_erased(self, shard: int, write: _Write) -> bool:
         """Delete the object if its run was erased during the write. A run that has merely expired keeps its object."""
-        field = f"erased {run.head.id} {run.life}"
+        field = f"erased {write.run.head.id} {write.run.life}"
         if erased := await self._in_time(self._store.command("HEXISTS", self._keys.archive_state(shard), field)):
-            await clean_up(self._storage, self._queue, shard, f"erased {key}")
+            await clean_up(self._storage, self._queue, shard, f"erased {write.key}")
         return bool(erased)
 
-    async def _head(self, member: str) -> RunRecord | None:
-        """Return the record of a queue member, or None if the run no longer waits for the archive."""
+    async def _read_all(self, groups: list[list[Any]]) -> list[list[Any]]:
+        replies = iter(await self._store.commands(chain(*groups)))
+        return [[next(replies) for _ in group] for group in groups]
+
+    def _head_command(self, member: str) -> tuple[str, ...]:
         if member.startswith("replaced "):
-            id, text = await self._store.command("HMGET", self._keys.large(member.partition(" ")[2]), "id", "head")
-            fields = json.loads(text or "{}")
-        else:
-            id, fields = member, fields_of(await self._store.command("HGETALL", self._keys.run(member)))
-        return None if fields.pop("archive", "done") == "done" else stored_record(id, fields)
+            return "HMGET", self._keys.large(member.partition(" ")[2]), "id", "head"
+        return "HGETALL", self._keys.run(member)
 
     async def _in_time(self, call: Awaitable[_T]) -> _T:
         """Limit a Redis call, which on an agent would wait for the server indefinitely."""
@@ -253,6 +280,30 @@ class Archiver:
             raise StoreUnavailable(
                 f"Redis did not answer the archiver within {limit:g} s; check that Redis is reachable"
             ) from None
+
+
+def _head_in(member: str, reply: Any) -> RunRecord | None:
+    """Return the record of a queue member, or None if the run no longer waits for the archive."""
+    if isinstance(reply, Exception):
+        raise MeshError(f"the record of {member} cannot be read: {reply}")
+    id, fields = (
+        (reply[0], json.loads(reply[1] or "{}")) if member.startswith("replaced ") else (member, fields_of(reply))
+    )
+    return None if fields.pop("archive", "done") == "done" else stored_record(id, fields)
+
+
+def _whole_run(head: RunRecord, items: list[str]) -> StreamedRun | None:
+    """Return the run if ``items`` are its whole journal. That saves most runs half of their round trips."""
+    if not 0 < len(items) <= SHORT_JOURNAL or packed_length(items[0]):
+        return None
+    if any(MARK in text or is_placeholder(text) for text in items):
+        return None
+
+    async def texts() -> AsyncIterator[str]:
+        for text in items:
+            yield text
+
+    return StreamedRun(head, life_of(items[0]), len(items), texts())
 
 
 def _version(head: RunRecord | None) -> str:

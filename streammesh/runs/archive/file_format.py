@@ -22,9 +22,9 @@ from typing import NamedTuple
 
 from streammesh.errors import InvalidPayload, RunNotFound
 from streammesh.runs.archive.line_reader import LineReader
-from streammesh.runs.record import RunRecord, is_generation
+from streammesh.runs.record import CONTINUED, RunRecord, is_generation
 from streammesh.store.lenient_replies import whole
-from streammesh.store.storage.external_storage import ExternalStorage, safe_name
+from streammesh.store.storage.external_storage import ExternalStorage, RunQuery, safe_name
 from streammesh.wire.lives import is_derived
 
 #: How many first lines `read_heads` reads concurrently.
@@ -91,12 +91,12 @@ def key_of_ending(id: str, life: str, retries: int | str) -> str:
     return f"{folder_of(id)}/{life:0>9}-{retries:0>4}.jsonl"
 
 
-async def place_of(storage: ExternalStorage, run: StreamedRun) -> tuple[str, bool]:
+async def place_of(storage: ExternalStorage, head: RunRecord, life: str) -> tuple[str, bool]:
     """Return the key for this ending of a run, and whether the object is already there.
 
     After a restore of Redis, a run can end again with the same `key_of`. That ending gets its time in the name.
     """
-    key, time = key_of(run.head, run.life), run.head.fields.get("finished_at", "")
+    key, time = key_of(head, life), head.fields.get("finished_at", "")
     if not await storage.exists(key):
         return key, False
     with suppress(InvalidPayload):
@@ -127,14 +127,14 @@ def stored_record(id: str, fields: dict[str, str]) -> RunRecord:
     return RunRecord(id, fields)
 
 
-def _record(line: str, seq: int, id: str, source: str) -> str:
+def record_in_line(line: str, seq: int, id: str, source: str) -> str:
     found, end = _RECORD_LINE.match(line), line.rfind("}}")
     if found is None or not found[0].endswith(f'"seq":{seq},"record":') or end < 0 or line[end + 2 :].strip():
         raise InvalidPayload(f"{source} is damaged: journal record {seq} of run {id} is missing or incomplete")
     return line[found.end() : end + 1]
 
 
-def _first_line(text: str, key: str, source: str) -> ArchivedHead:
+def parse_head(text: str, key: str, source: str) -> ArchivedHead:
     try:
         first = json.loads(text)
         id, life, fields, count = first["run"], first["life"], first["head"], first["records"]
@@ -155,7 +155,7 @@ async def read_head(storage: ExternalStorage, key: str) -> ArchivedHead | None:
     if (blocks := await storage.read(key)) is None:
         return None
     async with aclosing(blocks):
-        return _without_result(_first_line(await LineReader(blocks).line(_RESULT), key, _source(storage, key)))
+        return _without_result(parse_head(await LineReader(blocks).line(_RESULT), key, _source(storage, key)))
 
 
 def _without_result(first: ArchivedHead) -> ArchivedHead:
@@ -183,6 +183,23 @@ async def read_heads(
     while batch := [key for _ in range(CONCURRENT_READS) if (key := await anext(chosen, None))]:
         for head in await _read_some(storage, batch, on_damaged):
             yield head
+
+
+async def find_heads(
+    storage: ExternalStorage, query: RunQuery, on_damaged: Callable[[str, InvalidPayload], object]
+) -> AsyncIterator[ArchivedHead]:
+    """Like `read_heads`, for at least the runs that match. A storage with an index yields the newest first."""
+    if not storage.indexed:
+        wanted = is_ending if query.states and CONTINUED not in query.states else None
+        async for head in read_heads(storage, wanted, on_damaged, (safe_name(query.prefix).partition("~")[0],)):
+            yield head
+        return
+    async for key, line in storage.find(query):
+        if line is not None:
+            yield parse_head(line, key, _source(storage, key))
+        elif key.endswith(".jsonl"):
+            for head in await _read_some(storage, [key], on_damaged):
+                yield head
 
 
 async def _read_some(
@@ -227,7 +244,7 @@ async def open_run(
         return
     async with aclosing(blocks):
         lines, source = LineReader(blocks, progress), _source(storage, newest)
-        first = _first_line(await lines.line(None if result else _RESULT), newest, source)
+        first = parse_head(await lines.line(None if result else _RESULT), newest, source)
         if first.head.id != id:
             raise InvalidPayload(f"{source} is damaged: it should contain run {id}, but contains run {first.head.id}")
         head = RunRecord(id, {**(first if result else _without_result(first)).head.fields, "from_archive": newest})
@@ -258,7 +275,7 @@ def age_order(run: ArchivedHead) -> tuple[str, str, int, str]:
 
 async def _texts(lines: LineReader, first: ArchivedHead, source: str) -> AsyncIterator[str]:
     for seq in range(first.records):
-        yield _record(await lines.line(), seq, first.head.id, source)
+        yield record_in_line(await lines.line(), seq, first.head.id, source)
     while line := await lines.line():
         if line.strip():
             raise InvalidPayload(f"{source} is damaged: it has extra data after the last record of run {first.head.id}")
@@ -272,4 +289,4 @@ async def read_record_at(storage: ExternalStorage, head: RunRecord, seq: int, of
             f"{_source(storage, key)} was deleted or replaced while it was being read; try again", id=head.id
         )
     async with aclosing(blocks):
-        return _record(await LineReader(blocks).line(), seq, head.id, _source(storage, key))
+        return record_in_line(await LineReader(blocks).line(), seq, head.id, _source(storage, key))

@@ -6,8 +6,11 @@ import asyncio
 import math
 import time
 from collections.abc import Mapping
+from functools import cache, partial
+from itertools import chain
 from typing import Any, NamedTuple
 
+from streammesh.store.batcher import Batch
 from streammesh.store.lenient_replies import list_of, number, whole
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -32,16 +35,20 @@ class ArchiveQueue:
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys
+        self._releases = cache(lambda shard: Batch(partial(self._release_all, shard)))
 
     async def act(self, shard: int, action: str, *args: Any) -> list[str]:
         """Perform an action of `archive_act.lua`."""
         reply: list[str] = await self._store.run("archive_act", [self._keys.prefix(shard)], [action, *args])
         return reply
 
-    async def release(self, shard: int, member: str, version: str) -> str:
-        """Remove a member from the queue, and return the reply of `archive_release.lua`."""
-        reply: str = await self._store.run("archive_release", [self._keys.prefix(shard)], [member, version])
+    async def release(self, shard: int, member: str, version: str, key: str = "", hold: float = 0.0) -> str:
+        """Remove a member from the queue, or defer it for ``hold`` seconds. See `archive_release.lua`."""
+        reply: str = await self._releases(shard).put((member, version, key, int(hold * 1000)))
         return reply
+
+    async def _release_all(self, shard: int, runs: list[tuple[Any, ...]]) -> Any:
+        return await self._store.run("archive_release", [self._keys.prefix(shard)], [*chain(*runs)])
 
     async def backlog(self, now_ms: float) -> Backlog:
         """Count the runs in all shards. ``now_ms`` is the time by the Redis clock."""
@@ -71,6 +78,11 @@ class ArchiveQueue:
         """Give each run that is set aside another attempt. Return the IDs of these runs."""
         members = [member for shard in range(self._keys.shards) for member in await self.act(shard, "retry")]
         return [await self.id_of(member) for member in members]
+
+    async def search_lost_runs(self) -> None:
+        """Make the agents check that the storage has every archived run that Redis has."""
+        for shard in range(self._keys.shards):
+            await self.act(shard, "search")
 
     async def turn_off(self) -> int:
         """Let runs expire without being archived. Return how many were waiting."""

@@ -16,6 +16,10 @@ from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
 
+class ValuePiece(bytes):
+    """A piece of a large value. A storage that parses the lines skips these."""
+
+
 class RunLines:
     """Writes the lines of one run.
 
@@ -43,7 +47,7 @@ class RunLines:
                 yield _one_line(before.encode(errors="surrogateescape"))
                 async with aclosing(self._value(large)) as chunks:
                     async for chunk in chunks:
-                        yield _one_line(chunk)
+                        yield ValuePiece(_one_line(chunk))
             yield _one_line(line.encode(errors="surrogateescape")) + b"\n"
             seq += 1
 
@@ -61,7 +65,7 @@ class RunLines:
             yield before.encode()
             async with aclosing(self._value(large)) as chunks:
                 async for text in decoded(chunks):
-                    yield json.dumps(text)[1:-1].encode()
+                    yield ValuePiece(json.dumps(text)[1:-1].encode())
         yield line.encode() + b"\n"
 
     async def _value(self, large: LargeValue) -> AsyncGenerator[bytes, None]:

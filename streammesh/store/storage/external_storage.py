@@ -1,4 +1,4 @@
-"""External storage for large values and archived runs: a directory, or an S3-compatible bucket."""
+"""External storage for large values and archived runs: its interface, and the kind that is a directory."""
 
 from __future__ import annotations
 
@@ -40,6 +40,8 @@ IDLE_AFTER_S = 2.0
 MARKER = "mesh.json"
 #: The approximate size of the blocks that `ExternalStorage.read` yields.
 BLOCK_BYTES = 256 * 1024
+#: If the storage has an asynchronous replica, a write counts as safe once it has lasted for this many seconds.
+REPLICA_LAG_S = 30.0
 Content = bytes | Iterable[bytes] | AsyncIterable[bytes]
 
 
@@ -48,6 +50,22 @@ class StoredObject(NamedTuple):
     size: int
     #: Seconds since the epoch, by the storage's clock.
     modified: float
+
+
+class RunQuery(NamedTuple):
+    """Narrows a search of the archive. An empty value sets no condition. Times are ISO 8601."""
+
+    states: Collection[str] = ()
+    workflow: str = ""
+    headers: Collection[tuple[str, str]] = ()
+    prefix: str = ""
+    since: str = ""
+    until: str = ""
+    ended_since: str = ""
+    ended_until: str = ""
+    top_level: bool = False
+    #: Only the run that its ID opens.
+    latest: bool = False
 
 
 def safe_name(text: str) -> str:
@@ -65,6 +83,9 @@ def has_start(name: str, starts: Collection[str]) -> bool:
 
 class ExternalStorage(ABC):
     """The objects of one mesh. Every method raises `StorageUnavailable` if the storage cannot be used."""
+
+    #: Whether the storage is a database, which has `find` and may have a `lag`.
+    indexed = False
 
     def __init__(self, url: str, where: str, namespace: str) -> None:
         #: The configured URL, which may contain a secret. Messages use ``where``.
@@ -110,7 +131,18 @@ class ExternalStorage(ABC):
     def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
         """Yield the objects below ``folder`` whose first path segment passes `has_start`, in any order."""
 
-    async def remove_remains(self, folders: Iterable[str]) -> None:  # noqa: B027 (only a directory has any)
+    def find(self, query: RunQuery) -> AsyncIterator[tuple[str, str | None]]:
+        """Yield the key and first line of at least the matching runs, newest first. A damaged object has no line."""
+        raise TypeError(f"{self!r} has no index")
+
+    async def lag(self) -> float:
+        """Return for how many seconds a failover could undo a confirmed write or deletion."""
+        return 0.0
+
+    async def close(self) -> None:  # noqa: B027 (only a database has connections)
+        """Close the connections. A later call opens new ones."""
+
+    async def remove_remains(self, folders: Iterable[str]) -> None:  # noqa: B027 (a bucket has none)
         """Remove what is not an object: those of ``folders`` that are empty, and the files of crashed writers."""
 
     async def verify(self, *, owner: bool = False) -> None:  # noqa: B027 (a backend alone has no mesh to check)

@@ -7,9 +7,11 @@ import math
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable
 from contextlib import aclosing, asynccontextmanager, suppress
+from typing import TypeVar
 
 from streammesh.errors import MeshError, StorageUnavailable
-from streammesh.store.storage.external_storage import Content, ExternalStorage, StoredObject
+from streammesh.store.lenient_replies import number
+from streammesh.store.storage.external_storage import REPLICA_LAG_S, Content, ExternalStorage, RunQuery, StoredObject
 from streammesh.store.storage.ownership import ClaimPending, StorageAccess, StorageOwnership
 from streammesh.store.storage.timeouts import TimedStorage
 from streammesh.store.store import Store
@@ -17,7 +19,10 @@ from streammesh.wire.keys import Keys
 
 #: For how many seconds a check of the marker lets new calls start. Their outcome needs a later check.
 TRUSTED_S = 10.0
+#: A replica that has lost its connection lags the most, so it counts for this many seconds after it was last seen.
+REPLICA_MEMORY_S = 3600.0
 _PROBE = "probe/object"
+_T = TypeVar("_T")
 
 
 class CannotDelete(StorageUnavailable):
@@ -29,7 +34,7 @@ class GuardedStorage(ExternalStorage):
 
     def __init__(self, backend: ExternalStorage, store: Store, *, read_only: bool, embedded: bool) -> None:
         super().__init__(backend.url, backend.where, backend.namespace)
-        self.backend = backend
+        self.backend, self.indexed = backend, backend.indexed
         #: The storage without ownership checks.
         self.unguarded = TimedStorage(backend, store.patience)
         self.ownership = StorageOwnership(self.unguarded, store, read_only=read_only, embedded=embedded)
@@ -90,12 +95,30 @@ class GuardedStorage(ExternalStorage):
             await self.unguarded.delete(key)
             await self._confirm(StorageAccess.OWN)
 
-    async def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+    def list(self, folder: str, starts: Collection[str] = ("",)) -> AsyncIterator[StoredObject]:
+        return self._listed(self.unguarded.list(folder, starts))
+
+    def find(self, query: RunQuery) -> AsyncIterator[tuple[str, str | None]]:
+        return self._listed(self.unguarded.find(query))
+
+    async def _listed(self, items: AsyncIterator[_T]) -> AsyncIterator[_T]:
         async with self._counting_errors():
             await self._check(StorageAccess.READ, TRUSTED_S)
-            async for found in self.unguarded.list(folder, starts):
+            async for found in items:
                 yield found
             await self._confirm(StorageAccess.READ)
+
+    async def lag(self) -> float:
+        """Redis has the time at which any process last saw an asynchronous replica."""
+        if not self.indexed:
+            return 0.0
+        age = time.time() - number(await self._store.command("HGET", Keys(self.namespace).storage, "replica"))
+        if abs(age) > REPLICA_MEMORY_S / 2:
+            async with self._counting_errors():
+                if await self.unguarded.lag():
+                    await self.ownership.note("replica", str(int(time.time())))
+                    return REPLICA_LAG_S
+        return REPLICA_LAG_S if abs(age) < REPLICA_MEMORY_S else 0.0
 
     async def remove_remains(self, folders: Iterable[str]) -> None:
         async with self._counting_errors():
@@ -103,9 +126,10 @@ class GuardedStorage(ExternalStorage):
             await self.unguarded.remove_remains(folders)
 
     async def maintain(self) -> None:
-        """Do an agent's share: create or update the marker, and reject the claim of a copy of Redis."""
+        """Do an agent's share: create or update the marker, reject the claim of a copy of Redis, and note a replica."""
         async with self._counting_errors():
             await self._check(StorageAccess.OWN, agent=True)
+        await self.lag()
 
     async def probe(self) -> None:
         """Put, get, list and delete a small object. The error names the call that failed."""

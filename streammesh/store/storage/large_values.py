@@ -116,7 +116,10 @@ class LargeValues:
         return await (self._retrying(write, None) if self._agent or self._store.patience is None else write())
 
     async def _write(self, pieces: list[bytes], size: int, digest: str, shard: int) -> LargeValue:
-        external = self._store.external
+        external, patience = self._store.external, None if self._agent else self._store.patience
+        # A value has no other copy, so it stays in Redis if a failover of the storage could lose it.
+        if external is not None and await self._retrying(external.lag, patience) > 0:
+            external = None
         put = partial(self._store.run, "value_put", [self._keys.prefix(shard)], when_full=self._when_full)
         large = LargeValue.of(self._keys.new_id(shard), size, digest, "redis" if external is None else "storage")
         try:
@@ -128,7 +131,6 @@ class LargeValues:
             else:
                 # Register the value first, so that the sweep finds the object if this process crashes.
                 await put([large.id, "storage"])
-                patience = None if self._agent else self._store.patience
                 await self._retrying(partial(external.put, _object_key(large.id), pieces), patience)
         except (StorageUnavailable, ServerFull):
             await self._release(large)

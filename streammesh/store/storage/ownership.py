@@ -114,6 +114,10 @@ class StorageOwnership:
                 f"To replace the file, run `{self._adopt}`"
             ) from None
 
+    async def is_in_use(self) -> bool:
+        """Return whether the marker has this mesh's present identity."""
+        return (marker := await self.marker()) is not None and marker.mesh == (await self._state()).get("id")
+
     async def require_marker(self) -> None:
         """Raise StorageUnavailable if the marker has disappeared. Unlike `check`, this never waits for Redis."""
         if self._storage.backend.marked and not await self._storage.exists(MARKER):

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import TypeVar
 
 from streammesh.errors import StorageUnavailable
-from streammesh.store.storage.external_storage import MARKER, Content, ExternalStorage, StoredObject
+from streammesh.store.storage.external_storage import MARKER, Content, ExternalStorage, RunQuery, StoredObject
 
 _T = TypeVar("_T")
 #: The shortest timeout in seconds. The first S3 request also needs a TLS handshake and may have to fetch credentials.
@@ -67,6 +67,15 @@ class TimedStorage(ExternalStorage):
         objects = self.backend.list(folder, starts)
         while (found := await self._next(objects)) is not None:
             yield found
+
+    async def find(self, query: RunQuery) -> AsyncIterator[tuple[str, str | None]]:
+        runs = self.backend.find(query)
+        while (found := await self._next(runs)) is not None:
+            yield found
+
+    async def lag(self) -> float:
+        async with self._within(self._timeout):
+            return await self.backend.lag()
 
     async def remove_remains(self, folders: Iterable[str]) -> None:
         remaining = iter(folders)

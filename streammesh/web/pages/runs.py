@@ -29,7 +29,7 @@ from streammesh.text.commands import command_line
 from streammesh.web.console import LOOKED_AT, Console, ms_of, run_path, unknown_action
 from streammesh.web.downloads import download
 from streammesh.web.guard import base_of, form_of
-from streammesh.web.list_filter import RUN_CONDITIONS, ListFilter
+from streammesh.web.list_filter import ARCHIVE, RUN_CONDITIONS, ListFilter
 from streammesh.web.once import action_id
 from streammesh.web.pages.failed_runs import retry_one
 from streammesh.web.pages.run_steps import generation_options, show_conversation, show_step
@@ -47,8 +47,8 @@ async def listing(console: Console, request: Request) -> Response:
     state = request.query_params.get("state", "all")
     workflow = request.query_params.get("workflow", "").strip()
     states = states_of(None if state == "all" else state, RunState)
-    filters = ListFilter.of(request.query_params, "state", "workflow", *RUN_CONDITIONS)
-    search = filters.arguments() | {"conditions": filters.conditions()}
+    filters = ListFilter.of(request.query_params, "state", "workflow", *RUN_CONDITIONS, ARCHIVE)
+    search = filters.arguments() | {"conditions": filters.conditions(), "include_archive": ARCHIVE in filters.values}
     listed, known, counts = await asyncio.gather(
         console.read(
             ("runs", *filters.values.items()),
@@ -64,6 +64,7 @@ async def listing(console: Console, request: Request) -> Response:
         "runs.html",
         title="Runs",
         listed=listed,
+        searchable_archive=bool(console.mesh.store.external and console.mesh.store.external.indexed),
         # The mesh counts runs only by workflow and state.
         counts={} if filters.search.keys() - {"cursor"} else _state_counts(counts, workflow),
         waits={run.id: waits_summary(run, console.now, "waits for ") for run in listed.runs if run.state == "parked"},

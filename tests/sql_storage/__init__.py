@@ -1,0 +1,1 @@
+"""Tests of streammesh.sql_storage."""
