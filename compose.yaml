@@ -9,6 +9,8 @@
 #   docker compose --profile gateway up -d --wait --scale gateway=3     also serve the digest over HTTP, MCP and A2A
 #   docker compose up -d --wait --scale embedder=3 ask                  start only the profile `ask`, a document search
 #   docker compose exec ask streammesh run start ask question="Can a task run twice?" --wait
+#   docker compose --env-file ops/postgres.env up -d --wait             keep the history in PostgreSQL
+#   docker compose exec postgres psql -c "SELECT * FROM streammesh_runs"
 #
 # The profiles ha and cluster have separate data. Stop one before you switch, as in `docker compose --profile ha down`.
 #
@@ -54,8 +56,9 @@ x-agent: &agent
     dockerfile: ops/Dockerfile
   user: "10001:10001"
   tmpfs: ["/tmp:size=64m,mode=1777"]
-  environment: # not the host's STREAMMESH_REDIS_URL, because 127.0.0.1 in a container is the container itself
+  environment: &environment # not the host's URLs, because 127.0.0.1 in a container is the container itself
     STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
+    STREAMMESH_STORAGE_URL: ${STREAMMESH_COMPOSE_STORAGE_URL:-}
     STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
   volumes: ["secret:/run/streammesh:ro"]
   networks: [mesh]
@@ -74,6 +77,7 @@ x-agent: &agent
     node-7: *chosen
     node-8: *chosen
     node-9: *chosen
+    postgres: *chosen
   stop_grace_period: 45s # longer than --grace below, so that an agent is not killed while it drains
   healthcheck: # checks the agent's ready file, which takes 20 ms and needs no Redis client
     test: [CMD, python, -m, streammesh.health, /tmp/ready]
@@ -92,8 +96,7 @@ x-ask: &ask # the agents in workers/ask, which share the index
   image: ${STREAMMESH_ASK_IMAGE:-streammesh-ask:local}
   build: { context: ., dockerfile: ops/Dockerfile, args: { WITH_MODEL: "yes" } }
   environment: &ask-environment
-    STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
-    STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
+    <<: *environment
     STREAMMESH_DOCUMENTS: /documents
     ASK_INDEX: /index/index.db
     HF_HUB_CACHE: /venv/models
@@ -238,13 +241,30 @@ services:
     networks: { mesh: { ipv4_address: "${STREAMMESH_NET:-172.30.77}.39" } }
     volumes: ["node-9:/data", "secret:/run/streammesh", "./ops:/ops:ro"]
 
+  postgres:
+    <<: *hardened
+    profiles: [postgres]
+    image: postgres:17
+    user: "999:1000" # the image's postgres user, who may also create the socket in the volume `secret`
+    command: [sh, /ops/postgres.sh, /run/streammesh, /var/lib/postgresql/data]
+    environment:
+      STREAMMESH_STORAGE_URL: ${STREAMMESH_COMPOSE_STORAGE_URL:-}
+      PGHOST: /run/streammesh
+      PGUSER: streammesh
+    network_mode: none
+    volumes: ["postgres:/var/lib/postgresql/data", "secret:/run/streammesh", "./ops:/ops:ro"]
+    stop_signal: SIGINT # with SIGTERM, the server waits for its clients
+    stop_grace_period: 30s
+    healthcheck: { <<: *answers, test: [CMD, pg_isready] }
+    mem_limit: 1g
+    pids_limit: 256
+
   reader:
     <<: *agent
     command: [streammesh, agent, --app, "workers.reader:agent", --slots, "8", --grace, "30", --ready-file, /tmp/ready]
     deploy: { replicas: 1 }
     environment:
-      STREAMMESH_REDIS_URL_FILE: /run/streammesh/url
-      STREAMMESH_NAMESPACE: ${STREAMMESH_NAMESPACE:-mesh}
+      <<: *environment
       STREAMMESH_DOCUMENTS: /documents # the only folder that the reader may read
     volumes:
       - secret:/run/streammesh:ro
@@ -350,6 +370,7 @@ networks:
 volumes:
   valkey:
   index:
+  postgres:
   replica-1:
   replica-2:
   sentinel-1:

@@ -6,7 +6,7 @@ WORKDIR /build
 RUN python -m venv /venv
 COPY pyproject.toml README.md LICENSE ./
 # Install the dependencies with a stub of the package, so that a code change does not invalidate this layer.
-RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a,encryption]' dumb-init
+RUN mkdir streammesh && touch streammesh/__init__.py && /venv/bin/pip install '.[cli,fast,web,mcp,a2a,encryption,postgres]' dumb-init
 # The profile `ask` sets this. Its agents have no route to the outside, so the image holds their model.
 ARG WITH_MODEL=""
 COPY workers/ask/encoder.py ./

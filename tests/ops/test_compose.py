@@ -183,6 +183,7 @@ def test_ports_bind_to_loopback_and_the_environment_has_no_secrets(resolved: dic
     written = {entry for service in resolved["services"].values() for entry in service.get("environment", {}).items()}
     assert written == {
         ("STREAMMESH_REDIS_URL_FILE", "/run/streammesh/url"),
+        ("STREAMMESH_STORAGE_URL", ""),
         ("STREAMMESH_NAMESPACE", "mesh"),
         ("STREAMMESH_DOCUMENTS", "/documents"),
     }
@@ -236,6 +237,7 @@ def test_server_persists_data_and_never_evicts(resolved: dict[str, Any]) -> None
 def test_environment_overrides_reach_the_services() -> None:
     services = resolve(
         STREAMMESH_REDIS_URL="redis://elsewhere:6379/3",
+        STREAMMESH_STORAGE_URL="file:///elsewhere",
         STREAMMESH_NAMESPACE="orders",
         STREAMMESH_PORT="7000",
         STREAMMESH_DOCUMENTS="/srv/documents",
@@ -247,6 +249,7 @@ def test_environment_overrides_reach_the_services() -> None:
     # The URL is that of the command line outside.
     assert services["critic"]["environment"] == {
         "STREAMMESH_REDIS_URL_FILE": "/run/streammesh/url",
+        "STREAMMESH_STORAGE_URL": "",
         "STREAMMESH_NAMESPACE": "orders",
     }
     assert services["critic"]["image"] == "registry.example/streammesh:1"
@@ -392,6 +395,18 @@ def test_console_service_command_works_without_a_container(
         finally:
             console.terminate()
     assert console.returncode == DRAINED
+
+
+def test_the_postgres_profile_is_the_storage_of_every_agent_and_has_no_network() -> None:
+    profiles = ("--profile", "postgres", "--profile", "ask", "--profile", "gateway")
+    done = compose("--env-file", str(ROOT / "ops" / "postgres.env"), *profiles, "config", "--format", "json")
+    services = json.loads(done.stdout)["services"]
+    check_rights({"postgres": services["postgres"]})
+    assert services["postgres"]["network_mode"] == "none"
+    del services["valkey"]
+    [url] = {service["environment"]["STREAMMESH_STORAGE_URL"] for service in services.values()}
+    assert url.endswith(f"?host={services['postgres']['environment']['PGHOST']}")
+    assert services["digest"]["depends_on"]["postgres"]["condition"] == "service_healthy"
 
 
 @pytest.fixture(scope="module")

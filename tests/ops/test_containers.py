@@ -73,6 +73,9 @@ class Project:
         """From now on the servers are those of that profile."""
         self._environment["COMPOSE_PROFILES"] = profile
 
+    def read_variables(self, file: Path) -> None:
+        self._program = [*self._program, "--env-file", str(file)]
+
     def streammesh(self, *words: str, good: tuple[int, ...] = (0,)) -> str:
         return self("exec", "-T", "reader", "streammesh", *words, good=good)
 
@@ -182,6 +185,20 @@ def test_a_call_through_the_gateway_appears_in_the_console(project: Project) -> 
         assert "succeeded" in console.get(f"/runs/{run}").raise_for_status().text
         assert f"<td>{streammesh.__version__}</td>" in console.get("/agents").raise_for_status().text
         assert console.get("/agents", headers={"Authorization": "Bearer wrong"}).status_code == 401
+
+
+def test_the_history_reaches_postgres_after_its_container_was_killed(project: Project) -> None:
+    project.read_variables(ROOT / "ops" / "postgres.env")
+    project("up", "-d", "--wait", "--wait-timeout", "300")
+    docker("kill", f"{project.name}-postgres-1")
+    project.streammesh("run", "start", "digest", "folder=/documents", "title=Parts", "--id", "parts", "--wait")
+    docker("start", f"{project.name}-postgres-1")
+    query = "SELECT state, result->'documents' FROM streammesh_runs WHERE run_id = 'parts'"
+    psql = ("exec", "-T", "postgres", "psql", "-Atc", query)
+    eventually_sync(lambda: project(*psql, good=(0, 2)).strip() == f"succeeded|{DOCUMENTS}", timeout=120)
+    assert "parts" in project.streammesh("archive", "ls", "--workflow", "digest", "-q").split()
+    project("stop", "--timeout", "60")
+    assert project.containers()["postgres-1"] == ("exited", 0)
 
 
 @pytest.mark.parametrize(("profile", "primary"), [("ha", "valkey"), ("cluster", "node-1")])
