@@ -28,6 +28,7 @@ from ops.bench import (
     fleet,
     gateway,
     graphs,
+    history,
     idle_traffic,
     large_values,
     limits,
@@ -82,6 +83,8 @@ GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "peers": peers.measure,
     "calls": peers.calls,
     "dbos": dbos_comparison.measure,
+    "history": history.rates,
+    "archive-search": history.searches,
     "streams": streams.measure,
     "large-values": large_values.measure,
     "auctions": auctions.measure,
@@ -101,7 +104,20 @@ GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "reads": read_costs.measure,
 }
 SLOW = frozenset(
-    ["many", "fleet", "flat", "console", "reads", "sizing", "release", "hosted", "slow-maps", "values", "shapes"]
+    [
+        "many",
+        "fleet",
+        "flat",
+        "console",
+        "reads",
+        "sizing",
+        "release",
+        "hosted",
+        "slow-maps",
+        "values",
+        "shapes",
+        "archive-search",
+    ]
 )
 #: The groups that can also measure another commit.
 COMPARING = ("release", "everyday", "calls", "values", "goals", "shapes")

@@ -30,7 +30,7 @@ from ops.bench.figures import Figure
 from ops.bench.process import Child, Server, until
 from ops.bench.workload_size import Size
 
-__all__ = ["ROLES", "measure"]
+__all__ = ["ROLES", "measure", "run_dbos"]
 
 STEPS = 10
 
@@ -112,7 +112,7 @@ def _postgres() -> Iterator[str]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _theirs(url: str, size: Size) -> Any:
+def run_dbos(url: str, size: Size) -> Any:
     child = Child("dbos", url, {"count": size.dbos_flows, "chains": size.chains // 10 or 1}).ready()
     try:
         child.say("go")
@@ -160,9 +160,9 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
             add("local", _ours("local", size))
             add("remote", _ours("chain", size))
             with tempfile.TemporaryDirectory(prefix="streammesh-bench-") as folder:
-                add("DBOS, SQLite", _theirs(f"sqlite:///{folder}/dbos.sqlite", size))
+                add("DBOS, SQLite", run_dbos(f"sqlite:///{folder}/dbos.sqlite", size))
             if postgres:
-                add("DBOS, PostgreSQL", _theirs(postgres, size))
+                add("DBOS, PostgreSQL", run_dbos(postgres, size))
     found = []
     for other in [name for name in speeds if name.startswith("DBOS")]:
         found.append(Figure.shown(f"{other}: one-step workflows", "/s", speeds[other]))

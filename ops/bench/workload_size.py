@@ -81,6 +81,7 @@ class Size:
     outbox_commits: int = 40
     outbox_backlogs: tuple[int, int] = (10_000, 100_000)
     listed: tuple[int, int] = (1_000, 10_000)
+    archived: tuple[int, int] = (2_000, 200_000)
 
 
 FULL = Size()
@@ -143,4 +144,5 @@ TINY = Size(
     outbox_commits=2,
     outbox_backlogs=(30, 300),
     listed=(26, 52),
+    archived=(20, 100),
 )
