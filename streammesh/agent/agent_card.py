@@ -9,6 +9,7 @@ import secrets
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from zlib import crc32
 
 from streammesh._version import VERSION
@@ -29,37 +30,30 @@ MAX_LISTED_STORING = 100
 FAILURE_VISIBLE_S = 10.0
 
 
+@dataclass(eq=False, repr=False)
 class AgentCard:
     """Builds the current card of an agent. ``static_fields`` never change."""
 
-    def __init__(
-        self,
-        name: str,
-        lease: float,
-        handlers: dict[str, Handler],
-        workflows: Mapping[str, Workflow],
-        slots: Slots,
-        static_fields: Mapping[str, str | int],
-    ) -> None:
-        self._name = name
-        self._lease = lease
-        self._handlers = handlers
-        self._workflows = workflows
-        self.slots = slots
-        #: The dedicated slots of the tasks that take turns, which count toward the load.
-        self.limited: Sequence[Slots] = ()
-        #: The number of slots of each capability that has separate ones, for a batch or a resource.
-        self.dedicated: Mapping[str, int] = {}
-        self.turns: Sequence[ResourceTurns] = ()
-        self.pools: Sequence[ResourcePool] = ()
-        self._static_fields = static_fields
-        self._boot = secrets.token_hex(8)
-        #: A cache for `_describe`.
-        self._described_handlers: list[Handler] | None = None
-        self._description: dict[str, str] = {}
-        #: starting, ready, draining, left.
-        self.state = "starting"
-        self._failure, self._failed_at = "", -math.inf
+    name: str
+    lease: float
+    handlers: dict[str, Handler]
+    workflows: Mapping[str, Workflow]
+    slots: Slots
+    static_fields: Mapping[str, str | int]
+    #: The dedicated slots of the tasks that take turns, which count toward the load.
+    limited: Sequence[Slots] = ()
+    #: The number of slots of each capability that has separate ones, for a batch or a resource.
+    dedicated: Mapping[str, int] = field(default_factory=dict)
+    turns: Sequence[ResourceTurns] = ()
+    pools: Sequence[ResourcePool] = ()
+    #: starting, ready, draining, left.
+    state: str = "starting"
+    _boot: str = field(default_factory=lambda: secrets.token_hex(8))
+    #: A cache for `_describe`.
+    _described_handlers: list[Handler] | None = None
+    _description: dict[str, str] = field(default_factory=dict)
+    _failure: str = ""
+    _failed_at: float = -math.inf
 
     def claim_failed(self, error: BaseException) -> None:
         """Record that a claim loop keeps failing. The agent is not ready while the card shows this."""
@@ -71,7 +65,7 @@ class AgentCard:
         ``root`` is the gossip root hash, and ``deaf`` lists the message types that occupy all message slots.
         ``storing`` has the IDs of the claims that wait for the storage.
         """
-        handlers = list(self._handlers.values())
+        handlers = list(self.handlers.values())
         groups = [self.slots, *self.limited]
         behind = " ".join([held.id for slots in groups for held in slots.behind.copy()][:MAX_LISTED_ABANDONED])
         # A claim in flight reserves every free slot, which would make an idle agent look full.
@@ -85,7 +79,7 @@ class AgentCard:
         fields: dict[str, str | int | float] = {
             "state": self.state,
             "busy": max(own, min(self.slots.count, own + sum(others))),
-            **self._static_fields,
+            **self.static_fields,
             "skills": write_skills((handler.capability, handler.skill) for handler in handlers),
             **self._describe(handlers),
             "host": socket.gethostname(),
@@ -102,7 +96,7 @@ class AgentCard:
             fields["dedicated"] = " ".join(f"{name}={count}" for name, count in self.dedicated.items())
         if self.turns:
             fields["occupied"] = ";".join(turns.name for turns in self.turns if turns.busy)
-        return Card(self._name, self._boot, self._lease, tuple(handler.capability for handler in handlers), fields)
+        return Card(self.name, self._boot, self.lease, tuple(handler.capability for handler in handlers), fields)
 
     def _describe(self, handlers: list[Handler]) -> dict[str, str]:
         """Return the fields that change only with the handlers.
@@ -114,7 +108,7 @@ class AgentCard:
             usages = (handler.takes.usage().encode() for handler in handlers)
             fields = {"takes": "".join(f"{crc32(usage) & 0xFFFF:04x}" for usage in usages)}
             # A heartbeat deletes no field, so it has to overwrite one that has become empty.
-            if (words := card_words(handlers, self._workflows)) or CARD_FIELD in self._description:
+            if (words := card_words(handlers, self.workflows)) or CARD_FIELD in self._description:
                 fields[CARD_FIELD] = words
             self._description, self._described_handlers = fields, handlers
         return self._description

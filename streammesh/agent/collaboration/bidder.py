@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from streammesh.agent.claiming.claimed_entry import TaskClaim
@@ -31,33 +32,21 @@ BidFunction = Callable[[CallForBids], Bid | Refusal | Awaitable[Bid | Refusal]]
 _log = logging.getLogger("streammesh.agent")
 
 
+@dataclass(eq=False, repr=False)
 class Bidder:
     """Bids for agent ``me`` using ``functions``, by capability. Won tasks are passed to ``tasks`` and ``start``."""
 
-    def __init__(
-        self,
-        mesh: Mesh,
-        me: str,
-        functions: Mapping[str, BidFunction],
-        lanes: TaskStreams,
-        tasks: Settler,
-        start: Callable[[TaskClaim], None],
-        clock: ServerClock,
-        wakeup: MaintenanceWakeup,
-        threads: MessageThreads,
-    ) -> None:
-        self._mesh = mesh
-        self._me = me
-        self._functions = functions
-        self._streams = lanes
-        self._tasks = tasks
-        self._slots = tasks.slots
-        self._start = start
-        self._clock = clock
-        self._wakeup = wakeup
-        self._threads = threads
-        #: The claimers with dedicated slots, by capability.
-        self.dedicated: Mapping[str, Claimer] = {}
+    mesh: Mesh
+    me: str
+    functions: Mapping[str, BidFunction]
+    lanes: TaskStreams
+    tasks: Settler
+    start: Callable[[TaskClaim], None]
+    clock: ServerClock
+    wakeup: MaintenanceWakeup
+    threads: MessageThreads
+    #: The claimers with dedicated slots, by capability.
+    dedicated: Mapping[str, Claimer] = field(default_factory=dict)
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
         """Return the handler for each auction message type."""
@@ -68,37 +57,37 @@ class Bidder:
     async def call(self, message: Message) -> None:
         """Answer a call for bids before it closes."""
         invitation = message.payload
-        remaining_s = max(0.0, (invitation["closes"] - self._clock.now()) / 1000)
+        remaining_s = max(0.0, (invitation["closes"] - self.clock.now()) / 1000)
         # Every bidder schedules the close, in case the client that opened the auction crashes.
-        self._wakeup.within(remaining_s)
+        self.wakeup.within(remaining_s)
         id = invitation["auction"]
         try:
             # A wait for replicas delays this call, and the close with it. The calls of 0.7 have no window.
             async with asyncio.timeout(max(remaining_s, invitation.get("window", 0) / 1000) + 1.0):
                 answer = await self._answer(invitation)
         except TimeoutError:
-            _log.warning("agent=%s auction=%s the bid function did not return before bidding closed", self._me, id)
+            _log.warning("agent=%s auction=%s the bid function did not return before bidding closed", self.me, id)
             return
-        status, wait = await self._mesh.auctions.bid(id, self._me, answer, self._free())
+        status, wait = await self.mesh.auctions.bid(id, self.me, answer, self._free())
         if status == "invalid":
-            _log.warning("agent=%s auction=%s bid %s was rejected as invalid", self._me, id, answer)
-            status, wait = await self._mesh.auctions.bid(id, self._me, Refusal("invalid bid"), self._free())
+            _log.warning("agent=%s auction=%s bid %s was rejected as invalid", self.me, id, answer)
+            status, wait = await self.mesh.auctions.bid(id, self.me, Refusal("invalid bid"), self._free())
         if wait is not None:
-            self._wakeup.within(wait)
+            self.wakeup.within(wait)
 
     async def _answer(self, invitation: Mapping[str, Any]) -> Bid | Refusal:
         capability = invitation["capability"]
-        if self._slots.draining:
+        if self.tasks.slots.draining:
             return Refusal("draining")
-        if capability in self._streams.closed:
+        if capability in self.lanes.closed:
             return Refusal("withdrawn")
         dedicated = self.dedicated.get(capability)
-        if capability in (dedicated.lanes if dedicated else self._streams).paused:
+        if capability in (dedicated.lanes if dedicated else self.lanes).paused:
             return Refusal("paused")
         free = self._free()
         if free <= 0 or (dedicated and any(turns.busy for turns in dedicated.turns)):
             return Refusal("full")
-        if capability not in self._functions:
+        if capability not in self.functions:
             return Bid()
         call = CallForBids(
             invitation["auction"],
@@ -107,8 +96,8 @@ class Bidder:
             invitation["closes"],
             invitation["deadline"],
             free,
-            self._slots.count,
-            self._me,
+            self.tasks.slots.count,
+            self.me,
         )
         return await self._ask_function(call)
 
@@ -116,12 +105,12 @@ class Bidder:
         """Return why the bid function refuses a task that this agent has claimed without winning it, or None."""
         # Decode a separate copy, so that the function cannot modify the handler's payload.
         payload = codec.decode_object(claim.fields.get("payload", ""))
-        closes = int(self._clock.now() + 1000 * CAN_HANDLE_TIMEOUT_S)
+        closes = int(self.clock.now() + 1000 * CAN_HANDLE_TIMEOUT_S)
         deadline = None if claim.deadline is None else int(claim.deadline)
-        slots = self._slots.count
+        slots = self.tasks.slots.count
         # The task's own slot would have been free during the bidding.
-        free = max(1, min(slots, slots - self._slots.running + self._slots.reserved + 1))
-        call = CallForBids(auction, claim.capability, payload, closes, deadline, free, slots, self._me)
+        free = max(1, min(slots, slots - self.tasks.slots.running + self.tasks.slots.reserved + 1))
+        call = CallForBids(auction, claim.capability, payload, closes, deadline, free, slots, self.me)
         try:
             async with asyncio.timeout(CAN_HANDLE_TIMEOUT_S):
                 answer = await self._ask_function(call)
@@ -132,12 +121,12 @@ class Bidder:
     async def _ask_function(self, call: CallForBids) -> Bid | Refusal:
         capability = call.capability
         try:
-            answer = await in_own_task(self._threads.call(self._functions[capability], call))
+            answer = await in_own_task(self.threads.call(self.functions[capability], call))
         except Raised as raised:
             text = error_text(raised.error)
             _log.error(
                 "agent=%s the bid function for %s failed: %s",
-                self._me,
+                self.me,
                 capability,
                 text,
                 exc_info=exc_info(raised.error),
@@ -157,18 +146,18 @@ class Bidder:
     async def award(self, message: Message) -> None:
         """Reserve a slot and confirm an award, or decline immediately so that the next best bidder gets it."""
         id, award = message.payload["auction"], int(message.payload["award"])
-        self._wakeup.within(message.payload["confirm"] / 1000)
-        reserved = not self._slots.draining and await self._slots.take()
+        self.wakeup.within(message.payload["confirm"] / 1000)
+        reserved = not self.tasks.slots.draining and await self.tasks.slots.take()
         started = False
         try:
-            status, *rest = await self._mesh.auctions.confirm(id, self._me, award, reserved=reserved)
+            status, *rest = await self.mesh.auctions.confirm(id, self.me, award, reserved=reserved)
             if status == "ok":
                 started = self._begin(id, *rest)
             elif reserved:
-                _log.info("agent=%s auction=%s the award was withdrawn before it was confirmed", self._me, id)
+                _log.info("agent=%s auction=%s the award was withdrawn before it was confirmed", self.me, id)
         finally:
             if reserved and not started:
-                self._slots.release()
+                self.tasks.slots.release()
 
     async def reject(self, message: Message) -> None:
         """Ignore a lost auction. No slot was reserved, so there is nothing to release."""
@@ -176,39 +165,39 @@ class Bidder:
     # -- Slots
 
     def _free(self) -> int:
-        return max(0, self._slots.open)
+        return max(0, self.tasks.slots.open)
 
     def _begin(
         self, id: str, entry: str, task: str, attempt: int, failures: int, flat: list[str], identity: str
     ) -> bool:
         """Start the task in the reserved slot. Return False if a duplicate award has already started it."""
-        keys = self._mesh.keys
+        keys = self.mesh.keys
         shard = keys.shard_of(id)
-        stream = keys.inbox(self._me, shard)
-        if (stream, entry) in self._tasks.held:
+        stream = keys.inbox(self.me, shard)
+        if (stream, entry) in self.tasks.held:
             return False
         fields = dict(zip(flat[::2], flat[1::2], strict=True))
         held = TaskClaim(shard, stream, entry, task, attempt, fields.get("capability", ""), fields, failures=failures)
         held.identity = identity
-        self._tasks.hold(held)
-        self._start(held.decode(self._me))
+        self.tasks.hold(held)
+        self.start(held.decode(self.me))
         return True
 
     # -- Maintenance
 
     async def tend(self, id: str) -> None:
         """Advance an auction that is due, and schedule a wakeup for its next step."""
-        wait = await self._mesh.auctions.tend(id)
+        wait = await self.mesh.auctions.tend(id)
         if wait is not None:
-            self._wakeup.within(wait)
+            self.wakeup.within(wait)
 
     async def notify_deaths(self, dead: Iterable[str]) -> None:
         """Stop auctions from waiting for agents that have died."""
         try:
-            wait = await self._mesh.auctions.tend_all(dead)
+            wait = await self.mesh.auctions.tend_all(dead)
         except MeshError as error:
             # The auctions still advance when their timers fire.
-            _log.warning("agent=%s could not remove dead agents from open auctions: %s", self._me, error)
+            _log.warning("agent=%s could not remove dead agents from open auctions: %s", self.me, error)
             return
         if wait is not None:
-            self._wakeup.within(wait)
+            self.wakeup.within(wait)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from streammesh.agent.messages.message_handlers import MessageHandlers
 from streammesh.client.mesh import Mesh
@@ -23,40 +24,33 @@ MAX_ENTRY_ID_PREFIX = "18446744073709551615-"
 _log = logging.getLogger("streammesh.agent")
 
 
+@dataclass(eq=False, repr=False)
 class FeedReader:
     """Passes commands to ``obey``, membership changes to ``watch`` and broadcasts to ``handlers``."""
 
-    def __init__(
-        self,
-        mesh: Mesh,
-        me: str,
-        handlers: MessageHandlers,
-        obey: Callable[[Mapping[str, str]], Awaitable[None]],
-        watch: Callable[[Membership], None],
-    ) -> None:
-        self._mesh = mesh
-        self._me = me
-        self._handlers = handlers
-        self._obey = obey
-        self._watch = watch
-        self._cursors = ["0-0", "0-0", "0-0"]
-        #: The sequence number of the last broadcast read, or -1 if unknown.
-        self._number = -1
-        self._handler_tasks: set[asyncio.Task[None]] = set()
+    mesh: Mesh
+    me: str
+    handlers: MessageHandlers
+    obey: Callable[[Mapping[str, str]], Awaitable[None]]
+    watch: Callable[[Membership], None]
+    _cursors: list[str] = field(default_factory=lambda: ["0-0", "0-0", "0-0"])
+    #: The sequence number of the last broadcast read, or -1 if unknown.
+    _number: int = -1
+    _handler_tasks: set[asyncio.Task[None]] = field(default_factory=set)
 
     async def begin(self, broadcast: str = "") -> None:
         """Move the cursors to the end of each stream, or to the entry ``broadcast``. Only later entries are read."""
-        mesh, keys = self._mesh, self._mesh.keys
+        mesh, keys = self.mesh, self.mesh.keys
         cursor = broadcast or await last_entry(mesh, keys.broadcast)
         self._cursors = [await last_entry(mesh, keys.control), cursor, await last_entry(mesh, keys.members)]
-        last = await self._mesh.store.command("XRANGE", keys.broadcast, cursor, cursor) if cursor != "0-0" else None
+        last = await self.mesh.store.command("XRANGE", keys.broadcast, cursor, cursor) if cursor != "0-0" else None
         if last:
             self._number = _number(dict(zip(last[0][1][::2], last[0][1][1::2], strict=True)).get("number", ""))
-        await self._mesh.roster.follow(self._cursors[2])
+        await self.mesh.roster.follow(self._cursors[2])
 
     async def loop(self) -> None:
         """Read until cancelled. When the agent restarts this loop after an error, it resumes from the cursors."""
-        store, keys, cursors = self._mesh.store, self._mesh.keys, self._cursors
+        store, keys, cursors = self.mesh.store, self.mesh.keys, self._cursors
         names = (keys.control, keys.broadcast, keys.members)
         tail = Tail(store, "listen", dict(zip(names, cursors, strict=True)))
         readable, recheck_at = [0, 1, 2], float("inf")
@@ -78,7 +72,7 @@ class FeedReader:
                     raise
                 continue
             if tail.cursors[keys.members] != cursors[2]:
-                self._mesh.roster.step_back(tail.cursors[keys.members])
+                self.mesh.roster.step_back(tail.cursors[keys.members])
             cursors[:] = tail.cursors.values()
             if not entries and any(cursor.startswith(MAX_ENTRY_ID_PREFIX) for cursor in cursors):
                 recheck_at = 0.0
@@ -91,13 +85,13 @@ class FeedReader:
                 except StoreUnavailable:
                     raise
                 except Exception:
-                    _log.exception("agent=%s entry %s of %s could not be handled", self._me, entry, stream)
+                    _log.exception("agent=%s entry %s of %s could not be handled", self.me, entry, stream)
 
     async def _without_unconfirmed(
         self, entries: list[tuple[str, str, list[str]]], tail: Tail
     ) -> list[tuple[str, str, list[str]]]:
         """If work waits for replicas, leave unconfirmed broadcasts to the next read. Operator commands never wait."""
-        store, keys = self._mesh.store, self._mesh.keys
+        store, keys = self.mesh.store, self.mesh.keys
         others = [entry for entry in entries if entry[0] != keys.broadcast]
         if len(others) == len(entries) or not store.confirmations.writes_ahead:
             return entries
@@ -107,13 +101,13 @@ class FeedReader:
         """Return the indexes of the readable streams, and the monotonic time at which to check again."""
         readable = []
         for index, name in enumerate(names):
-            if await self._mesh.store.command("TYPE", name) not in ("stream", "none"):
-                _log.error("agent=%s cannot read %s: the key is not a stream", self._me, name)
+            if await self.mesh.store.command("TYPE", name) not in ("stream", "none"):
+                _log.error("agent=%s cannot read %s: the key is not a stream", self.me, name)
                 continue
             readable.append(index)
             if (
                 self._cursors[index].startswith(MAX_ENTRY_ID_PREFIX)
-                and await last_entry(self._mesh, name) != self._cursors[index]
+                and await last_entry(self.mesh, name) != self._cursors[index]
             ):
                 # The exhausted stream has been recreated.
                 self._cursors[index] = "0-0"
@@ -122,12 +116,12 @@ class FeedReader:
 
     async def _handle(self, index: int, entry: str, fields: dict[str, str]) -> None:
         if index == 0:
-            await self._obey(fields)
+            await self.obey(fields)
         elif index == 1:
             self._check_gap(fields, entry)
             self._dispatch_broadcast(fields)
         else:
-            self._watch(self._mesh.roster.take(entry, fields))
+            self.watch(self.mesh.roster.take(entry, fields))
 
     def _check_gap(self, fields: dict[str, str], entry: str) -> None:
         """Deliver a `broadcast.gap` message if broadcasts were trimmed before this agent read them."""
@@ -135,11 +129,11 @@ class FeedReader:
         lost = number - self._number - 1
         if number >= 0 and lost > 0 and self._number >= 0:
             gap = BroadcastGap(
-                f"{lost} broadcasts were dropped before {self._me} read them; the oldest retained entry is {entry}",
+                f"{lost} broadcasts were dropped before {self.me} read them; the oldest retained entry is {entry}",
                 first=entry,
                 lost=lost,
             )
-            _log.warning("agent=%s %s", self._me, gap)
+            _log.warning("agent=%s %s", self.me, gap)
             payload = {"lost": lost, "after": self._cursors[1], "first": entry, "error": str(gap)}
             self._dispatch_broadcast(
                 {"type": "broadcast.gap", "payload": codec.encode(payload).decode(), "id": f"gap-{entry}"}
@@ -147,20 +141,20 @@ class FeedReader:
         self._number = number if number >= 0 else self._number
 
     def _dispatch_broadcast(self, fields: Mapping[str, str]) -> None:
-        if fields.get("type") not in self._handlers or fields.get("source") == self._me:
+        if fields.get("type") not in self.handlers or fields.get("source") == self.me:
             return
 
         async def hear() -> None:
             failure = ""
             try:
-                await in_own_task(self._handlers.hear(fields))
+                await in_own_task(self.handlers.hear(fields))
             except Exception as error:
-                failure = self._handlers.failed(fields, error, "broadcast")
+                failure = self.handlers.failed(fields, error, "broadcast")
             if fields.get("correlation"):
                 try:
-                    await self._mesh.messages.heard(fields["correlation"], fields.get("id", ""), self._me, failure)
+                    await self.mesh.messages.heard(fields["correlation"], fields.get("id", ""), self.me, failure)
                 except MeshError as error:
-                    _log.warning("agent=%s could not trace broadcast %s: %s", self._me, fields.get("id"), error)
+                    _log.warning("agent=%s could not trace broadcast %s: %s", self.me, fields.get("id"), error)
 
         task = unlisted(hear())
         self._handler_tasks.add(task)

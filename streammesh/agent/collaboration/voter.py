@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from streammesh.agent.claiming.timing import MaintenanceWakeup
@@ -26,26 +27,17 @@ from streammesh.wire.reserved_entry_fields import header_field
 _log = logging.getLogger("streammesh.agent")
 
 
+@dataclass(eq=False, repr=False)
 class Voter:
     """Votes for agent ``me``. ``voters`` maps topics to functions, and the handlers in ``own`` answer collections."""
 
-    def __init__(
-        self,
-        mesh: Mesh,
-        me: str,
-        voters: Mapping[str, Callable[..., Any]],
-        own: MessageHandlers,
-        threads: MessageThreads,
-        wakeup: MaintenanceWakeup,
-        ignored: IgnoredOptions,
-    ) -> None:
-        self._mesh = mesh
-        self._me = me
-        self._voters = voters
-        self._handlers = own
-        self._threads = threads
-        self._wakeup = wakeup
-        self._ignored = ignored
+    mesh: Mesh
+    me: str
+    voters: Mapping[str, Callable[..., Any]]
+    own: MessageHandlers
+    threads: MessageThreads
+    wakeup: MaintenanceWakeup
+    ignored: IgnoredOptions
 
     def listeners(self) -> dict[str, Callable[..., Any]]:
         """Return the handlers for vote and collection messages."""
@@ -54,18 +46,18 @@ class Voter:
     async def vote(self, message: Message) -> None:
         """Call the topic's voter function and cast its ballot."""
         topic = message.headers.get("topic", "")
-        voter = self._voters.get(topic)
+        voter = self.voters.get(topic)
         if voter is None:
-            known = ", ".join(sorted(self._voters)) or "none"
+            known = ", ".join(sorted(self.voters)) or "none"
             await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
-        self._ignored.warn("votes", topic)
+        self.ignored.warn("votes", topic)
         lineage.set(_lineage_of(message))
         paper = message.payload
         eligible = map(int, message.headers.get("eligible", "").split())
-        ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self._me, message.correlation)
+        ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self.me, message.correlation)
         try:
-            choice = await in_own_task(self._threads.call(voter, ballot))
+            choice = await in_own_task(self.threads.call(voter, ballot))
         except Raised as raised:
             encoded, choice_json = f"invalid {self._failed(raised, 'could not vote in', ballot.vote)}", b"null"
         else:
@@ -92,7 +84,7 @@ class Voter:
             "vote": message.headers.get("vote", ""),
         }
         try:
-            status, _, text = (await self._handlers.hear(fields, line=line)).partition(" ")
+            status, _, text = (await self.own.hear(fields, line=line)).partition(" ")
         except Exception as error:
             status, text = "failed", self._failed(error, "could not answer collection", fields["vote"])
         await self._cast(message, f"answer {text}" if status == "replied" else f"invalid {text}", b"null")
@@ -100,18 +92,18 @@ class Voter:
     async def _cast(self, message: Message, encoded: str, choice_json: bytes) -> None:
         vote, round = message.headers.get("vote", ""), message.headers.get("round", "")
         try:
-            receipt = await self._mesh.votes.cast(vote, self._me, encoded, choice_json, round=round, refused=False)
+            receipt = await self.mesh.votes.cast(vote, self.me, encoded, choice_json, round=round, refused=False)
         except VoteNotFound:
-            _log.warning("agent=%s vote %s no longer exists; discarding the ballot", self._me, vote)
+            _log.warning("agent=%s vote %s no longer exists; discarding the ballot", self.me, vote)
             return
         if receipt.state == "open":
-            self._wakeup.within(receipt.left)
+            self.wakeup.within(receipt.left)
 
     def _failed(self, error: BaseException, action: str, id: str) -> str:
         """Log the error and return its text."""
         cause = error.error if isinstance(error, Raised) else error
         text = error_text(cause)
-        _log.error("agent=%s %s %s: %s", self._me, action, id, text, exc_info=exc_info(cause))
+        _log.error("agent=%s %s %s: %s", self.me, action, id, text, exc_info=exc_info(cause))
         return text
 
 

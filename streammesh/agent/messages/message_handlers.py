@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -30,38 +31,29 @@ SLOW_HANDLER_WARNING_S = 60.0
 _log = logging.getLogger("streammesh.agent")
 
 
+@dataclass(eq=False, repr=False)
 class MessageHandlers:
     """An agent's handlers by message type. Synchronous handlers run in ``threads``.
 
     If a message needs no reply and its type is in ``shared``, it goes to each of the included roles' handlers there.
     """
 
-    def __init__(
-        self,
-        mesh: Mesh,
-        me: str,
-        handlers: Mapping[str, Callable[..., Any]],
-        clock: ServerClock,
-        threads: MessageThreads,
-        ignored: IgnoredOptions,
-        shared: Mapping[str, Sequence[Callable[..., Any]]] | None = None,
-    ) -> None:
-        self._mesh = mesh
-        self._me = me
-        self._listeners = handlers
-        self._clock = clock
-        self._threads = threads
-        self._ignored = ignored
-        self._shared = shared or {}
+    mesh: Mesh
+    me: str
+    handlers: Mapping[str, Callable[..., Any]]
+    clock: ServerClock
+    threads: MessageThreads
+    ignored: IgnoredOptions
+    shared: Mapping[str, Sequence[Callable[..., Any]]] = field(default_factory=dict)
 
     def __contains__(self, type: object) -> bool:
-        return type in self._listeners
+        return type in self.handlers
 
     def failed(self, fields: Mapping[str, str], error: Exception, what: str = "message") -> str:
         """Log an exception raised by `hear`, and return its text."""
         cause = error.error if isinstance(error, Raised) else error
         text = error_text(cause)
-        log_args = (self._me, what, fields.get("id"), fields.get("type"), text)
+        log_args = (self.me, what, fields.get("id"), fields.get("type"), text)
         if isinstance(error, PayloadError):
             # Only a warning, because the fault lies with the sender.
             _log.warning("agent=%s %s %s of type %s cannot be read: %s", *log_args)
@@ -85,25 +77,25 @@ class MessageHandlers:
         """
         kind = fields.get("type", "")
         deadline = fields.get("deadline")
-        if request and deadline and self._clock.now() >= milliseconds(deadline):
+        if request and deadline and self.clock.now() >= milliseconds(deadline):
             return "expired the deadline passed before the agent read the request"
-        listener = self._listeners.get(kind)
+        listener = self.handlers.get(kind)
         if listener is None:
-            known = ", ".join(sorted(name for name in self._listeners if not name.startswith(RESERVED))) or "none"
-            return f"not_understood agent {self._me} has no handler for messages of type {kind!r} (it knows: {known})"
-        self._ignored.warn("on", kind)
+            known = ", ".join(sorted(name for name in self.handlers if not name.startswith(RESERVED))) or "none"
+            return f"not_understood agent {self.me} has no handler for messages of type {kind!r} (it knows: {known})"
+        self.ignored.warn("on", kind)
         check_entry(fields)
-        line = line or Lineage.of_message(fields, fields.get("id", ""), self._me)
-        message = Message.of(fields, line, self._mesh)
+        line = line or Lineage.of_message(fields, fields.get("id", ""), self.me)
+        message = Message.of(fields, line, self.mesh)
         # Only requests propagate their deadline, because a late event is still valid.
         lineage.set(line if request else line._replace(deadline=None))
         current_work.set(IN_MESSAGE)
         warning_timer = asyncio.get_running_loop().call_later(SLOW_HANDLER_WARNING_S, self._warn_slow, fields)
         try:
-            if not request and kind in self._shared:
+            if not request and kind in self.shared:
                 await self._tell_each(fields, line, left)
                 return "replied null"
-            reply: str = await self._threads.call(listener, message, left=left, finish=partial(_encode_reply, listener))
+            reply: str = await self.threads.call(listener, message, left=left, finish=partial(_encode_reply, listener))
             return reply
         finally:
             warning_timer.cancel()
@@ -111,8 +103,8 @@ class MessageHandlers:
     async def _tell_each(self, fields: Mapping[str, str], line: Lineage, left: Callable[[], bool] | None) -> None:
         """Call the roles concurrently, each with its own copy of the payload. Raise one error, and log the others."""
         calls = [
-            unlisted(self._threads.call(listener, Message.of(fields, line, self._mesh), left=left))
-            for listener in self._shared[fields["type"]]
+            unlisted(self.threads.call(listener, Message.of(fields, line, self.mesh), left=left))
+            for listener in self.shared[fields["type"]]
         ]
         ends = zip(calls, await asyncio.gather(*calls, return_exceptions=True), strict=True)
         errors = [
@@ -128,7 +120,7 @@ class MessageHandlers:
     def _warn_slow(self, fields: Mapping[str, str]) -> None:
         _log.warning(
             "agent=%s message %s of type %s is still being handled after %.0f s",
-            self._me,
+            self.me,
             fields.get("id"),
             kind_of(fields),
             SLOW_HANDLER_WARNING_S,

@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Executor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -70,32 +70,24 @@ def reoffer_delay(offers: int) -> float:
     return min(MAX_REOFFER_DELAY_S, 2.0 ** min(offers - 2, 10))
 
 
+@dataclass(eq=False, repr=False)
 class RefusedTasks:
     """Applies the ``can_handle`` ``predicates`` of the agent ``me``. ``closed`` lists withdrawn capabilities."""
 
-    def __init__(
-        self,
-        mesh: Mesh,
-        me: str,
-        predicates: Mapping[str, Callable[..., Any]],
-        slots: Slots,
-        clock: ServerClock,
-        closed: Collection[str],
-    ) -> None:
-        self._mesh = mesh
-        self._me = me
-        self._predicates = predicates
-        self._slots = slots
-        self._clock = clock
-        self._closed = closed
-        #: The live agents, the IDs of overdue ones, and the monotonic time at which they were read.
-        self._agents: tuple[list[AgentInfo], list[str]] = [], []
-        self._agents_read_at = -math.inf
-        self._agents_lock = asyncio.Lock()
+    mesh: Mesh
+    me: str
+    predicates: Mapping[str, Callable[..., Any]]
+    slots: Slots
+    clock: ServerClock
+    closed: Collection[str]
+    #: The live agents, the IDs of overdue ones, and the monotonic time at which they were read.
+    _agents: tuple[list[AgentInfo], list[str]] = field(default_factory=lambda: ([], []))
+    _agents_read_at: float = -math.inf
+    _agents_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def __contains__(self, capability: object) -> bool:
         """Return whether this agent might refuse tasks of the capability."""
-        return capability in self._predicates or capability in self._closed
+        return capability in self.predicates or capability in self.closed
 
     async def ask(self, claim: TaskClaim, handler: Handler | None, threads: Executor, slots: Slots) -> None:
         """Return if this agent accepts the task. Otherwise raise Raised with a Refuse, a Defer or the predicate's
@@ -105,17 +97,17 @@ class RefusedTasks:
         those of the claim.
         """
         if handler is None:
-            raise Raised(Refuse(f"{self._me} has no handler for capability {claim.capability!r}"))
-        if claim.capability in self._closed and claim.stream == self._mesh.keys.inbox(self._me, claim.shard):
+            raise Raised(Refuse(f"{self.me} has no handler for capability {claim.capability!r}"))
+        if claim.capability in self.closed and claim.stream == self.mesh.keys.inbox(self.me, claim.shard):
             raise Raised(
-                Refuse(f"{self._me} is withdrawing the capability {claim.capability!r} and accepts no new tasks for it")
+                Refuse(f"{self.me} is withdrawing the capability {claim.capability!r} and accepts no new tasks for it")
             )
-        predicate = self._predicates.get(claim.capability)
+        predicate = self.predicates.get(claim.capability)
         if predicate is None:
             return
         # Decode a separate copy, so that the predicate cannot modify the handler's payload.
         payload = codec.decode_object(claim.fetched or claim.fields.get("payload", ""), limit=codec.MAX_VALUE_BYTES)
-        load = Load(self._slots.count, self._slots.running)
+        load = Load(self.slots.count, self.slots.running)
         async with use_of(predicate):
             timer = CallTimeout(
                 asyncio.get_running_loop(),
@@ -142,28 +134,28 @@ class RefusedTasks:
         """Return the outcome of a refused or deferred task."""
         if isinstance(refuse, Defer):
             return self._defer(claim, refuse.seconds, reason_text(refuse.args[0]))
-        reason = truncated(f"refused by {self._me}: {reason_text(refuse.reason)}")
+        reason = truncated(f"refused by {self.me}: {reason_text(refuse.reason)}")
         before = claim.fields.get("refused", "").split()
-        offering = await self._mesh.peers(claim.capability)
-        if all(peer.id == self._me for peer in offering):
+        offering = await self.mesh.peers(claim.capability)
+        if all(peer.id == self.me for peer in offering):
             # Before giving up, check for agents that have just joined.
-            offering = await self._mesh.peers(claim.capability, fresh=True)
-        names = claim.required_names(self._mesh.keys)
+            offering = await self.mesh.peers(claim.capability, fresh=True)
+        names = claim.required_names(self.mesh.keys)
         # A task for this name that was deferred during a withdrawal waits, like those in the queue.
         if not offering and not (names and claim.attempt > 1):
             agents, overdue = await self._read_agents()
             if not overdue and not any(claim.capability in queues_of(peer) for peer in agents):
                 return self._dead(claim, f"no live agent offers {claim.capability} ({reason})")
         offering = [peer for peer in offering if peer.name in names or not names]
-        others = [peer for peer in offering if peer.willing and peer.id != self._me]
+        others = [peer for peer in offering if peer.willing and peer.id != self.me]
         candidates = [peer for peer in others if peer.id not in before]
         if names and not candidates and claim.attempt % ATTEMPTS_PER_ROUND == 0:
             candidates = others
         if candidates and (names or len(before) + 1 < MAX_REFUSALS):
             to = self._choose(claim, candidates)
-            _log.info("agent=%s task=%s was reassigned to %s: %s", self._me, claim.id, to.id, refuse.reason)
+            _log.info("agent=%s task=%s was reassigned to %s: %s", self.me, claim.id, to.id, refuse.reason)
             return Delegate(reason, to.id)
-        if claim.stream == self._mesh.keys.inbox(self._me, claim.shard) and not (names and offering):
+        if claim.stream == self.mesh.keys.inbox(self.me, claim.shard) and not (names and offering):
             # Any agent with a free slot claims it from the queue. One of another name would send it straight back.
             return Delegate(reason, "")
         wait = refuse.retry_after
@@ -180,9 +172,9 @@ class RefusedTasks:
             return None
         agents, overdue = await self._read_agents()
         known = {peer.id: _parameter_hash(peer, claim.capability) for peer in agents}
-        mine = known.get(self._me)
-        others = [peer for peer in agents if peer.id not in (self._me, *before) and known[peer.id]]
-        if names := claim.required_names(self._mesh.keys):
+        mine = known.get(self.me)
+        others = [peer for peer in agents if peer.id not in (self.me, *before) and known[peer.id]]
+        if names := claim.required_names(self.mesh.keys):
             others = [peer for peer in others if peer.name in names]
         qualified = [peer for peer in others if mine and (anybody or known[peer.id] != mine)]
         candidates = [peer for peer in qualified if peer.willing]
@@ -190,8 +182,8 @@ class RefusedTasks:
             may_return = overdue or any(peer.status == "suspect" for peer in qualified)
             return self._defer(claim, reoffer_delay(claim.attempt), reason) if may_return else None
         to = self._choose(claim, candidates)
-        _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self._me, claim.id, to.id, reason)
-        return Delegate(truncated(f"{self._me} could not take it: {reason}"), to.id)
+        _log.warning("agent=%s task=%s is left to %s, which runs different code: %s", self.me, claim.id, to.id, reason)
+        return Delegate(truncated(f"{self.me} could not take it: {reason}"), to.id)
 
     async def _read_agents(self) -> tuple[list[AgentInfo], list[str]]:
         asked = time.monotonic()
@@ -200,25 +192,25 @@ class RefusedTasks:
             # that has just started.
             if self._agents_read_at < asked:
                 read_at = time.monotonic()
-                self._agents, self._agents_read_at = await self._mesh.registry.agents_and_overdue(), read_at
+                self._agents, self._agents_read_at = await self.mesh.registry.agents_and_overdue(), read_at
         return self._agents
 
     def _choose(self, claim: TaskClaim, candidates: list[AgentInfo]) -> AgentInfo:
         """Prefer this agent's replicas for a task that may have been sent to their name."""
-        routed = NAMED in claim.fields or claim.stream == self._mesh.keys.inbox(self._me, claim.shard)
-        replicas = [peer for peer in candidates if routed and peer.name == self._me.rpartition(".")[0]]
+        routed = NAMED in claim.fields or claim.stream == self.mesh.keys.inbox(self.me, claim.shard)
+        replicas = [peer for peer in candidates if routed and peer.name == self.me.rpartition(".")[0]]
         return two_choices(replicas or candidates)
 
     def _defer(self, claim: TaskClaim, seconds: float, reason: str) -> Outcome:
         if not 0 <= seconds <= 10**10:
             raise ValueError(f"the delay of Defer must be from 0 to 10**10 seconds, got {seconds}")
-        if claim.deadline is not None and self._clock.now() + seconds * 1000 >= claim.deadline:
+        if claim.deadline is not None and self.clock.now() + seconds * 1000 >= claim.deadline:
             message = f"its deadline would pass before {claim.capability} could be offered again ({reason})"
             return self._dead(claim, message)
         return RetryLater(truncated(reason), int(seconds * 1000))
 
     def _dead(self, claim: TaskClaim, message: str) -> Outcome:
-        log_dead(self._me, claim.id, claim.capability, claim.attempt, "no_capable_agent", message)
+        log_dead(self.me, claim.id, claim.capability, claim.attempt, "no_capable_agent", message)
         return Dead(message, "no_capable_agent")
 
 
