@@ -132,15 +132,11 @@ class Auctions:
         payload: Mapping[str, Any],
         *,
         bidders: Iterable[str] | None = None,
-        window: float = 2.0,
-        confirm: float = 1.0,
         score: Mapping[str, float] | Scorer | None = None,
-        min_score: float | None = None,
         fallback: str | None = None,
         id: str | None = None,
-        deadline: float | None = None,
         trace: Mapping[str, str] = {},
-        keywords: str = "",
+        **rules: Any,
     ) -> Auction:
         """Open an auction among the currently eligible agents. The call is atomic, and safe to repeat with an ``id``.
 
@@ -160,17 +156,7 @@ class Auctions:
         id = check_id(id, "auction id") if id is not None else new_id()
         if len(id) > LONGEST_ID:
             raise ConfigError(f"auction id {id!r} is too long: it has {len(id)} characters; the limit is {LONGEST_ID}")
-        terms = terms_of(
-            capability,
-            payload,
-            window=window,
-            confirm=confirm,
-            score=score,
-            min_score=min_score,
-            fallback=fallback,
-            deadline=deadline,
-            keywords=keywords,
-        )
+        terms = terms_of(capability, payload, score=score, fallback=fallback, **rules)
         bidders = None if bidders is None else list(several(bidders, "bidders"))
         parent = inherited(CALL)
         terms |= with_inherited_fields(parent.headers if parent else {}, {**waiting_terms(fallback, bidders), **trace})

@@ -90,12 +90,12 @@ def terms_of(
     capability: str,
     payload: Mapping[str, Any],
     *,
-    window: float,
-    confirm: float,
+    window: float = 2.0,
+    confirm: float = 1.0,
     score: Mapping[str, float] | Scorer | None,
-    min_score: float | None,
+    min_score: float | None = None,
     fallback: str | None,
-    deadline: float | None,
+    deadline: float | None = None,
     keywords: str = "",
 ) -> dict[str, Any]:
     """Validate the options and return the arguments of `auction_open`, with durations in milliseconds.
