@@ -361,18 +361,10 @@ class Calls:
             if record.kind != "run" or await self.mesh.run(id).signal(name, value, id=once) == "closed":
                 raise problems.NotAsked("this call cannot receive signals, because it has ended or is not a workflow")
 
-    async def list(
-        self,
-        caller: Caller,
-        *,
-        limit: int = 50,
-        cursor: str | None = None,
-        headers: Mapping[str, str] | None = None,
-        **filters: Any,
-    ) -> Page[CallView]:
+    async def list(self, caller: Caller, **filters: Any) -> Page[CallView]:
         """List the caller's calls, newest first, without results. ``filters`` are those of `CallRecords.page`."""
         if caller is UNAUTHENTICATED:
             return Page()
         with public_errors():
-            page = await self.records.page(caller.name, limit=limit, cursor=cursor, headers=headers, **filters)
+            page = await self.records.page(caller.name, **filters)
         return Page((self._view_of(record) for record in page if _may_read(caller, record)), page.cursor)
