@@ -86,6 +86,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -190,19 +191,7 @@ def agent() -> Agent:
 @pytest.fixture(name="run_until_idle")
 def _run_until_idle(mesh: Mesh) -> Callable[..., Awaitable[Report]]:
     """Provide `run_until_idle` bound to the `mesh` fixture: ``report = await run_until_idle(agent)``."""
-
-    async def run(
-        *agents: Agent,
-        timeout: float = 30.0,
-        timers: bool = True,
-        replay_every_step: bool = False,
-        isolation: bool = True,
-    ) -> Report:
-        return await run_until_idle(
-            mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step, isolation=isolation
-        )
-
-    return run
+    return partial(run_until_idle, mesh)
 
 
 @pytest.fixture
@@ -224,18 +213,8 @@ async def _clear(mesh: Mesh) -> None:
 def sync_run_until_idle(sync_mesh: plain.Mesh) -> Callable[..., Report]:
     """Provide `run_until_idle` bound to the `sync_mesh` fixture: ``report = sync_run_until_idle(agent)``."""
 
-    def run(
-        *agents: Agent,
-        timeout: float = 30.0,
-        timers: bool = True,
-        replay_every_step: bool = False,
-        isolation: bool = True,
-    ) -> Report:
-        return sync_mesh.wait(
-            lambda mesh: run_until_idle(
-                mesh, *agents, timeout=timeout, timers=timers, replay_every_step=replay_every_step, isolation=isolation
-            )
-        )
+    def run(*agents: Agent, **options: Any) -> Report:
+        return sync_mesh.wait(lambda mesh: run_until_idle(mesh, *agents, **options))
 
     return run
 
