@@ -5,7 +5,7 @@ from __future__ import annotations
 import platform
 import statistics
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from importlib import metadata
 from typing import Literal
@@ -121,48 +121,44 @@ async def _confirmations(store: Store) -> list[Finding]:
     return []
 
 
-def _version(info: dict[str, str], where: str, *, alone: bool) -> list[Finding]:
+def _version(info: dict[str, str], where: str, *, alone: bool) -> Iterator[Finding]:
     product = "valkey" if "valkey_version" in info else "redis"
     version = info.get("valkey_version") or info.get("redis_version", "0")
     minimum = 8 if product == "valkey" else 7
     text = f"{product} {version} at {where}"
     text += "" if alone else ", one of several primaries"
-    found = [
+    yield (
         Finding("server", "ok", text)
         if int(version.split(".")[0]) >= minimum
         else Finding("server", "fault", f"{text} is too old", "upgrade to Redis 7.0 or Valkey 8, or newer")
-    ]
+    )
     if "role" not in info:
-        found.append(Finding("role", "note", "unknown: the server does not report whether it is a primary"))
+        yield Finding("role", "note", "unknown: the server does not report whether it is a primary")
     elif info["role"] != "master":
-        found.append(
-            Finding("role", "fault", f"the server is a {info.get('role')} and rejects writes", "use the primary's URL")
+        yield Finding(
+            "role", "fault", f"the server is a {info.get('role')} and rejects writes", "use the primary's URL"
         )
     if info.get("loading", "0") != "0":
-        found.append(Finding("loading", "fault", "the server is still loading its data", "wait until it is done"))
-    return found
+        yield Finding("loading", "fault", "the server is still loading its data", "wait until it is done")
 
 
-def _memory(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
+def _memory(info: dict[str, str], config: dict[str, str]) -> Iterator[Finding]:
     policy, fix = info.get("maxmemory_policy"), how_to_set(config, "maxmemory-policy", "noeviction")
     if policy is None:
-        found = [Finding("eviction", "note", "unknown: the server does not report its eviction policy", fix)]
+        yield Finding("eviction", "note", "unknown: the server does not report its eviction policy", fix)
     elif policy == "noeviction":
-        found = [Finding("eviction", "ok", "noeviction: accepted tasks are never dropped")]
+        yield Finding("eviction", "ok", "noeviction: accepted tasks are never dropped")
     else:
         text = f"maxmemory-policy {policy} silently deletes tasks when memory runs out"
-        found = [Finding("eviction", "fault", text, fix)]
-    found.append(_memory_use(ServerMemory.of("", info), config))
+        yield Finding("eviction", "fault", text, fix)
+    yield _memory_use(ServerMemory.of("", info), config)
     if config.get("maxmemory-clients", "0") not in ("0", ""):
-        found.append(
-            Finding(
-                "client eviction",
-                "note",
-                f"maxmemory-clients {config['maxmemory-clients']}: the server may disconnect agents to save memory",
-                "CONFIG SET maxmemory-clients 0",
-            )
+        yield Finding(
+            "client eviction",
+            "note",
+            f"maxmemory-clients {config['maxmemory-clients']}: the server may disconnect agents to save memory",
+            "CONFIG SET maxmemory-clients 0",
         )
-    return found
 
 
 def _memory_use(memory: ServerMemory, config: dict[str, str]) -> Finding:
@@ -184,10 +180,10 @@ def _memory_use(memory: ServerMemory, config: dict[str, str]) -> Finding:
     return Finding("memory", verdict, text, cure if memory.high else "")
 
 
-def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
+def _durability(info: dict[str, str], config: dict[str, str]) -> Iterator[Finding]:
     if "aof_enabled" not in info:
         text = "unknown: the server does not report whether it writes to disk"
-        found = [Finding("durability", "note", text, "check persistence and replication in your provider's settings")]
+        yield Finding("durability", "note", text, "check persistence and replication in your provider's settings")
     elif info["aof_enabled"] != "1" and not config:
         replicated = info.get("connected_slaves", "0") != "0"
         text = "no append-only file: " + (
@@ -198,16 +194,14 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
         fix = "turn on persistence (appendonly) or add a replica in your provider's settings"
         # A provider may hide its replicas, too.
         known_alone = info.get("connected_slaves") == "0"
-        found = [Finding("durability", "fault" if known_alone else "note", text, "" if replicated else fix)]
+        yield Finding("durability", "fault" if known_alone else "note", text, "" if replicated else fix)
     elif info["aof_enabled"] != "1":
-        found = [
-            Finding(
-                "durability",
-                "fault",
-                "no append-only file: a server crash loses all writes since the last snapshot",
-                "CONFIG SET appendonly yes, and add it to the server's configuration file",
-            )
-        ]
+        yield Finding(
+            "durability",
+            "fault",
+            "no append-only file: a server crash loses all writes since the last snapshot",
+            "CONFIG SET appendonly yes, and add it to the server's configuration file",
+        )
     else:
         sync = config.get("appendfsync", "")
         levels: dict[str, tuple[Verdict, str, str]] = {
@@ -225,21 +219,18 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
             ),
         }
         verdict, text, cure = levels.get(sync, ("note", f"appendfsync {sync}", ""))
-        found = [Finding("durability", verdict, text, cure)]
+        yield Finding("durability", verdict, text, cure)
     for field, what in (
         ("aof_last_write_status", "write to the append-only file"),
         ("rdb_last_bgsave_status", "snapshot"),
     ):
         if info.get(field, "ok") != "ok":
-            found.append(
-                Finding(
-                    "disk",
-                    "fault",
-                    f"the last {what} failed, so the server rejects writes (MISCONF)",
-                    "free disk space on the server and check its log; writes resume automatically",
-                )
+            yield Finding(
+                "disk",
+                "fault",
+                f"the last {what} failed, so the server rejects writes (MISCONF)",
+                "free disk space on the server and check its log; writes resume automatically",
             )
-    return found
 
 
 async def _replicas(store: Store, keys: Keys | None, server: Address | None, info: dict[str, str]) -> list[Finding]:
@@ -309,27 +300,22 @@ def _failover_risk(store: Store, servers: Iterable[dict[str, str]]) -> list[Find
     return [Finding("failover", "note", text, cure)]
 
 
-def _clients(info: dict[str, str], config: dict[str, str]) -> list[Finding]:
+def _clients(info: dict[str, str], config: dict[str, str]) -> Iterator[Finding]:
     connected, maximum = info.get("connected_clients"), config.get("maxclients") or info.get("maxclients")
     nearly_full = bool(connected and maximum and int(connected) > 0.8 * int(maximum))
-    found = [
-        Finding(
-            "clients",
-            "note" if nearly_full or not (connected and maximum) else "ok",
-            f"{connected or 'unknown'} of {maximum or 'unknown'} connections",
-            "raise maxclients, or choose a plan with more connections" if nearly_full else "",
-        )
-    ]
+    yield Finding(
+        "clients",
+        "note" if nearly_full or not (connected and maximum) else "ok",
+        f"{connected or 'unknown'} of {maximum or 'unknown'} connections",
+        "raise maxclients, or choose a plan with more connections" if nearly_full else "",
+    )
     if config.get("timeout", "0") not in ("0", ""):
-        found.append(
-            Finding(
-                "idle timeout",
-                "note",
-                f"the server closes idle connections after {config['timeout']} s, which forces agents to reconnect",
-                "CONFIG SET timeout 0",
-            )
+        yield Finding(
+            "idle timeout",
+            "note",
+            f"the server closes idle connections after {config['timeout']} s, which forces agents to reconnect",
+            "CONFIG SET timeout 0",
         )
-    return found
 
 
 async def _default_user(store: Store, server: Address | None, info: dict[str, str]) -> list[Finding]:
