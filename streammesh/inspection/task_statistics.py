@@ -22,7 +22,6 @@ ALL = "*"
 #: The length of one chart interval in seconds. Fine intervals are kept for the last hour only.
 SLOT = 300
 FINE_SLOT = 30
-INTERVALS_PER_DAY = 288
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +53,6 @@ class TaskStatistics:
         for (name, _), reply in zip(targets, replies, strict=True):
             found[name].update({count: whole(value) for count, value in fields_of(reply).items()})
         return dict(found)
-
-    async def day(self, now_ms: float, capability: str = ALL) -> list[Slot]:
-        """Return a capability's last 24 hours, oldest interval first."""
-        return await self.history(now_ms, capability, SLOT, INTERVALS_PER_DAY)
 
     async def history(self, now_ms: float, capability: str, interval: int, count: int) -> list[Slot]:
         """Return the last `count` intervals, oldest first. `interval` is `SLOT` or `FINE_SLOT`."""

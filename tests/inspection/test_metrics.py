@@ -16,7 +16,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from streammesh import Agent, Mesh, Reject, TaskContext
 from streammesh.inspection.metrics.prometheus_text import LISTED, metrics_of, prometheus_text, read_metrics
 from streammesh.inspection.runs.run_listing import RunNumbers
-from streammesh.inspection.task_statistics import TaskStatistics
+from streammesh.inspection.task_statistics import SLOT, TaskStatistics
 from streammesh.wire.task_statistics import ENDS
 from tests.support.eventually import eventually
 
@@ -106,7 +106,7 @@ async def test_task_metrics_are_exact_after_retries_and_an_agent_crash(
     assert found["streammesh_tasks_dead", "work"] == hundredth
 
     for name in ("work", "*"):
-        day = await statistics.day(await mesh.status.now_ms(), name)
+        day = await statistics.history(await mesh.status.now_ms(), name, SLOT, 288)
         assert len(day) == 288
         assert (sum(slot.succeeded for slot in day), sum(slot.others for slot in day)) == (
             ends["succeeded"],
