@@ -66,14 +66,13 @@ class Beat:
 class Expired:
     """The result of an expiry sweep at time ``at_ms``.
 
-    ``spared`` counts the agents in ``live`` whose leases have run out but that may not be expired yet. ``vanished``
-    holds the dead agents that were evicted or had no connections left. Their work is reassigned immediately.
+    ``live`` includes the agents whose leases have run out but that may not be expired yet. ``vanished`` holds the
+    dead agents that were evicted or had no connections left. Their work is reassigned immediately.
     """
 
     dead: tuple[str, ...]
     live: tuple[str, ...]
     at_ms: int
-    spared: int
     vanished: frozenset[str]
 
 
@@ -130,10 +129,10 @@ class Registry:
         Expiry is suspended for a while after a gap of more than ``stall`` seconds between sweeps. If most agents are
         silent, only those that have been silent for ``spare`` seconds are expired.
         """
-        dead, live, now, spared, vanished = await self._store.run(
+        dead, live, now, _, vanished = await self._store.run(
             "agent_expire", self._shard0, [limit, int(spare * 1000), int(stall * 1000)]
         )
-        return Expired(tuple(dead), tuple(live), int(now), int(spared), frozenset(vanished))
+        return Expired(tuple(dead), tuple(live), int(now), frozenset(vanished))
 
     async def vanish(self, missed: Mapping[str, str]) -> tuple[str, ...]:
         """Expire disconnected agents regardless of their leases, and return their IDs.

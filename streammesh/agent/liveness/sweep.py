@@ -24,7 +24,7 @@ from streammesh.wire.names import raw_tag
 MAX_INBOXES_PER_PASS = 50
 
 #: Used while the live agents are unknown. No work is taken over in that state.
-UNKNOWN = Expired((), (), 0, 0, frozenset())
+UNKNOWN = Expired((), (), 0, frozenset())
 
 
 @dataclass(frozen=True, slots=True)
