@@ -211,13 +211,6 @@ class Embedded:
         """Return True if the server answers and has loaded its data."""
         return self._command(b"PING\r\n").startswith(b"+PONG")
 
-    def pid(self) -> int | None:
-        """Return the server's process ID, or None if it is not running."""
-        for line in self._command(b"INFO server\r\n").splitlines():
-            if line.startswith(b"process_id:"):
-                return int(line.partition(b":")[2])
-        return None
-
     def release(self) -> bool:
         """Stop the server if no other client is using it. Returns True if it was stopped."""
         # A client that never got to use the server must not create its directory.

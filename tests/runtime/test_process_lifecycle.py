@@ -16,6 +16,7 @@ from streammesh import Agent, Mesh, TaskContext, errors, sync
 from streammesh.testing.until_idle import working
 from tests.conftest import PATIENCE, ended
 from tests.support.closed_port import CLOSED
+from tests.support.embedded_pid import pid_of
 from tests.support.eventually import eventually, eventually_sync
 
 pytestmark = pytest.mark.full
@@ -195,7 +196,7 @@ def test_embedded_server_stops_when_a_script_exits_with_its_client_open(
         )
     )
     assert (code, out, err) == (0, "True\n", "")
-    assert Embedded(folder).pid() is None
+    assert pid_of(Embedded(folder)) is None
 
 
 # -- the end of an agent

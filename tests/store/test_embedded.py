@@ -18,6 +18,7 @@ from streammesh import Mesh
 from streammesh.errors import ConfigError
 from streammesh.store.connections import redacted
 from streammesh.store.embedded import Embedded
+from tests.support.embedded_pid import pid_of
 from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
 
@@ -28,7 +29,7 @@ def test_clients_share_one_server_and_the_last_client_stops_it(tmp_path: Path, m
     one, two = Embedded(tmp_path), Embedded(tmp_path)
     one.start()
     two.start()
-    assert one.pid() == two.pid()
+    assert pid_of(one) == pid_of(two)
     with monkeypatch.context() as patch:
         # Who is not the last one has nothing to wait for: it does not even ask the server.
         patch.setattr(one, "_command", lambda _: pytest.fail("it asked"))
@@ -213,7 +214,7 @@ async def test_tcp_port_requires_a_password_that_only_the_owner_can_read(tmp_pat
             repr(mesh),
             mesh.store.where,
             redacted(mesh.url),
-            Path(f"/proc/{Embedded(tmp_path).pid()}/cmdline").read_bytes().decode(),
+            Path(f"/proc/{pid_of(Embedded(tmp_path))}/cmdline").read_bytes().decode(),
         ):
             assert password not in shown
         with socket.create_connection(("127.0.0.1", port), 5) as stranger:

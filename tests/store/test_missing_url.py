@@ -15,6 +15,7 @@ from streammesh.errors import ConfigError
 from streammesh.store import embedded
 from streammesh.store.embedded import Embedded
 from tests.support.deployed import deployed, python
+from tests.support.embedded_pid import pid_of
 from tests.support.eventually import eventually_sync
 
 BOTH_WAYS = r"STREAMMESH_REDIS_URL=redis://.* run `streammesh dev`"
@@ -74,7 +75,7 @@ def test_server_that_was_started_for_reading_is_joined_only_once_it_is_used_for_
 def test_server_of_a_crashed_process_is_not_joined(dev: Embedded) -> None:
     crash = "import os, streammesh.sync; mesh = streammesh.sync.Mesh.connect().open(); os._exit(0)"
     python(Path.cwd(), "-c", crash, STREAMMESH_EMBEDDED="1")
-    pid = dev.pid()
+    pid = pid_of(dev)
     assert pid
     try:
         with pytest.raises(ConfigError, match=BOTH_WAYS):

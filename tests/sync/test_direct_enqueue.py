@@ -22,6 +22,7 @@ from streammesh.wire.lineage import Lineage, lineage
 from streammesh.wire.task_options import ENQUEUE_OPTIONS
 from tests.conftest import ended
 from tests.support.cutting_proxy import Line
+from tests.support.embedded_pid import pid_of
 from tests.support.eventually import eventually
 
 agent = Agent("shop")
@@ -271,4 +272,4 @@ def test_threads_share_the_client_if_gevent_has_patched_sockets(script):
 def test_closing_the_client_stops_its_embedded_server(tmp_path):
     with sync.Mesh.connect(f"embedded://{tmp_path / 'data'}") as client:
         client.enqueue("pair", n=1)
-    assert Embedded(tmp_path / "data").pid() is None
+    assert pid_of(Embedded(tmp_path / "data")) is None
