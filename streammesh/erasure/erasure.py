@@ -21,7 +21,7 @@ from streammesh.erasure.shard_reads import batches
 from streammesh.erasure.shared_work import SharedWork, kept_warning
 from streammesh.erasure.topic_messages import TopicMessages
 from streammesh.erasure.traces import GRACE_MS, TraceCleanup
-from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage
+from streammesh.erasure.unheld_values import delete_unheld_values, has_values_in_storage, register_stray_values
 from streammesh.errors import ConfigError, MeshError
 from streammesh.store.lenient_replies import fields_of, number
 from streammesh.store.long_change import LongChange
@@ -282,6 +282,7 @@ class Erasure:
             await asyncio.sleep(NOTICE_S)
         if self._archive:
             await self._archive.remove_remains()
+        await register_stray_values(self._store, self._keys)
         recent = event_texts = uploads = 0
         for shard in self._shards:
             prefix = self._keys.prefix(shard)

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from streammesh.erasure.shard_reads import ShardReads, batches
 from streammesh.errors import MeshError
 from streammesh.store.lenient_replies import fields_of
+from streammesh.store.storage.inventory import stored_values
 from streammesh.store.storage.large_values import LargeValues
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -36,6 +37,15 @@ async def has_values_in_storage(store: Store, keys: Keys, shard: int) -> bool:
         await reads.replies(("HGET", keys.value(id), "in") for id in ids) async for ids in _ids(store, keys, shard)
     ]
     return any("storage" in page for page in pages)
+
+
+async def register_stray_values(store: Store, keys: Keys) -> None:
+    """Make the values that only the storage has deletable. A restore of the storage brings back erased ones."""
+    # A writer registers its value before the upload, so a listed value without a registration has no writer.
+    for ids in batches(await stored_values(store.external) if store.external else []):
+        for id, is_known in zip(ids, await store.commands(("EXISTS", keys.value(id)) for id in ids), strict=True):
+            if not is_known:
+                await store.run("value_release", [keys.prefix(keys.shard_of(id))], [id, "storage"])
 
 
 async def delete_unheld_values(store: Store, keys: Keys, shard: int, *, await_uploads: bool) -> int:

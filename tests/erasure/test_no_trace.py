@@ -156,9 +156,10 @@ async def test_operator_acl_role_can_erase_tasks_and_runs_in_every_state(
 
 
 @pytest.mark.slow
-async def test_erase_leaves_no_trace_on_a_cluster_with_s3(cluster: Cluster, namespace: str, s3_url: str) -> None:
+@pytest.mark.parametrize("storage_url", ["s3", "postgres"], indirect=True)
+async def test_erase_leaves_no_trace_on_a_cluster(cluster: Cluster, namespace: str, storage_url: str) -> None:
     try:
-        async with Mesh.connect(cluster.url, namespace=namespace, shards=6, storage=s3_url) as mesh:
+        async with Mesh.connect(cluster.url, namespace=namespace, shards=6, storage=storage_url) as mesh:
             await check_rule(mesh, 2, STATES)
     finally:
         cluster.clear()

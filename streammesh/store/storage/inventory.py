@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 from streammesh.store.lenient_replies import fields_of, list_of
 from streammesh.store.storage.external_storage import ExternalStorage
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
 
 _PAGE = 500
+_VALUE = re.compile(r"values/(\w+)\.json\.gz")
 #: How many values, workflows and runs of a shard show whether the mesh has used its storage.
 _SAMPLE = 20
 
@@ -46,9 +49,12 @@ async def missing_values(store: Store, keys: Keys, storage: ExternalStorage) -> 
             cursor, page = await store.command("ZSCAN", keys.values(shard), cursor or 0, "COUNT", _PAGE)
             records = await store.commands(("HGETALL", keys.value(id)) for id in page[::2])
             held |= {id for id, record in zip(page[::2], records, strict=True) if _is_held_in_storage(record)}
-    async for found in storage.list("values"):
-        held.discard(found.key.removeprefix("values/").partition(".")[0])
-    return sorted(held)
+    return sorted(held.difference(await stored_values(storage)))
+
+
+async def stored_values(storage: ExternalStorage) -> list[str]:
+    """Return the IDs of the large values in ``storage``."""
+    return [name[1] async for found in storage.list("values") if (name := _VALUE.fullmatch(found.key))]
 
 
 def _is_held_in_storage(reply: object) -> bool:
