@@ -10,6 +10,7 @@ from streammesh.testing import MeshClock, run_until_idle
 from tests.cli.conftest import Cli
 from tests.runs import test_archive_opt_out as opt_outs
 from tests.sql_storage.conftest import archive
+from tests.support.archived_runs import LARGE
 from tests.support.driven_archive import Archive, archived, make_agent, ttl
 from tests.support.packed_runs import form_of, sweep_after
 from tests.support.seeds import seeds
@@ -83,6 +84,36 @@ async def test_a_restore_in_the_middle_of_a_batch_is_noticed(mesh, archive):
     archive.storage.put = after_a_restore
     await archive.write()
     assert await pass_of(archive) == [*lost, "next"]
+
+
+@in_a_directory
+async def test_a_restore_is_noticed_after_the_newest_run_was_erased(mesh, archive):
+    # The old runs fill the first page of a search.
+    await finish(mesh, *(old := [f"a-{n:03}" for n in range(100)]))
+    await archive.write()
+    restore = await back_up(archive)
+    for id in ("lost", "erased"):
+        await finish(mesh, id)
+        await archive.write()
+    await archive.mesh.erase(runs=["erased"])
+    await pass_of(archive)
+    await restore()
+    assert await pass_of(Archive(archive.mesh, archive.storage, lease=30)) == [*old, "lost"]
+
+
+async def test_a_repeated_erasure_deletes_the_large_values_that_a_restore_has_brought_back(archive):
+    async def values():
+        return {found.key: await archive.storage.get(found.key) async for found in archive.storage.list("values")}
+
+    await archive.mesh.start("echo", value="b" * LARGE, headers={"customer": "bob"})
+    kept = await values()
+    await archive.mesh.start("echo", value="a" * LARGE, headers={"customer": "ada"})
+    backup = await values()
+    await archive.mesh.erase(header={"customer": "ada"})
+    for key, data in backup.items():
+        await archive.storage.put(key, data)
+    await archive.mesh.erase(header={"customer": "ada"})
+    assert await values() == kept != backup
 
 
 @in_a_directory

@@ -2,7 +2,8 @@
 -- Uses archive_queue, archive_attempts, record_index
 --
 -- The state's field `last` is the key of the object that was archived last. During a search, `search` is its position
--- in the index of run IDs.
+-- in the index of run IDs. If the last object has been deleted, the search replaces it with the newest one that it
+-- finds. `guess` then has that run's end time and the digest of its key.
 local SEARCH_ACTIONS = {}
 
 -- Returns {the last object, the position}, each of which is '' unless it is the caller's turn.
@@ -37,10 +38,22 @@ function SEARCH_ACTIONS.archived(_, position)
   return reply
 end
 
--- Queues the lost runs, and moves the search on. Returns the runs whose journal is only a stub.
-function SEARCH_ACTIONS.searched(now, position, following, ...)
+local function guess_last(id, finished_at, object)
+  local known = redis.call('HMGET', archive_state(), 'last', 'guess')
+  local at, digest = string.match(known[2] or '', '^(%S+) (%S+)$')
+  if known[1] and not (digest == redis.sha1hex(known[1]) and at < finished_at) then return end
+  -- The key of a run that was erased meanwhile must not stay.
+  if soft('HGET', TAG .. 'run:' .. id, 'archive') ~= 'done' then return end
+  redis.call('HSET', archive_state(), 'last', object, 'guess', finished_at .. ' ' .. redis.sha1hex(object))
+end
+
+-- Queues the lost runs, and moves the search on. `newest` is '<finished_at> <id> <object>' of the newest run that the
+-- storage has, or ''. Returns the runs whose journal is only a stub.
+function SEARCH_ACTIONS.searched(now, position, following, newest, ...)
   local gone = {}
   if redis.call('HGET', archive_state(), 'search') ~= position then return gone end
+  local finished_at, found, object = string.match(newest, '^(%S+) (%S+) (%S+)$')
+  if found then guess_last(found, finished_at, object) end
   for _, id in ipairs({...}) do
     if soft('LLEN', TAG .. 'journal:' .. id) == 1 then
       gone[#gone + 1] = id

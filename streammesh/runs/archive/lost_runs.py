@@ -42,17 +42,19 @@ class LostRuns:
         return bool(position)
 
     async def _search(self, shard: int, position: str) -> None:
-        async def is_archived(id: str, life: str, finished_at: str, retries: str) -> bool:
+        async def check(id: str, life: str, finished_at: str, retries: str) -> None:
             head = RunRecord(id, {"finished_at": finished_at, "retries": retries})
-            return (await place_of(self._storage, head, life))[1]
+            key, exists = await place_of(self._storage, head, life)
+            if exists:
+                found.append(f"{finished_at} {id} {key}")
+            else:
+                lost.append(id)
 
         following, *runs = await self._queue.act(shard, "archived", position)
-        lost = []
+        found, lost = list[str](), list[str]()
         for start in range(0, len(runs), 16):
-            some = [run.split(" ") for run in runs[start : start + 16]]
-            found = await asyncio.gather(*(is_archived(*run) for run in some))
-            lost += [run[0] for run, exists in zip(some, found, strict=True) if not exists]
-        gone = await self._queue.act(shard, "searched", position, following, *lost)
+            await asyncio.gather(*(check(*run.split(" ")) for run in runs[start : start + 16]))
+        gone = await self._queue.act(shard, "searched", position, following, max(found, default=""), *lost)
         if again := [id for id in lost if id not in gone]:
             _log.warning(
                 "the storage has lost %d archived runs, such as %s; archiving them again", len(again), again[0]
