@@ -19,7 +19,8 @@ local last_path, last_token, last_by = string.match(run[3] or '', '^(%S+) (%S+) 
 if last_path == path then return last_token == ARGV[7] and 'ok' or 'answered ' .. last_by end
 if state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed ' .. state end
 local due, body = string.match(run[2] or '', '^ask (%d+) %d+ (.*)$')
-if not due or run[4] and not soft('ZSCORE', TAG .. 'asks', id .. ' ' .. path) then return 'not_open' end
+local since = due and finite(soft('ZSCORE', TAG .. 'asks', id .. ' ' .. path))
+if not due or run[4] and not since then return 'not_open' end
 -- due_fire notifies the run of the expiry.
 if due ~= '0' and tonumber(due) <= now then return 'expired' end
 local type_error = check_types('journal:' .. id, 'list')
@@ -33,6 +34,7 @@ end
 redis.call('HSET', key, 'answered', path .. ' ' .. ARGV[7] .. ' ' .. by)
 local kind, value = 'done', ',"result":' .. answer
 if answer == '' then kind, value = 'failed', ',"state":"declined","error":"the question was declined"' end
+if since then value = value .. ',"asked":"' .. iso(since) .. '"' end
 tell_run(id, path, '{"what":"' .. kind .. '","of":' .. cjson.encode(path) .. value .. ',"by":' ..
   cjson.encode(by) .. ',"via":' .. cjson.encode(ARGV[5]) .. (ARGV[6] ~= '' and ',"note":' .. cjson.encode(ARGV[6]) or
   '') .. ',"at":"' .. iso(now) .. '"}', now)

@@ -133,6 +133,8 @@ class SqlStorage(ExternalStorage):
                     await self._run(("DELETE FROM streammesh_objects WHERE id = :id AND key IS NULL", {"id": id}))
             if isinstance(error, _Violation):
                 raise self.unavailable(f"{key} exists already, or a part of it was lost during the upload") from None
+            if isinstance(error, InvalidPayload):
+                raise InvalidPayload(f"{key}: {error}") from None
             raise
 
     async def _publish(self, rows: Rows, chunks: int, replace: bool) -> None:

@@ -24,6 +24,7 @@ from streammesh.text.printable import logger
 _UNSTORABLE = re.compile("[\0\ud800-\udfff]")
 _ESCAPED_NUL = re.compile(r"(?<!\\)((?:\\\\)*)\\u0000")
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z")
+_KEPT_BALLOTS = ("answered", "vetoed", "abstained")
 
 _log = logger("streammesh.store")
 
@@ -61,8 +62,8 @@ class RunRows:
         self._index = self._inherited = 0
         #: The latest time in the journal. Commands have none.
         self._now: str | None = None
-        #: By path: the row of each question and vote without an outcome, its roles, and the index of its first command.
-        self._asked: dict[str, tuple[Row, list[str], int]] = {}
+        #: By path: the row of each question and vote without an outcome, its command, and its first command's index.
+        self._asked: dict[str, tuple[Row, Record, int]] = {}
         self._origins: dict[int, int] = {}
         self._outcomes: set[tuple[int, str | None]] = set()
 
@@ -127,27 +128,49 @@ class RunRows:
         elif record["what"] == "end":
             self.run["result"] = as_json(record.get("result"))
         elif kind in ("ask", "vote") and "unsent" not in record:
-            origin = self._origins[self._index] = self._origins.get(repeated_index(record), self._index)
-            row = step | {"kind": "question" if kind == "ask" else kind, "asked_at": self._now}
-            texts = {"question": as_text(record.get("name")), "asked_to": as_text(record.get("to"))}
-            self._asked[record["path"]] = row | texts, record.get("roles", []), origin
+            self._add_request(record)
         elif record.get("of") in self._asked:
-            row, roles, origin = self._asked.pop(record["of"])
-            # A fork inherits answers, and a retry copies them. Each was given once.
-            if self._index >= self._inherited and (origin, self._now) not in self._outcomes:
-                self._answers += _outcome_rows(row | {"answered_at": self._now}, roles, record)
-            self._outcomes.add((origin, self._now))
+            self._add_outcome(record)
+
+    def _add_request(self, command: Record) -> None:
+        origin = self._origins[self._index] = self._origins.get(repeated_index(command), self._index)
+        name, row = as_text(command.get("name")), {"step": as_text(command["path"]), "asked_at": self._now}
+        if kind_of(command) == "vote":
+            row |= {"kind": "vote", "asked_to": name}
+        else:
+            row |= {"kind": "question", "question": name, "asked_to": as_text(command.get("to"))}
+        self._asked[command["path"]] = row, command, origin
+        if "replaces" in command and (earlier := [old for old in self._answers if old["step"] == command["replaces"]]):
+            earlier[-1] |= {"outcome": "rejected", "note": as_text(command.get("problem"))}
+
+    def _add_outcome(self, outcome: Record) -> None:
+        row, command, origin = self._asked.pop(outcome["of"])
+        # A fork inherits answers, and a retry copies them. Each was given once.
+        if self._index >= self._inherited and (origin, self._now) not in self._outcomes:
+            row |= {"asked_at": _time(outcome.get("asked")) or row["asked_at"], "answered_at": self._now}
+            rows = [*_outcome_rows(row, command.get("roles", []), outcome)]
+            if "resumes" in command:
+                # The ballots that a retried vote has kept move to that vote.
+                kept = [(command["resumes"][0], *_ballot(new)) for new in rows if new["outcome"] in _KEPT_BALLOTS]
+                self._answers = [old for old in self._answers if (old["step"], *_ballot(old)) not in kept]
+            self._answers += rows
+        self._outcomes.add((origin, self._now))
+
+
+def _ballot(row: Row) -> list[object]:
+    return [row.get(name) for name in ("kind", "question", "answered_by", "outcome", "answer", "note")]
 
 
 def _outcome_rows(row: Row, roles: list[str], outcome: Record) -> Iterator[Row]:
-    result = outcome.get("result")
-    if row["kind"] == "question" or not (isinstance(result, dict) and "outcome" in result):
+    result, is_skipped = outcome.get("result"), "by" in outcome and "via" not in outcome
+    if row["kind"] == "question" or is_skipped or not (isinstance(result, dict) and "outcome" in result):
         state = {"done": "answered", "fired": "timed_out"}.get(kind_of(outcome)) or outcome.get("state", "failed")
         texts = {"answered_by": outcome.get("by"), "via": outcome.get("via"), "note": outcome.get("note")}
-        yield row | {"outcome": state, "answer": as_json(result)} | {name: as_text(texts[name]) for name in texts}
+        row |= {name: as_text(text) for name, text in texts.items()}
+        yield row | {"outcome": "skipped" if is_skipped else state, "answer": as_json(result)}
         return
     panel = result.get("panel", {})
-    row["question"] = as_text(panel.get("question")) or row["question"]
+    row["question"] = as_text(panel.get("question"))
     yield row | {"outcome": as_text(result["outcome"]), "answer": as_json(result.get("winner"))}
     choices, vetoes, invalid = (dict(result.get(name, ())) for name in ("choices", "vetoes", "invalid"))
     groups = {"answered": choices, "vetoed": vetoes, "invalid": invalid, "silent": result.get("silent", ())}

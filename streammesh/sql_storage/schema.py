@@ -24,7 +24,7 @@ LOCK_CLASS = 0x6D657369
 CHUNK_BYTES = 256 * 1024
 
 _RUN = (
-    "run_id name, life text, generation integer, retries integer, workflow text, version integer, state text, "
+    "run_id name, life text, generation integer, retries integer, workflow text, version bigint, state text, "
     "parent_id text, started_at time, finished_at time, headers json, input json, result json, error text"
 )
 _ANSWER = (
@@ -44,7 +44,7 @@ _COLUMNS = {
 _INDEXES = {
     "objects": ("run_id", "started_at, run_id", "workflow, started_at", "state, started_at", "finished_at"),
     "header_rows": ("pair, run_start",),
-    "answer_rows": ("answered_by, answered_at",),
+    "answer_rows": ("answered_at",),
     "token_rows": ("used_at",),
 }
 _POSTGRES_TYPES = {"name": 'text COLLATE "C"', "time": "timestamptz", "json": "jsonb", "bytes": "bytea"}

@@ -1,5 +1,5 @@
 CREATE TABLE streammesh_format AS SELECT 1 AS version;
-CREATE TABLE streammesh_objects (id text, mesh text, key text, size bigint NOT NULL, written_at float, first_line text, run_id text, life text, generation integer, retries integer, workflow text, version integer, state text, parent_id text, started_at text, finished_at text, headers text, input text, result text, error text, PRIMARY KEY (id), UNIQUE (mesh, key));
+CREATE TABLE streammesh_objects (id text, mesh text, key text, size bigint NOT NULL, written_at float, first_line text, run_id text, life text, generation integer, retries integer, workflow text, version bigint, state text, parent_id text, started_at text, finished_at text, headers text, input text, result text, error text, PRIMARY KEY (id), UNIQUE (mesh, key));
 CREATE INDEX streammesh_objects_run_id ON streammesh_objects (run_id);
 CREATE INDEX streammesh_objects_started_at ON streammesh_objects (started_at, run_id);
 CREATE INDEX streammesh_objects_workflow ON streammesh_objects (workflow, started_at);
@@ -9,7 +9,7 @@ CREATE TABLE streammesh_chunks (object text REFERENCES streammesh_objects ON DEL
 CREATE TABLE streammesh_header_rows (object text REFERENCES streammesh_objects ON DELETE CASCADE, number integer, pair text, run_start text, PRIMARY KEY (object, number));
 CREATE INDEX streammesh_header_rows_pair ON streammesh_header_rows (pair, run_start);
 CREATE TABLE streammesh_answer_rows (object text REFERENCES streammesh_objects ON DELETE CASCADE, number integer, step text, kind text, question text, asked_to text, outcome text, answer text, answered_by text, via text, note text, asked_at text, answered_at text, PRIMARY KEY (object, number));
-CREATE INDEX streammesh_answer_rows_answered_by ON streammesh_answer_rows (answered_by, answered_at);
+CREATE INDEX streammesh_answer_rows_answered_at ON streammesh_answer_rows (answered_at);
 CREATE TABLE streammesh_token_rows (object text REFERENCES streammesh_objects ON DELETE CASCADE, number integer, step text, model text, requests bigint, input_tokens bigint, output_tokens bigint, used_at text, PRIMARY KEY (object, number));
 CREATE INDEX streammesh_token_rows_used_at ON streammesh_token_rows (used_at);
 CREATE INDEX streammesh_objects_other ON streammesh_objects (mesh, key) WHERE run_id IS NULL;

@@ -3,6 +3,7 @@
 import random
 import tracemalloc
 from collections import Counter
+from dataclasses import dataclass
 
 import pytest
 
@@ -135,6 +136,90 @@ async def test_a_question_without_an_answer_has_its_outcome(mesh, archive, sql):
 
 
 @on_both
+async def test_an_answer_that_did_not_count_or_that_no_person_gave_is_not_answered(mesh, archive, sql):
+    @dataclass
+    class Refund:
+        euros: int
+
+        def __post_init__(self):
+            if self.euros > 1000:
+                raise ValueError("above the limit")
+
+    @(agent := desk([])).workflow("refund")
+    async def refund(run: Run) -> int:
+        return (await run.ask("How much?", schema=Refund)).euros
+
+    await mesh.start("refund", id="refund")
+    skipped = await mesh.start("approve", id="skipped")
+    for euros, by in ((9000, "user-17"), (500, "user-23")):
+        await run_until_idle(mesh, agent)
+        await mesh.inbox.answer("refund", {"euros": euros}, by=by)
+    await skipped.skip("ask.0", "yes")
+    await run_until_idle(mesh, agent)
+    await archive.write()
+    assert sql("SELECT outcome, answer, note LIKE '%above the limit%' FROM streammesh_answers ORDER BY 1") == [
+        ("answered", {"euros": 500}, None),
+        ("rejected", {"euros": 9000}, True),
+        ("skipped", "yes", None),
+    ]
+
+
+@on_postgres
+async def test_a_question_is_asked_when_it_reaches_the_inbox(mesh, archive, sql):
+    await mesh.start("approve", id="late")
+    await run_until_idle(mesh, agent := desk([]))
+    since = (await mesh.inbox.question("late")).since
+    await mesh.inbox.answer("late", "yes")
+    await run_until_idle(mesh, agent)
+    await archive.write()
+    assert sql("SELECT asked_at FROM streammesh_answers") == [(since,)]
+
+
+@on_both
+async def test_a_ballot_that_a_retry_keeps_has_one_row(mesh, archive, sql):
+    outages = ["first", "second"]
+
+    @(flaky := Agent("flaky")).votes(retries=0)
+    async def decide(ballot: Ballot) -> str:
+        if outages:
+            raise ConnectionError(outages.pop())
+        return "yes"
+
+    @(agent := desk([])).workflow("sign")
+    async def sign(run: Run) -> str:
+        return (await run.vote("Sign?", ["yes", "no"], roles=["for", "against", "flaky"])).require()
+
+    agent.include(flaky)
+    await mesh.start("sign", id="deal")
+    await run_until_idle(mesh, agent)
+    await retry_until_done(mesh, agent, "deal")
+    await archive.write()
+    votes = "SELECT asked_at, outcome AS decision FROM streammesh_answers WHERE kind = 'vote'"
+    ballots = f"streammesh_answers JOIN ({votes}) votes USING (asked_at) WHERE kind = 'ballot'"
+    assert sql(f"SELECT answered_by, outcome, decision FROM {ballots} ORDER BY 1, 2") == [
+        ("against", "answered", "decided"),
+        ("flaky", "answered", "decided"),
+        *[("flaky", "invalid", "no_quorum")] * 2,
+        ("for", "answered", "decided"),
+    ]
+
+
+@on_postgres
+async def test_the_largest_version_and_a_long_name_fit_their_columns(mesh, archive, sql):
+    @(agent := Agent("desk")).workflow("dated", version=2**53 - 1)
+    async def dated(run: Run) -> str:
+        return await run.ask("Pay?")
+
+    name = "".join(chr(0x4E00 + n * 17) for n in range(1024))
+    await mesh.start(dated.with_options(id="dated"))
+    await run_until_idle(mesh, agent)
+    await mesh.inbox.answer("dated", "yes", by=name)
+    await run_until_idle(mesh, agent)
+    await archive.write()
+    assert sql("SELECT version, answered_by FROM streammesh_runs, streammesh_answers") == [(2**53 - 1, name)]
+
+
+@on_both
 async def test_a_vote_has_a_row_and_so_has_each_role(mesh, archive, sql):
     await mesh.start("review", id="deal")
     await run_until_idle(mesh, desk([]))
@@ -173,7 +258,7 @@ async def test_the_archiver_does_not_hold_a_large_value(mesh, archive, sql):
     await run_until_idle(mesh, make_agent())
     tracemalloc.start()
     try:
-        await archive.archiver.archive(0)
+        await archive.archiver.archive(mesh.keys.shard_of("large"))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
