@@ -46,8 +46,16 @@ class Desk:
 async def test_callers_with_the_same_unique_key_share_one_task_and_result(mesh: Mesh, serve: Serve) -> None:
     desk = Desk()
     await serve(desk.agent)
+    enqueue, joined = mesh.queue.enqueue, []
+
+    async def counted(*args, **options):
+        joined.append(task := await enqueue(*args, **options))
+        return task
+
+    mesh.queue.enqueue = counted
     calls = [asyncio.create_task(mesh.call("report", quarter="q3", unique="q3")) for _ in range(20)]
-    await eventually(lambda: len(desk.done) == 1)
+    # With several shards, each call first reads the limits, so a later enqueue can overtake it.
+    await eventually(lambda: (len(desk.done), len(joined)) == (1, 20))
     other = await mesh.enqueue(desk.report.with_options(unique=Unique("q3")), quarter="q4")
     assert not other.created
     desk.go_on.set()
