@@ -34,8 +34,7 @@ def test_event_type_list_matches_the_events_that_scripts_write() -> None:
     assert {kind for kind in EVENTS if kind.partition(".")[0] + "." not in made} <= written
 
 
-def test_every_script_is_documented_in_the_state_tables_or_the_lua_readme() -> None:
-    pages = (ROOT / "docs" / "reference" / "states.md", ROOT / "streammesh" / "lua" / "README.md")
-    documented = {word for page in pages for word in re.findall(r"\w+", page.read_text(encoding="utf-8"))}
+def test_every_script_is_documented_in_the_lua_readme() -> None:
+    documented = set(re.findall(r"\w+", (ROOT / "streammesh" / "lua" / "README.md").read_text(encoding="utf-8")))
     scripts = {path.stem for path in (ROOT / "streammesh" / "lua").glob("*.lua")}
     assert scripts <= documented

@@ -75,7 +75,7 @@ class Watched(Shard):
         return dict(zip(flat[::2], flat[1::2], strict=True))
 
     def unlisted(self) -> list[tuple[str, Arrow]]:
-        """Return the transitions that docs/reference/states.md does not list."""
+        """Return the transitions that streammesh/lua/README.md does not list."""
 
         def listed(noun: str, arrow: Arrow) -> bool:
             begin, end, script = arrow
@@ -90,7 +90,7 @@ class Watched(Shard):
 def shard(each_server: Server, namespace: str) -> Iterator[Shard]:
     """An empty shard, which is checked and cleared after the test.
 
-    The test fails if a script makes a transition that docs/reference/states.md does not list.
+    The test fails if a script makes a transition that streammesh/lua/README.md does not list.
     """
     one = Watched(each_server.scratch, namespace)
     try:

@@ -1,35 +1,41 @@
-"""Parses the state transitions in the tables and diagrams of docs/reference/states.md."""
+"""Parses the tables of state transitions.
+
+streammesh/lua/README.md names the scripts that make each transition, and docs/reference/states.md says when it happens.
+"""
 
 from __future__ import annotations
 
 import re
 from functools import cache
+from itertools import product
 from pathlib import Path
 
-__all__ = ["NOUNS", "Arrow", "arrows", "drawn", "tables"]
+__all__ = ["NOUNS", "Arrow", "arrows", "explained", "tables"]
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "states.md"
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "streammesh" / "lua" / "README.md"
+STATES = ROOT / "docs" / "reference" / "states.md"
 NOUNS = ("task", "run", "vote", "auction", "schedule")
 #: (from, to, script)
 Arrow = tuple[str, str, str]
 
 
-def _section(noun: str) -> str:
-    found = re.search(rf"^## {noun}s\n(.*?)(?=^## |\Z)", PAGE.read_text(encoding="utf-8"), re.M | re.S | re.I)
+def _tables(page: Path, noun: str, last_column: str) -> list[list[list[list[str]]]]:
+    """The tables under the heading of one record type. Each cell of each row is a list of words."""
+    section = re.search(rf"^#+ {noun}s\n(.*?)(?=^#|\Z)", page.read_text(encoding="utf-8"), re.M | re.S | re.I)
+    assert section, noun
+    found = re.findall(rf"^\| From \| To \| {last_column} \|\n\|---.*\n((?:\|.*\n)+)", section[1], re.M)
     assert found, noun
-    return found[1]
+    return [[[re.findall(r"\w+", cell) for cell in row.split("|")[1:4]] for row in one.splitlines()] for one in found]
 
 
 @cache
 def tables(noun: str) -> list[list[Arrow]]:
-    """The tables for one record type, in order. A row yields a transition for each of its states and scripts."""
-    found = []
-    for table in re.findall(r"^\| from \| to \| script \| when \|\n\|---.*\n((?:\|.*\n)+)", _section(noun), re.M):
-        rows = [[re.findall(r"\w+", cell) for cell in row.split("|")[1:4]] for row in table.splitlines()]
-        found.append(
-            [(a, b, script) for begins, ends, scripts in rows for a in begins for b in ends for script in scripts]
-        )
-    return found
+    """The README's tables for one record type, in order. A row yields a transition for each state and script."""
+    return [
+        [arrow for begins, ends, scripts in rows for arrow in product(begins, ends, scripts)]
+        for rows in _tables(SCRIPTS, noun, "Scripts")
+    ]
 
 
 @cache
@@ -37,16 +43,8 @@ def arrows(noun: str) -> frozenset[Arrow]:
     return frozenset(arrow for table in tables(noun) for arrow in table)
 
 
-def drawn(noun: str) -> set[tuple[str, str]]:
-    """The (from, to) pairs in the diagram. An arrow to or from a group counts for each state in the group."""
-    found = re.search(r"^```mermaid\nstateDiagram-v2\n(.*?)^```$", _section(noun), re.M | re.S)
-    assert found, noun
-    groups = {name: inner.split() for name, inner in re.findall(r"state (\w+) \{(.*?)\}", found[1], re.S)}
-    lines = re.findall(r"^ +(\S+) --> ([^\s:]+)(?:: .+)?$", found[1], re.M)
-    assert len(lines) == found[1].count("-->")
-    assert len(lines) == len(set(lines)), "an arrow is there twice"
-
-    def states(word: str) -> list[str]:
-        return ["gone"] if word == "[*]" else groups.get(word, [word])
-
-    return {(a, b) for begin, end in lines for a in states(begin) for b in states(end)}
+def explained(noun: str) -> set[tuple[str, str]]:
+    """The (from, to) pairs in the manual."""
+    return {
+        pair for rows in _tables(STATES, noun, "When") for begins, ends, _ in rows for pair in product(begins, ends)
+    }
