@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import runpy
+import shlex
 import threading
 from collections.abc import AsyncIterator
 from contextlib import aclosing
@@ -27,7 +29,7 @@ from streammesh.gateway.a2a import responses as a2a_responses
 from streammesh.gateway.attachments import Attachments
 from streammesh.gateway.push import push_agent
 from streammesh.testing.leaks import leaked_keys
-from tests.gateway.gateways import ADA, BOB, Gateways, on_both
+from tests.gateway.gateways import ADA, BOB, Gateways, documented, on_both
 from tests.gateway.push_receiver import Receiver
 from tests.support.eventually import eventually
 from tests.support.node import run_script
@@ -36,6 +38,28 @@ pytestmark = pytest.mark.anyio
 VERSION = {"A2A-Version": "1.0"}
 NOW = {"returnImmediately": True}
 HOOK = {"url": "https://hooks.example.test/events", "token": "hush-1"}
+JS_CLIENT = """
+import { SendMessageRequest, TaskState } from "@a2a-js/sdk";
+import { ClientFactory, JsonRpcTransportFactory, RestTransportFactory } from "@a2a-js/sdk/client";
+
+const [url, token, binding] = process.argv.slice(-3);
+const transport = binding === "JSONRPC" ? new JsonRpcTransportFactory() : new RestTransportFactory();
+const client = await new ClientFactory({ transports: [transport] }).createFromUrl(url);
+
+async function send(fields = {}) {
+  const message = { messageId: crypto.randomUUID(), role: "ROLE_USER", ...fields };
+  const serviceParameters = { Authorization: `Bearer ${token}` };
+  const reply = await client.sendMessage(SendMessageRequest.fromJSON({ message }), { serviceParameters });
+  if (!("status" in reply)) throw new Error("expected a task");
+  return reply;
+}
+
+let task = await send({ metadata: { skill: "approve" }, parts: [{ data: { amount: 40 } }] });
+if (task.status?.state === TaskState.TASK_STATE_INPUT_REQUIRED) {
+  task = await send({ taskId: task.id, parts: [{ text: "yes" }] });
+}
+console.log(task.artifacts[0].parts[0].content?.value);
+"""
 
 
 def message(skill: str = "", data: Any = None, *, text: str | None = None, **fields: Any) -> dict[str, Any]:
@@ -287,10 +311,19 @@ async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gat
 
 @pytest.mark.full
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
-async def test_the_typescript_client_in_the_docs_answers_a_question(gateways: Gateways, binding: str) -> None:
-    source = (Path(__file__).parents[2] / "docs/gateway/a2a.md").read_text().split("```text\n")[1].split("```")[0]
+async def test_the_javascript_client_answers_a_question(gateways: Gateways, binding: str) -> None:
     await gateways.agent()
-    assert "yes" in await run_script(source, await gateways.serve(protocols=["a2a"]), ADA, binding)
+    assert "yes" in await run_script(JS_CLIENT, await gateways.serve(protocols=["a2a"]), ADA, binding)
+
+
+async def test_the_request_in_the_guide_starts_the_overviews_workflow(gateways: Gateways, tmp_path: Path) -> None:
+    (tmp_path / "support.py").write_text(documented("overview", "python"))
+    await gateways.agent(runpy.run_path(str(tmp_path / "support.py"))["agent"])
+    http = gateways.client(await gateways.serve(protocols=["a2a"], expose=["reply"]))
+    _, url, _, version, _, media_type, _, body = shlex.split(documented("a2a", "text").replace("\\\n", ""))
+    headers = dict(header.split(": ") for header in (version, media_type))
+    reply = await http.post(httpx.URL(url).path, content=body, headers=headers)
+    assert reply.json()["task"]["status"]["state"] == "TASK_STATE_INPUT_REQUIRED"
 
 
 async def test_quotas_outages_and_nan_are_not_reported_as_a_crash(gateways: Gateways, monkeypatch: Any) -> None:

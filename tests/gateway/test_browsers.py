@@ -92,7 +92,7 @@ async def test_signed_url_opens_only_its_stream_on_any_replica_until_it_expires(
 @needs_chromium
 @pytest.mark.full
 async def test_documented_page_streams_and_approves_although_its_gateway_restarts(gateways, tmp_path, monkeypatch):
-    (tmp_path / "support.py").write_text(documented("http", "python"))
+    (tmp_path / "support.py").write_text(documented("overview", "python"))
     await gateways.agent(runpy.run_path(str(tmp_path / "support.py"))["agent"])
     first = await gateways.process(expose=["reply"])
     site = HTMLResponse(documented("http", "html").replace("http://127.0.0.1:8000", first.url))
