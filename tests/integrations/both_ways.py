@@ -36,10 +36,11 @@ def probe(state, result=None):
 
 
 def documented_callbacks(framework):
-    """Return the rows of the documented table: each callback and where it runs."""
+    """Return each callback in the documented table, and where it runs."""
     page = (Path(__file__).parents[2] / "docs/reference/llm-agents.md").read_text()
-    table = page.partition(f"| {framework} callback | Runs in |\n|---|---|\n")[2].partition("\n\n")[0]
-    return [tuple(line.strip("| ").split(" | ")) for line in table.splitlines()]
+    table = page.partition(f"| Runs in | {framework} callbacks |\n|---|---|\n")[2].partition("\n\n")[0]
+    rows = [line.strip("| ").split(" | ") for line in table.splitlines()]
+    return [(name[0].upper() + name[1:], place) for place, names in rows for name in names.split(", ")]
 
 
 async def approve(inbox, question):

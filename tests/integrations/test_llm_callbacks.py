@@ -1,4 +1,4 @@
-"""Each row of the table of callbacks in docs/reference/llm-agents.md."""
+"""Each callback in the tables of docs/reference/llm-agents.md."""
 
 from importlib import import_module
 
