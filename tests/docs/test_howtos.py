@@ -1,7 +1,8 @@
 """Runs the how-to guides as `test_pages` runs other pages: saves their files, runs their commands and compares output.
 
 For speed, each page runs in this process. Agents and web applications serve in threads, and `streammesh`, `python` and
-`curl` are function calls. Port 8000 is replaced with a free port, and 20,000 items are reduced to 200.
+`curl` are function calls. Port 8000 is replaced with a free port. A page's file in `drivers/` continues the page with the
+clients and commands that a reader does not need.
 """
 
 from __future__ import annotations
@@ -42,7 +43,6 @@ from tests.support.programs import UNUSED_PLUGINS
 
 pytestmark = pytest.mark.quick_heartbeats
 
-SMALLER = {"20000": "200", "19999": "199"}
 DJANGO_GUIDE = ROOT / "docs" / "howto" / "django.md"
 #: This heading separates the two projects of that guide, which have different settings.
 NATIVE_API = "\n## Native API\n"
@@ -175,7 +175,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, namespace:
     return tmp_path
 
 
-@pytest.mark.parametrize("page", [page for page in HOWTOS if page.path != DJANGO_GUIDE], ids=str)
+@pytest.mark.parametrize("page", [page for page in HOWTOS if page.path.stem not in ("django", "sql")], ids=str)
 def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path, url: str, namespace: str) -> None:
     follow(page, folder, url, namespace)
 
@@ -211,14 +211,18 @@ def test_adapter_guide_has_the_same_output_with_a_replay_after_every_step(name, 
     gc.collect()
 
 
+def with_driver(page: Page) -> str:
+    driver = Path(__file__).with_name("drivers") / page.path.name
+    return page.text + (driver.read_text(encoding="utf-8") if driver.exists() else "")
+
+
 def follow(page: Page, folder: Path, url: str, namespace: str, start: str = "") -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    text = page.text
-    for large, small in {**SMALLER, "8000": str(port)}.items():
-        text = text.replace(large, small)
+    text = with_driver(page).replace("8000", str(port))
     skipped_lines = text[: text.index(start)].count("\n")
     found = [block for block in markdown.blocks(text) if block.number > skipped_lines]
+    assert typed(found)
     save(found, folder)
     known = set(sys.modules)
     try:

@@ -16,7 +16,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from importlib.metadata import entry_points
@@ -71,9 +71,10 @@ README = PAGES[0]
 QUICKSTART = Page(ROOT / "docs" / "quickstart.md")
 #: test_history_guide.py runs it on PostgreSQL.
 HISTORY = Page(ROOT / "docs" / "operations" / "history.md")
-#: tests/ops/test_containers.py follows the quickstart from this block on.
-QUICKSTART_COMPOSE = next(block for block in QUICKSTART.blocks if block.kind == "yaml")
-QUICKSTART_WITHOUT_DOCKER = QUICKSTART.blocks[: QUICKSTART.blocks.index(QUICKSTART_COMPOSE)]
+#: test_service_guide.py follows it up to its Dockerfile, and tests/ops/test_containers.py from there.
+SERVICE = Page(ROOT / "docs" / "service.md")
+SERVICE_DOCKERFILE = next(block for block in SERVICE.blocks if block.name == "Dockerfile")
+SERVICE_COMPOSE = next(block for block in SERVICE.blocks if block.name == "compose.yaml")
 every_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
 #: How a line begins that is not run here -> what it is held to instead.
@@ -155,11 +156,13 @@ def follow(found: list[Block], folder: Path) -> dict[int, str]:
     return type_into(shell, [line for line in typed(found) if not held_by(line)])
 
 
-def type_into(shell: Terminal, lines: list[Line]) -> dict[int, str]:
+def type_into(shell: Terminal, lines: Iterable[Line]) -> dict[int, str]:
     """Type the lines, and close the shell; returns line -> what was wrong there."""
     wrong: dict[int, str] = {}
+    numbers = {}
     try:
         for line in lines:
+            numbers[line.command] = line.number
             if line.serves:
                 try:
                     shell.serve(line.command)
@@ -173,7 +176,6 @@ def type_into(shell: Terminal, lines: list[Line]) -> dict[int, str]:
                 wrong[line.number] = f"{line.command}\nprinted:\n{printed}\nthe page shows:\n{line.expected}"
     finally:
         codes = shell.close()
-    numbers = {line.command: line.number for line in lines}
     for command, code in codes.items():
         if code != markdown.DRAINED:
             wrong.setdefault(numbers[command], f"{command}\ndid not drain in order: exit code {code}")
@@ -282,9 +284,10 @@ def _compose(line: Line) -> None:
             assert count.isdigit() or argument == service
 
 
-def test_compose_accepts_the_file_of_the_quickstart(tmp_path: Path) -> None:
-    (tmp_path / "compose.yaml").write_text(QUICKSTART_COMPOSE.text)
-    resolved = json.loads(compose("config", "--format", "json", file=tmp_path / "compose.yaml").stdout)
+def test_compose_accepts_the_file_of_the_service_guide(tmp_path: Path) -> None:
+    (tmp_path / "compose.yaml").write_text(SERVICE_COMPOSE.text)
+    done = compose("config", "--format", "json", file=tmp_path / "compose.yaml", environment={"DB_PASSWORD": "x"})
+    resolved = json.loads(done.stdout)
     assert known(resolved["services"]["agent"]["command"][1:]) == ""
     assert not any(network.get("internal") for network in resolved["networks"].values())
 
@@ -321,7 +324,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         pytest.param(page, marks=[pytest.mark.model] if "hf_hub_download" in page.text else [])
         for page in PAGES
-        if page not in (QUICKSTART, HISTORY, *HOWTOS) and any(not held_by(line) for line in page.lines)
+        if page not in (QUICKSTART, SERVICE, HISTORY, *HOWTOS) and any(not held_by(line) for line in page.lines)
     ],
     ids=str,
 )
@@ -337,7 +340,7 @@ def test_page_commands_produce_the_documented_output(page: Page, folder: Path) -
     [
         pytest.param(line, id=f"{page}:{line.number}: {line.command[:60]}")
         for page in PAGES
-        if page not in (QUICKSTART, *HOWTOS)
+        if page not in (SERVICE, *HOWTOS)
         for line in page.lines
         if held_by(line)
     ],
@@ -437,14 +440,14 @@ def test_the_readmes_figures_are_on_the_benchmarks_page() -> None:
 def test_every_code_block_has_a_known_language(page: Page) -> None:
     # Other tests run these blocks in Docker, Chromium, nginx and PostgreSQL.
     run_elsewhere = {
-        "docs/quickstart.md": {"yaml"},
+        "docs/service.md": {"yaml"},
         "docs/gateway/http.md": {"html"},
         "docs/gateway/deployment.md": {"nginx"},
         "docs/operations/history.md": {"sql"},
         "docs/reference/history.md": {"sql"},
         "docs/reference/sql.md": {"sql"},
     }.get(str(page), ())
-    assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", "mermaid", *run_elsewhere}
+    assert {block.kind for block in page.blocks} <= {"python", "sh", "console", "text", *run_elsewhere}
     assert page.text.count("\n```") == 2 * len(page.blocks)
 
 
@@ -462,9 +465,9 @@ def test_the_manual_stays_within_its_budget() -> None:
     """The generated part of the reference does not count."""
     words = {str(page): len(page.text.partition(reference.MARK)[0].split()) for page in PAGES[1:]}
     guides = [count for name, count in words.items() if not name.startswith("docs/reference/")]
-    assert len(guides) <= 74
-    assert sum(guides) <= 67_000
-    assert sum(words.values()) <= 122_000
+    assert len(guides) <= 70
+    assert sum(guides) <= 52_000
+    assert sum(words.values()) - sum(guides) <= 32_000
 
 
 @every_page

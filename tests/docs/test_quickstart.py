@@ -1,7 +1,7 @@
 """The quickstart works as written. It has a separate file because it belongs to the core set."""
 
-from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, follow
+from tests.docs.test_pages import QUICKSTART, follow
 
 
 def test_quickstart_produces_the_documented_output(tmp_path_factory):
-    assert follow(QUICKSTART_WITHOUT_DOCKER, tmp_path_factory.mktemp("page")) == {}
+    assert follow(QUICKSTART.blocks, tmp_path_factory.mktemp("page")) == {}

@@ -19,7 +19,7 @@ import httpx
 import pytest
 
 import streammesh
-from tests.docs.test_pages import QUICKSTART, QUICKSTART_COMPOSE, save, typed
+from tests.docs.test_pages import SERVICE, SERVICE_COMPOSE, SERVICE_DOCKERFILE, save, typed
 from tests.support.compose import compose_program
 from tests.support.eventually import eventually_sync
 from tests.support.servers import free_port
@@ -262,28 +262,31 @@ def test_the_ask_profile_shares_its_batches_and_waits_for_a_killed_role(project:
     assert json.loads(cli("run", "wait", "again")) == first | {"index": first["index"] | {"changed": 0, "embedded": 0}}
 
 
-def test_the_quickstart_survives_a_killed_container(image: str, tmp_path: Path) -> None:
-    port, name, program = free_port(), f"shop{secrets.token_hex(3)}", compose_program()
-    lines = typed(QUICKSTART.blocks[QUICKSTART.blocks.index(QUICKSTART_COMPOSE) :])
-    file, script = QUICKSTART_COMPOSE.text, "\necho ---\n".join(line.command for line in lines)
+def test_the_service_guide_deploys_survives_a_killed_container_and_releases(image: str, tmp_path: Path) -> None:
+    port, name, program = free_port(), f"refunds{secrets.token_hex(3)}", compose_program()
+    lines = typed(SERVICE.blocks[SERVICE.blocks.index(SERVICE_COMPOSE) :])
+    [request] = (line.command for line in lines if line.command.startswith("curl"))
+    script = "\necho; echo ---\n".join([*(line.command for line in lines), request])
+    files = {"compose.yaml": SERVICE_COMPOSE.text, "Dockerfile": SERVICE_DOCKERFILE.text, "script": script}
     for shown, used in {
-        "127.0.0.1:6379": f"127.0.0.1:{port}",
-        "redis-cli": f"redis-cli -p {port}",
+        "127.0.0.1:8000": f"127.0.0.1:{port}",
+        "localhost:8000": f"127.0.0.1:{port}",
         "streammesh:local": image,
-        "name: shop": f"name: {name}",
-        "shop-agent": f"{name}-agent",
-        "docker compose down": f"redis-cli -p {port} ZCARD '{{mesh}}:agents'",
+        "name: refunds": f"name: {name}",
+        "refunds-agent": f"{name}-agent",
+        "docker build": "docker build --network host",
         "docker compose": shlex.join(program),
     }.items():
-        file, script = file.replace(shown, used), script.replace(shown, used)
-    tmp_path.chmod(0o755)
-    save(QUICKSTART.blocks, tmp_path)
-    (tmp_path / "compose.yaml").write_text(file)
+        files = {file: text.replace(shown, used) for file, text in files.items()}
+    save(SERVICE.blocks, tmp_path)
+    for file, text in files.items():
+        (tmp_path / file).write_text(text)
     try:
-        printed = subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, text=True, timeout=900)
+        printed = subprocess.check_output(["sh", "-e", "script"], cwd=tmp_path, stdin=subprocess.DEVNULL, timeout=1500)
     finally:
         subprocess.run([*program, "down", "--volumes"], cwd=tmp_path, timeout=300, check=True)
-    *_, queue, pending, registry, journal, _, results, survivors = printed.split("---\n")
-    assert (int(queue), pending.split()[0], len(registry.split()), int(survivors)) == (9, "6", 3, 2)
-    assert "payment-17" in journal
-    assert all(f"packed {order}" in results for order in range(1, 10))
+    *_, opened, _, question, journal, _, replay, _, _, _, _, closed = printed.decode().split("---\n")
+    assert (opened.strip(), closed.strip()) == ('"open"', '"paid"')
+    assert "Refund 20000 cents" in question
+    assert "More than 100 EUR" in journal
+    assert "refund-4" in replay or "1 " in replay

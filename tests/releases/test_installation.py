@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import streammesh
-from tests.docs.test_pages import QUICKSTART_WITHOUT_DOCKER, README, held_by, save, type_into, typed
+from tests.docs.test_pages import QUICKSTART, README, held_by, save, type_into
 from tests.releases.release_code import PREVIOUS_RELEASE, ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
@@ -63,7 +63,7 @@ def test_the_quickstart_and_the_readme_run_from_the_wheel(
         (system / name).symlink_to(programs[name])
     environment = CLEAN | {"PATH": os.pathsep.join((str(venv / "bin"), str(system))), "NO_COLOR": "1"}
     readme = [line for line in README.lines if not held_by(line) and line.words[0] != "redis-cli"]
-    for blocks, lines in ((QUICKSTART_WITHOUT_DOCKER, typed(QUICKSTART_WITHOUT_DOCKER)), (README.blocks, readme)):
+    for blocks, lines in ((QUICKSTART.blocks, QUICKSTART.lines), (README.blocks, readme)):
         # The folder's name is short because it will hold a Unix socket.
         folder = tmp_path_factory.mktemp("app")
         save(blocks, folder)

@@ -50,7 +50,7 @@ def drop_tables(sql):
 
 
 def test_the_flask_view_commits_a_task_that_writes_without_a_warning(tmp_path, monkeypatch):
-    save(Page(ROOT / "docs/howto/web-application.md").blocks, tmp_path)
+    save(Page(ROOT / "docs/howto/flask.md").blocks, tmp_path)
     monkeypatch.setenv("STREAMMESH_REDIS_URL", "memory://flask")
     done = subprocess.run(
         [sys.executable, "-c", FLASK_SESSION], cwd=tmp_path, capture_output=True, text=True, check=False
@@ -98,7 +98,7 @@ async def test_the_restore_guide_runs_only_the_work_that_the_operator_keeps(sql,
         await eventually(lambda: not sql.waiting())
     await restore()
     save(Page(ROOT / "docs/operations/restore.md").blocks, tmp_path)
-    monkeypatch.setitem(sys.modules, "store", SimpleNamespace(db=sql.db))
+    monkeypatch.setitem(sys.modules, "books", SimpleNamespace(db=sql.db))
     monkeypatch.setenv("STREAMMESH_REDIS_URL", mesh.url)
     monkeypatch.setenv("STREAMMESH_NAMESPACE", mesh.namespace)
     async with asyncio.TaskGroup() as group:

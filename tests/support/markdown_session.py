@@ -19,6 +19,7 @@ import subprocess
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Protocol
 
@@ -146,6 +147,7 @@ class Shell:
             start_new_session=True,
         )
         self._serving: list[tuple[str, int, Path]] = []
+        self._numbers = count()
 
     def type(self, command: str, timeout: float = 60.0) -> tuple[str, int]:
         """Run a command, and return its combined stdout and stderr and its exit code."""
@@ -175,7 +177,7 @@ class Shell:
     def serve(self, command: str, timeout: float = 120.0) -> str:
         """Start a server command, and return its log when its agents are ready."""
         # `dev` and its agent each import the application, and an LLM library takes many seconds on a busy machine.
-        log = self._folder / f".serving-{len(self._serving)}.log"
+        log = self._folder / f".serving-{next(self._numbers)}.log"
         log.touch()  # the shell may create the file too late for the first read
         # `exec` makes the reported PID that of the server itself, so that `close` can signal it.
         pid, _ = self.type(f"( exec {command.partition(' #')[0]} ) >{shlex.quote(str(log))} 2>&1 & echo $!")
@@ -184,7 +186,8 @@ class Shell:
         wanted = int(processes[1]) if processes else 2 if " dev " in command else 1
 
         def ready() -> bool:
-            assert log.read_text().count(" ready ") >= wanted, log.read_text()
+            phrase = "Uvicorn running" if command.startswith("uvicorn") else " ready "
+            assert log.read_text().count(phrase) >= wanted, log.read_text()
             return True
 
         def ended() -> bool:
@@ -194,14 +197,23 @@ class Shell:
         assert not ended(), f"{command!r} ended at once; it printed:\n{log.read_text()}"
         return log.read_text()
 
+    def stop(self, program: str) -> None:
+        """Stop the server commands of one program, which must drain."""
+        for server in [server for server in self._serving if server[0].split()[0] == program]:
+            assert self._stop(*server[1:]) == DRAINED, server[2].read_text()
+            self._serving.remove(server)
+
+    def _stop(self, pid: int, log: Path) -> int:
+        _, code = self.type(f"kill -TERM {pid}; wait {pid}")
+        # Tracebacks of failed tasks are indented in the log, so only a crash matches here.
+        return code if "\nTraceback" not in f"\n{log.read_text()}" else 1
+
     def close(self) -> dict[str, int]:
         """Stop the server commands in reverse order, then the shell. Return the exit code of each command."""
         codes = {}
         try:
             for command, pid, log in reversed(self._serving):
-                _, code = self.type(f"kill -TERM {pid}; wait {pid}")
-                # Tracebacks of failed tasks are indented in the log, so only a crash matches here.
-                codes[command] = code if "\nTraceback" not in f"\n{log.read_text()}" else 1
+                codes[command] = self._stop(pid, log)
             self._bash.communicate(timeout=10)
         except (TimeoutError, EOFError, BrokenPipeError):
             # A hanging command blocks the shell. Signal the servers directly, so that they can still shut down cleanly

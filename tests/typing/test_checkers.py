@@ -1,6 +1,6 @@
 """Both type checkers find exactly the planted mistakes in `uses.py` and in a caller that uses generated stubs.
 
-They find no errors in `workers/` or in the how-to programs.
+They find no errors in `workers/` or in the programs of the how-to and service guides.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ from pathlib import Path
 import pytest
 
 from streammesh.cli import run
-from tests.docs.test_pages import HOWTOS, save
+from tests.docs.test_howtos import with_driver
+from tests.docs.test_pages import HOWTOS, SERVICE, save
+from tests.support.markdown_session import blocks
 from tests.support.node import node
 
 USES = Path(__file__).with_name("uses.py")
 ROOT = USES.parents[2]
+SERVICE_FILES = ("payments.py", "api.py", "books.py", "panel.py", "refunds.py")
 #: A caller with the types of `stub_agent.py`, and without its code.
 CALLER = """
 from typing import Any, assert_type
@@ -73,10 +76,13 @@ def test_type_checker_finds_exactly_the_planted_mistakes(
     assert run(["stubs", "--app", "tests.typing.stub_agent:agent"]) == 0
     (tmp_path / "shop_stubs.py").write_text(capsys.readouterr().out)
     (tmp_path / "caller.py").write_text(CALLER)
-    for page in HOWTOS:
-        save(page.blocks, tmp_path)
-    programs = sum(block.kind == "python" for page in HOWTOS for block in page.blocks)
-    assert len(list(tmp_path.iterdir())) == 2 + programs, "two programs have one name"
+    # Of the drivers' files, only this one is imported by a page.
+    programs = [block for page in HOWTOS for block in page.blocks if block.kind == "python"]
+    programs += [block for page in HOWTOS for block in blocks(with_driver(page)) if block.name == "storage.py"]
+    # Later steps of the service replace its files.
+    programs += {block.name: block for block in SERVICE.blocks if block.name in SERVICE_FILES}.values()
+    save(programs, tmp_path)
+    assert len(list(tmp_path.iterdir())) == 2 + len(programs), "two programs have one name"
     expected = {"uses.py": wrong(USES.read_text()), "caller.py": wrong(CALLER)}
     if "mypy" in checker:
         (tmp_path / "engine.py").write_text(ENGINE)
