@@ -10,6 +10,7 @@ from streammesh.inspection.doctor.mesh_checks import examine_mesh
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.testing import working
 from tests.support.eventually import eventually
+from tests.support.library import reaches
 
 pytestmark = [
     pytest.mark.everywhere,
@@ -114,7 +115,7 @@ async def test_a_limit_that_is_declared_later_does_not_free_a_task_from_its_name
     assert not cloud.seen
 
 
-async def test_a_waiting_task_is_reported_holds_no_unique_key_and_counts_no_attempts(mesh):
+async def test_a_waiting_task_is_reported_frees_its_unique_key_for_other_agents_and_counts_no_attempts(mesh):
     async def findings():
         return [found for found in await examine_mesh(mesh.store, mesh.keys) if found.subject == "absent agent"]
 
@@ -133,6 +134,19 @@ async def test_a_waiting_task_is_reported_holds_no_unique_key_and_counts_no_atte
         async with working(mesh, model("local")):
             assert not await findings()
             assert await run.result(60) == {"by": "local", "attempt": 1, "texts": None}
+
+
+async def test_unique_calls_for_the_same_absent_name_share_one_task(mesh):
+    ask = {"method": "call", "options": {"to": "local", "unique": "acme"}}
+    async with working(mesh, model("cloud")):
+        first = await mesh.start("ask", ask, id="acme:1")
+        [task] = await eventually(lambda: mesh.tasks("open"))
+        await have_waited(mesh, [task.id], 2)
+        second = await mesh.start("ask", ask, id="acme:2")
+        await reaches(second, "parked")
+        async with working(mesh, local := model("local")):
+            assert await first.result(60) == await second.result(60)
+    assert local.seen == {task.id}
 
 
 async def test_a_task_for_a_gone_agent_holds_no_unique_key_while_no_agent_is_running(mesh):
