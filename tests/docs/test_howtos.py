@@ -1,8 +1,8 @@
 """Runs the how-to guides as `test_pages` runs other pages: saves their files, runs their commands and compares output.
 
 For speed, each page runs in this process. Agents and web applications serve in threads, and `streammesh`, `python` and
-`curl` are function calls. Port 8000 is replaced with a free port. A page's file in `drivers/` continues the page with the
-clients and commands that a reader does not need.
+`curl` are function calls. Port 8000 is replaced with a free port. A page's file in `drivers/` continues the page with
+the clients and commands that a reader does not need.
 """
 
 from __future__ import annotations

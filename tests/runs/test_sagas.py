@@ -12,6 +12,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Reject, Run, TaskContext
 from streammesh.errors import ConfigError, InvalidPayload, RunCancelled, RunFailed
+from streammesh.testing import run_until_idle
 from tests.support.eventually import eventually
 from tests.support.library import reaches
 from tests.support.serving import Serve
@@ -531,3 +532,25 @@ async def test_module_level_compensation_function_runs_once_and_is_not_repeated_
         await run.result(20)
     assert place.read_text() == "5\n"
     assert [one["name"] for one in await run.history() if one["what"] in ("step", "timer")] == [name, "timer"]
+
+
+async def test_back_compensates_in_reverse_and_returns_the_errors(mesh: Mesh) -> None:
+    agent, released = Agent("desk"), []
+
+    @agent.capability("release")
+    async def release(seat: str) -> None:
+        released.append(seat)
+        if seat == "4b":
+            raise ValueError("unknown seat")
+
+    @agent.workflow("book")
+    async def book(run: Run) -> list[str]:
+        async with run.saga() as saga:
+            saga.undo("release", seat="4a")
+            saga.undo("release", seat="4b")
+            return [str(error) for error in await saga.back()]
+
+    handle = await mesh.start("book")
+    await run_until_idle(mesh, agent)
+    assert await handle.result(timeout=30) == ["ValueError: unknown seat"]
+    assert released == ["4b", "4a"]
