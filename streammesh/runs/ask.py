@@ -81,7 +81,7 @@ async def ask(
             text = _with_details(text, data, schema, len(rejected), explained)
         if rejected:
             given |= {"replaces": rejected[-1], "problem": body["problem"]}
-        reworded = _check_wording(commands, path, name, given.get("digest"))
+        reworded = _check_wording(commands, path, name, given.get("digest"), to)
         effect = Effect("ask", path, (left, to, text))
         commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
         commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
@@ -127,28 +127,30 @@ def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
     return "the answer could not be validated"
 
 
-def _check_wording(commands: Commands, path: str, name: str, digest: str | None) -> Record | None:
+def _check_wording(commands: Commands, path: str, name: str, digest: str | None, to: str) -> Record | None:
     """Return the journal's record of this question if the code has since changed its text or options.
 
-    A question is identified by its path, so a changed text counts as rewording. If the old text then appears at another
-    path, the question was moved instead, and its answer went to the wrong question: that raises NonDeterminism.
+    A question is identified by its path, so a changed text counts as rewording. Raises NonDeterminism if the answer
+    would go to the wrong question: the recipient has changed too, or the old text appears at another path.
     """
-    record = commands.cursor.known.get(path)
+    cursor = commands.cursor
+    record = cursor.known.get(path)
     if record is not None and (record["what"] != "ask" or record.get("digest") == digest):
         return None
-    if digest in commands.cursor.reworded:
+    if digest in cursor.reworded:
         commands.mismatch(
-            f"the journal has the question {name!r} at path {commands.cursor.reworded[digest]!r}, but the code "
+            f"the journal has the question {name!r} at path {cursor.reworded[digest]!r}, but the code "
             f"now asks it at {path!r}, after a different question"
         )
     # A fork with a new input, or a replay without the run's ID, may build any text.
-    if (
-        record
-        and "digest" in record
-        and commands.cursor.compares
-        and not (commands.cursor.fork and commands.cursor.fork.has_new_input)
-    ):
-        commands.cursor.reworded[record["digest"]] = path
+    if record and "digest" in record and cursor.compares and not (cursor.fork and cursor.fork.has_new_input):
+        cursor.reworded[record["digest"]] = path
+        # A run that has already acted on the answer gains nothing from becoming stuck.
+        if to and record.get("to", to) != to and cursor.last_command_after <= cursor.consumed:
+            commands.mismatch(
+                f"at path {path!r} the journal asks {record['to']!r} the question {record['name']!r}, but the code "
+                f"asks {to!r} the question {name!r}; guard the new question with run.patched"
+            )
     return record
 
 

@@ -20,9 +20,9 @@ ORIGINAL = ("Refund order 7?\nIt arrived damaged.", ["refund", "refuse"])
 ANSWER = {"what": "done", "of": "ask.0", "result": "refund"}
 
 
-def asking(*questions: tuple[str, list[str]]) -> Function:
+def asking(*questions: tuple[str, list[str]], to: str = "") -> Function:
     async def workflow(run: Run, order: int) -> list[str]:
-        return [await run.ask(text, options=options) for text, options in questions]
+        return [await run.ask(text, options=options, to=to) for text, options in questions]
 
     return workflow
 
@@ -54,6 +54,23 @@ def test_removing_the_chosen_option_raises_non_determinism_if_the_run_already_us
 def test_inserting_a_question_before_an_answered_question_raises_non_determinism() -> None:
     with pytest.raises(NonDeterminism, match="after a different question"):
         replayed(asking(("Refund all orders?", ORIGINAL[1]), ORIGINAL), journal(ANSWER))
+
+
+@pytest.mark.parametrize("answers", [[], [ANSWER]])
+def test_another_question_for_another_recipient_cannot_take_the_answer(answers: list[dict[str, Any]]) -> None:
+    other = ("Is order 7 free of fraud?", ORIGINAL[1])
+    with pytest.raises(NonDeterminism, match=r"run\.patched"):
+        replayed(asking(other, to="compliance"), journal(*answers))
+    for workflow in (asking(other, to="finance"), asking(ORIGINAL, to="compliance")):
+        assert replayed(workflow, journal(*answers))[2] == (("succeeded", b'["refund"]') if answers else None)
+
+
+def test_a_run_that_has_acted_on_its_answer_continues_after_a_change_of_text_and_recipient() -> None:
+    async def workflow(run: Run, order: int) -> None:
+        await run.ask("Pay back order 7?", options=ORIGINAL[1], to="support")
+        await run.call("pay")
+
+    assert replayed(workflow, journal(ANSWER, {"what": "call", "path": "pay.0", "name": "pay", "after": 1}))[2] is None
 
 
 @pytest.mark.anyio
