@@ -68,10 +68,12 @@ def test_doctor_reports_an_unreadable_fsync_policy_as_unknown(hosted) -> None:
     assert "unknown" in durability["text"]
 
 
-async def test_doctor_reports_disabled_aof_as_a_note_instead_of_a_fault_if_redis_has_a_replica(hosted) -> None:
+@pytest.mark.parametrize(("rule", "advice"), [("-config", "provider"), ("+config", "CONFIG SET appendonly")])
+async def test_doctor_reports_disabled_aof_as_a_note_instead_of_a_fault_if_redis_has_a_replica(hosted, rule, advice):
     primary = hosted(appendonly="no", repl_diskless_sync_delay="0")
+    ask(primary, "ACL", "SETUSER", "default", rule)
     alone = (await findings(primary.url))["durability"]
-    assert (alone.verdict, "provider" in alone.cure) == ("fault", True)
+    assert (alone.verdict, advice in alone.cure) == ("fault", True)
     ask(hosted(), "REPLICAOF", "127.0.0.1", primary.port)
 
     async def replicated() -> bool:

@@ -20,7 +20,7 @@ from tests.support.servers import Server
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 SETTINGS = ("STREAMMESH_", "REDIS_")
-THE_REST = "most breaking changes of 0.8 leave no trace in a mesh; the rest are in the changelog"
+THE_REST = "most breaking changes of 0.8 leave no trace in a mesh, so also read the changelog"
 #: Prints the variables that 0.7 named after a Python parameter, each with the documented name.
 RENAMED = """
 import click

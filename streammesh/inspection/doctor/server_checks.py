@@ -184,24 +184,19 @@ def _durability(info: dict[str, str], config: dict[str, str]) -> Iterator[Findin
     if "aof_enabled" not in info:
         text = "unknown: the server does not report whether it writes to disk"
         yield Finding("durability", "note", text, "check persistence and replication in your provider's settings")
-    elif info["aof_enabled"] != "1" and not config:
+    elif info["aof_enabled"] != "1":
         replicated = info.get("connected_slaves", "0") != "0"
         text = "no append-only file: " + (
             "the data survives only while a replica does"
             if replicated
             else "a server crash loses all writes since the last snapshot"
         )
-        fix = "turn on persistence (appendonly) or add a replica in your provider's settings"
+        fix = "" if replicated else "turn on persistence (appendonly) or add a replica in your provider's settings"
+        if config:
+            fix = "CONFIG SET appendonly yes, and add it to the server's configuration file"
         # A provider may hide its replicas, too.
-        known_alone = info.get("connected_slaves") == "0"
-        yield Finding("durability", "fault" if known_alone else "note", text, "" if replicated else fix)
-    elif info["aof_enabled"] != "1":
-        yield Finding(
-            "durability",
-            "fault",
-            "no append-only file: a server crash loses all writes since the last snapshot",
-            "CONFIG SET appendonly yes, and add it to the server's configuration file",
-        )
+        is_alone = not replicated and (bool(config) or "connected_slaves" in info)
+        yield Finding("durability", "fault" if is_alone else "note", text, fix)
     else:
         sync = config.get("appendfsync", "")
         levels: dict[str, tuple[Verdict, str, str]] = {

@@ -47,7 +47,7 @@ async def examine_upgrade(store: Store, keys: Keys) -> list[Finding]:
     elif store.has_level and store.confirmations.default.replicas:
         text = "while a replica is missing, 0.8 raises Unconfirmed for repairs such as a retry, with"
         found += _about([f"durability={store.confirmations.default.name}"], text, "repeat them when it is back")
-    text = "most breaking changes of 0.8 leave no trace in a mesh; the rest are in the changelog"
+    text = "most breaking changes of 0.8 leave no trace in a mesh, so also read the changelog"
     return [*found, Finding("upgrade", "note", text)]
 
 
@@ -71,7 +71,7 @@ async def _declarations(store: Store, keys: Keys, agents: list[AgentInfo]) -> As
     text = "0.8 fails a call by name with a keyword that is both an option and a parameter"
     yield _about(clashes, text, "in such calls, pass the arguments as a dict, and any options after it")
     roles = [parts[0] for agent in agents for parts in map(role_parts, queues_of(agent)) if parts]
-    text = "0.8 fails a vote or collection if a missing role could change its result, and agents have the roles"
+    text = "0.8 gives no result if a missing role could change a vote or collection, and agents have the roles"
     yield _about(roles, text, 'to accept fewer roles, pass missing="ignore" or at_least=1')
     # Release 0.7 does not store the retention of workflows.
     endings = await Endings(store, keys).stored()
