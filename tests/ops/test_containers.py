@@ -289,4 +289,4 @@ def test_the_service_guide_deploys_survives_a_killed_container_and_releases(imag
     assert (opened.strip(), closed.strip()) == ('"open"', '"paid"')
     assert "Refund 20000 cents" in question
     assert "More than 100 EUR" in journal
-    assert "refund-4" in replay or "1 " in replay
+    assert "1 of 1 runs match" in replay
