@@ -23,12 +23,16 @@ BULK = "A filter starts a bulk operation, which agents finish if this command is
 
 def confirmed(verb: str, count: int, what: str, yes: bool) -> None:
     """Ask for confirmation unless ``yes`` is set. Raise Ended if declined, or UsageError if there is no terminal."""
-    if yes:
-        return
+    if not yes:
+        no_terminal = f"{count} {what} match; pass --yes to {verb} them, or --dry-run to list them"
+        confirm("operation", f"{verb} {count} {what}?", no_terminal)
+
+
+def confirm(action: str, question: str, no_terminal: str) -> None:
     if not (sys.stdin.isatty() and sys.stderr.isatty()):
-        raise click.UsageError(f"{count} {what} match; pass --yes to {verb} them, or --dry-run to list them")
-    if not click.confirm(f"{verb} {count} {what}?", err=True):
-        raise Ended("the operation was not confirmed, so nothing was changed", 1)
+        raise click.UsageError(no_terminal)
+    if not click.confirm(question, err=True):
+        raise Ended(f"the {action} was not confirmed, so nothing was changed", 1)
 
 
 async def follow_act(mesh: Mesh, out: Output, act: str, count: int) -> AsyncIterator[tuple[str, str]]:
