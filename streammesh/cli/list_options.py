@@ -51,9 +51,9 @@ def state_option(states: Sequence[str]) -> Callable[[F], F]:
     )
 
 
-def since_option(help: str = "Only entries within this duration or since this time.") -> Callable[[F], F]:
-    """Declare ``--since``, which takes a duration or a timestamp."""
-    return click.option("--since", type=UNTIL, metavar="DURATION|TIME", help=help)
+def time_option(name: str, help: str) -> Callable[[F], F]:
+    """Declare an option that takes a duration or a timestamp."""
+    return click.option(name, type=UNTIL, metavar="DURATION|TIME", help=help)
 
 
 def limit_option(

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from streammesh.cli.list_options import F, since_option, start_of, state_option
-from streammesh.cli.param_types import UNTIL, header_pairs, stacked
+from streammesh.cli.list_options import F, start_of, state_option, time_option
+from streammesh.cli.param_types import header_pairs, stacked
 
 if TYPE_CHECKING:
     from streammesh.client.mesh import Mesh
@@ -16,15 +16,11 @@ if TYPE_CHECKING:
 
 def run_filters(states: Sequence[str]) -> Callable[[F], F]:
     """Declare the filters for a command that takes runs in ``states``."""
-
-    def time_option(name: str, help: str) -> Callable[[F], F]:
-        return click.option(name, type=UNTIL, metavar="DURATION|TIME", help=help)
-
     options: list[Callable[[F], F]] = [
         state_option(states),
         click.option("--workflow", "-w", metavar="NAME", help="Filter by workflow. Use NAME@2 for one version."),
         click.option("--header", "headers", multiple=True, metavar="NAME=VALUE", help="Filter by header. Repeatable."),
-        since_option("Only runs started within this duration or since this time."),
+        time_option("--since", "Only runs started within this duration or since this time."),
         time_option("--until", "Only runs started longer ago than this, or before this time."),
         click.option("--prefix", metavar="TEXT", help="Filter by the start of the ID."),
         click.option("--top-level", is_flag=True, help="Omit child runs."),

@@ -39,6 +39,12 @@ def listen(host: str, port: int, what: str = "console", option: str = "--port") 
     return listening
 
 
+def url_of(listening: socket.socket) -> str:
+    host, port = listening.getsockname()[:2]
+    shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
+    return f"http://{shown}:{port}"
+
+
 def _with_base_path(base: str, app: ASGIApp) -> ASGIApp:
     """Wrap `app` so that its links start with `base`.
 

@@ -11,9 +11,9 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import BULK, confirmed, follow_act
 from streammesh.cli.exit_codes import Missing, WrongState
-from streammesh.cli.list_options import cause_option, full_option, limit_option, since_option, start_of
+from streammesh.cli.list_options import cause_option, full_option, limit_option, start_of, time_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import UNTIL, stacked
+from streammesh.cli.param_types import stacked
 from streammesh.cli.session import Noun, command
 from streammesh.cli.views.causes import key_is_taken, unwanted
 from streammesh.errors import TaskNotFound
@@ -37,8 +37,8 @@ _filters = stacked(
     click.option("--capability", "-c", metavar="NAME", help="Filter by capability. Use inbox for messages."),
     click.option("--error", metavar="REGEX", help="Filter by a regular expression on 'reason: error'."),
     cause_option,
-    since_option(),
-    click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only entries older than this."),
+    time_option("--since", "Only entries within this duration or since this time."),
+    time_option("--until", "Only entries older than this."),
 )
 
 

@@ -7,8 +7,8 @@ import signal
 
 import click
 
+from streammesh.cli.commands.serve import pending_option
 from streammesh.cli.exit_codes import Ended
-from streammesh.cli.param_types import DURATION
 from streammesh.cli.session import Session, command
 
 
@@ -20,12 +20,7 @@ from streammesh.cli.session import Session, command
     metavar="PATTERN[:MODE][:human]",
     help="Offer the matching capabilities and workflows as tools. Repeatable.",
 )
-@click.option(
-    "--pending-after",
-    type=DURATION,
-    metavar="DURATION",
-    help="Report an MCP call as pending after this time (default: 45s).",
-)
+@pending_option
 def mcp_command(session: Session, expose: tuple[str, ...], pending_after: float | None) -> int:
     """Serve MCP tools over standard input and output."""
     try:

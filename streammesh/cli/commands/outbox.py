@@ -10,9 +10,8 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import confirmed
 from streammesh.cli.exit_codes import Missing, WrongState
-from streammesh.cli.list_options import since_option, start_of
+from streammesh.cli.list_options import start_of, time_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import Noun, command
 from streammesh.text.commands import command_line
 
@@ -50,8 +49,8 @@ async def forget(mesh: Mesh, out: Output, name: str) -> None:
 @click.option("--dry-run", is_flag=True, help="List the lost rows without changing anything.")
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only the rows of this task, run or signal. Repeatable.")
 @click.option("--name", "names", multiple=True, help="Only this capability, workflow or signal name. Repeatable.")
-@since_option("Only rows written within this duration or since this time.")
-@click.option("--until", type=UNTIL, metavar="DURATION|TIME", help="Only rows written longer ago, or before this time.")
+@time_option("--since", "Only rows written within this duration or since this time.")
+@time_option("--until", "Only rows written longer ago, or before this time.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 async def recover(
     mesh: Mesh, out: Output, name: str, resend: bool, dismiss: bool, dry_run: bool, yes: bool, **filters: Any

@@ -9,9 +9,8 @@ import click
 
 from streammesh.cli.bulk_prompt_and_progress import confirmed, progress_bar, shows_progress
 from streammesh.cli.exit_codes import Ended
-from streammesh.cli.list_options import start_of
+from streammesh.cli.list_options import start_of, time_option
 from streammesh.cli.output import Output
-from streammesh.cli.param_types import UNTIL
 from streammesh.cli.session import command
 from streammesh.text.commands import with_commands
 from streammesh.wire.times import iso
@@ -35,12 +34,7 @@ _NO_DEDUPLICATION = "IDs stop deduplicating: enqueueing or starting one again re
     "the archive is on, it archives runs first. It works on a full server, and you can interrupt it at any time. "
     "Example: streammesh prune --older-than 1d --workflow ship_order --dry-run",
 )
-@click.option(
-    "--older-than",
-    type=UNTIL,
-    metavar="DURATION|TIME",
-    help="Only work that ended longer ago than this, or before this time.",
-)
+@time_option("--older-than", "Only work that ended longer ago than this, or before this time.")
 @click.option(
     "--workflow",
     "-w",

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from streammesh.cli.list_options import since_option, start_of
+from streammesh.cli.list_options import start_of, time_option
 from streammesh.cli.output import Output, milliseconds
 from streammesh.cli.session import command
 from streammesh.wire.times import duration
@@ -116,7 +116,7 @@ def _complete_event_type(ctx: click.Context, param: click.Parameter, incomplete:
 @click.option("--actions", is_flag=True, help="Print only the actions of operators.")
 @click.option("--correlation", metavar="ID", help="Filter by correlation ID.")
 @click.option("--capability", "-c", metavar="NAME", help="Filter by capability.")
-@since_option("Start with the events within this duration or since this time (default: all stored events).")
+@time_option("--since", "Start with the events within this duration or since this time (default: all stored events).")
 async def events_command(
     mesh: Mesh,
     out: Output,

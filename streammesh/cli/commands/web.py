@@ -95,19 +95,17 @@ async def console(mesh: Mesh, rules: Access, listening: socket, base: str = "") 
     """Serve the console on the socket for the duration of the block, and yield a one-time login link."""
     from streammesh.web.application import application_of
     from streammesh.web.console import Console
-    from streammesh.web.server import served
+    from streammesh.web.server import served, url_of
 
     try:
         user = getpass.getuser()
     except (KeyError, OSError):
         # A container's user may have no passwd entry.
         user = "operator"
-    host, port = listening.getsockname()[:2]
-    shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
     base = base.rstrip("/")
     instance = Console(mesh, rules)
     try:
         async with served(application_of(instance), listening, base):
-            yield f"http://{shown}:{port}{base}/login?code={rules.code(user)}"
+            yield f"{url_of(listening)}{base}/login?code={rules.code(user)}"
     finally:
         await instance.close()
