@@ -120,9 +120,7 @@ async def digest(mesh: Mesh, out: Output, agents: tuple[str, ...], timeout: floa
             newest[owner] = max(newest.get(owner, (0, 0)), (generation, version))
     found = convergence(reply["root"] for reply in active)
     rows = []
-    for reply in answers:
-        if not reply.get("active"):
-            continue
+    for reply in active:
         known = {owner: (generation, version) for owner, generation, version, _ in reply["owners"]}
         behind = sorted(owner for owner, place in newest.items() if known.get(owner, (0, 0)) < place)
         rows.append((reply, {owner: version for owner, (_, version) in known.items()}, behind))
@@ -238,16 +236,12 @@ async def get(mesh: Mesh, out: Output, key: str, agent: str | None, at: str | No
         )
         answers = [*answers, *(reply for replies in found for reply in replies if "error" in reply)]
         published = [(owner, reply.get("values", {})) for owner, (reply,) in zip(owners, found, strict=True)]
-    matches = [(owner, values[key]) for owner, values in published if key in values]
-    if out.json:
-        out.lines({"agent": owner, "key": key, "value": value} for owner, value in matches)
-    elif out.quiet:
-        for owner, _ in matches:
-            out.line(owner)
-    elif matches and agent:
-        out.result(matches[0][1])
-    elif matches:
-        out.table(("AGENT", "VALUE"), [(owner, json_text(value)) for owner, value in matches])
+    matches = [{"agent": owner, "key": key, "value": values[key]} for owner, values in published if key in values]
+    if not out.listed(matches, dict, lambda match: match["agent"]) and matches:
+        if agent:
+            out.result(matches[0]["value"])
+        else:
+            out.table(("AGENT", "VALUE"), [(match["agent"], json_text(match["value"])) for match in matches])
     code = _warn_unresponsive(out, answers)
     if not matches and not code:
         if observer:

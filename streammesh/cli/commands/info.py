@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -227,10 +230,8 @@ async def top_command(mesh: Mesh, out: Output, interval: float, count: int | Non
     """Show a live view of queues and agents."""
     server = await server_of(mesh)
     earlier = await mesh.status.overview()
-    draw = _live(out)
-    try:
-        number = 0
-        while count is None or number < count:
+    with _live(out) as draw:
+        for _ in itertools.count() if count is None else range(count):
             await asyncio.sleep(max(0.1, interval))
             seen = await mesh.status.overview()
             rates = seen.rates(earlier)
@@ -241,9 +242,6 @@ async def top_command(mesh: Mesh, out: Output, interval: float, count: int | Non
             else:
                 draw(_screen(mesh, out, server, seen, rates, runs))
             earlier = seen
-            number += 1
-    finally:
-        draw(None)
 
 
 def _screen(
@@ -276,27 +274,19 @@ def _bar(busy: int, slots: int, width: int = 16) -> str:
     return "█" * full + "·" * (width - full)
 
 
-def _live(out: Output) -> Any:
-    """Return a function that redraws the screen on a terminal, and appends it elsewhere. Pass it None to finish."""
+@contextmanager
+def _live(out: Output) -> Iterator[Callable[[list[str]], object]]:
+    """Provide a function that redraws the screen on a terminal, and appends it elsewhere."""
 
-    def plain(lines: list[str] | None) -> None:
-        for line in lines or ():
+    def append(lines: list[str]) -> None:
+        for line in lines:
             out.line(line)
 
-    if not out.tty or out.json:
-        return plain
-    try:
-        from rich.live import Live
-        from rich.text import Text
-    except ImportError:
-        return plain
-    live = Live(auto_refresh=False, screen=True, transient=True)
-    live.start()
+    if not out.tty or out.json or find_spec("rich") is None:
+        yield append
+        return
+    from rich.live import Live
+    from rich.text import Text
 
-    def draw(lines: list[str] | None) -> None:
-        if lines is None:
-            live.stop()
-        else:
-            live.update(Text.from_ansi("\n".join(out.safe(line) for line in lines)), refresh=True)
-
-    return draw
+    with Live(auto_refresh=False, screen=True, transient=True) as live:
+        yield lambda lines: live.update(Text.from_ansi("\n".join(map(out.safe, lines))), refresh=True)
