@@ -42,7 +42,7 @@ from streammesh.text.commands import command_line
 from streammesh.text.printable import clean, json_text, pasteable
 from streammesh.web.access import Access
 from streammesh.web.form_text import ExactFormText, exact
-from streammesh.web.guard import base_of, current_user, hidden_fields, is_viewer
+from streammesh.web.guard import base_of, current_user, form_of, hidden_fields, is_viewer
 from streammesh.web.outcomes import DONE
 from streammesh.web.redaction import redacted
 from streammesh.web.shared_looks import SharedLooks
@@ -266,6 +266,14 @@ class Console:
     def by(self, request: Request) -> str:
         """Return the actor name that records, journals and events store for this request."""
         return f"{current_user(request)} via web"
+
+
+def action_of(request: Request, *supported: str) -> str:
+    """Return the action of the submitted form. Raises `InvalidPayload` unless it is ``supported``."""
+    action = dict(form_of(request)).get("act")
+    if action is None or action not in supported:
+        raise unknown_action(action)
+    return action
 
 
 def unknown_action(action: str | None) -> MeshError:

@@ -9,8 +9,7 @@ from streammesh.errors import UnknownAgent
 from streammesh.registry.membership_events import Membership
 from streammesh.store.lenient_replies import entries_of, number, whole
 from streammesh.text.commands import command_line
-from streammesh.web.console import Console, unknown_action
-from streammesh.web.guard import form_of
+from streammesh.web.console import Console, action_of
 from streammesh.wire.times import duration
 
 #: How many recent membership events are searched for an agent that is no longer running.
@@ -77,8 +76,6 @@ async def _departure(console: Console, id: str) -> str:
 
 
 async def act(console: Console, request: Request) -> Response:
-    action = dict(form_of(request)).get("act")
-    if action != "drain":
-        raise unknown_action(action)
+    action_of(request, "drain")
     await console.mesh.registry.drain(request.path_params["id"], by=console.by(request))
     return console.done(request, "draining", "/agents")

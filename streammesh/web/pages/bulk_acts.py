@@ -17,7 +17,7 @@ from streammesh.inspection.task_listing import FIELDS
 from streammesh.store.shared_reads import SHARED
 from streammesh.tasks.record import TaskState
 from streammesh.text.commands import command_line
-from streammesh.web.console import Console, unknown_action
+from streammesh.web.console import Console, action_of
 from streammesh.web.guard import form_of
 from streammesh.web.list_filter import ListFilter
 from streammesh.web.previewed import confirmed_ids, marks_of, must_type
@@ -137,7 +137,6 @@ async def show(console: Console, request: Request) -> Response:
 
 
 async def act(console: Console, request: Request) -> Response:
-    if (verb := dict(form_of(request)).get("act")) != "stop":
-        raise unknown_action(verb)
+    action_of(request, "stop")
     stopped = await console.mesh.bulk.stop(request.path_params["id"], by=console.by(request))
     return console.done(request, "stopped" if stopped else "closed")

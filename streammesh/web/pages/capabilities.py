@@ -10,8 +10,7 @@ from starlette.responses import Response
 from streammesh.errors import NoCapableAgent
 from streammesh.registry.agent_info import queues_of
 from streammesh.text.commands import command_line
-from streammesh.web.console import CAPABILITIES, Console, unknown_action
-from streammesh.web.guard import form_of
+from streammesh.web.console import CAPABILITIES, Console, action_of
 from streammesh.web.pages.limits import full_limits
 from streammesh.web.pages.overview import rates
 from streammesh.web.task_chart import task_chart
@@ -55,11 +54,7 @@ async def show(console: Console, request: Request) -> Response:
 
 
 async def act(console: Console, request: Request) -> Response:
-    name, by, form = request.path_params["name"], console.by(request), dict(form_of(request))
-    match form.get("act"):
-        case "pause":
-            return console.done(request, "paused" if await console.mesh.pause(name, by=by) else "unchanged")
-        case "resume":
-            return console.done(request, "resumed" if await console.mesh.resume(name, by=by) else "unchanged")
-        case other:
-            raise unknown_action(other)
+    name, by = request.path_params["name"], console.by(request)
+    if action_of(request, "pause", "resume") == "pause":
+        return console.done(request, "paused" if await console.mesh.pause(name, by=by) else "unchanged")
+    return console.done(request, "resumed" if await console.mesh.resume(name, by=by) else "unchanged")

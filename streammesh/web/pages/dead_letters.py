@@ -14,7 +14,7 @@ from streammesh.store.lenient_replies import whole
 from streammesh.store.shared_reads import SHARED
 from streammesh.tasks.dead_letters import DeadLetter
 from streammesh.text.commands import command_line
-from streammesh.web.console import Console, unknown_action
+from streammesh.web.console import Console, action_of
 from streammesh.web.downloads import download
 from streammesh.web.guard import form_of
 from streammesh.wire.text_checks import LONGEST_TEXT, truncated
@@ -79,10 +79,8 @@ async def show(console: Console, request: Request) -> Response:
 
 async def act(console: Console, request: Request) -> Response:
     """Replay or delete the selected dead letters one by one, and record them as a single action."""
-    form = form_of(request)
-    action, references = dict(form).get("act"), [value for name, value in form if name == "letter"]
-    if action not in ("replay", "remove"):
-        raise unknown_action(action)
+    action = action_of(request, "replay", "remove")
+    references = [value for name, value in form_of(request) if name == "letter"]
     if not references:
         raise InvalidPayload("nothing was done: select at least one dead letter")
     mesh, by = console.mesh, console.by(request)

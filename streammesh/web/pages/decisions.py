@@ -12,8 +12,7 @@ from streammesh.serialization import codec
 from streammesh.text.commands import command_line
 from streammesh.voting.record import deadline_of, role_tasks
 from streammesh.voting.votes import Votes
-from streammesh.web.console import Console, unknown_action
-from streammesh.web.guard import form_of
+from streammesh.web.console import Console, action_of
 
 LIMIT = 50
 
@@ -65,9 +64,7 @@ async def show_vote(console: Console, request: Request) -> Response:
 
 
 async def close_vote(console: Console, request: Request) -> Response:
-    action = dict(form_of(request)).get("act")
-    if action != "cancel":
-        raise unknown_action(action)
+    action_of(request, "cancel")
     id, by = request.path_params["id"], console.by(request)
     if (await console.mesh.votes.record(id)).state != "open":
         return console.done(request, "closed")
@@ -90,9 +87,7 @@ async def show_auction(console: Console, request: Request) -> Response:
 
 
 async def cancel_auction(console: Console, request: Request) -> Response:
-    action = dict(form_of(request)).get("act")
-    if action != "cancel":
-        raise unknown_action(action)
+    action_of(request, "cancel")
     id, by = request.path_params["id"], console.by(request)
     reply = (await console.mesh.auctions.cancel(id, by=by)).partition(" ")[0]
     if reply in ("ok", "running"):

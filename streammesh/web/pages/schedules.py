@@ -10,8 +10,7 @@ from starlette.responses import Response
 from streammesh.registry.interfaces import Kind
 from streammesh.store.lenient_replies import whole
 from streammesh.text.commands import command_line
-from streammesh.web.console import Console, unknown_action
-from streammesh.web.guard import form_of
+from streammesh.web.console import Console, action_of
 from streammesh.web.pages.start import start_outcome
 
 UPCOMING_TIMES = 5
@@ -52,19 +51,15 @@ async def show(console: Console, request: Request) -> Response:
 
 async def act(console: Console, request: Request) -> Response:
     schedule, by = console.mesh.schedules.named(request.path_params["name"]), console.by(request)
-    match dict(form_of(request)).get("act"):
-        case "run-now":
-            before, id = await schedule.record(), await schedule.run_now(by=by)
-            kind: Kind = "workflow" if before.kind == "workflow" else "capability"
-            outcome = await start_outcome(console, kind, before.target, whole(before.fields.get("version")) or 1)
-            if before.kind == "workflow":
-                return console.done(request, outcome, f"/runs/{id}")
-            is_new = id != before.last and id.startswith(f"{console.mesh.keys.id_stem(before.name)}~")
-            return console.done(request, outcome if is_new else "merged", f"/tasks/{id}")
-        case "pause" | "resume" as action:
-            reply = await (schedule.pause if action == "pause" else schedule.resume)(by=by)
-            state = (await schedule.record()).state
-            is_same = reply != "ok" and state in ("active", "paused")
-            return console.done(request, "unchanged" if is_same else _DONE[state])
-        case other:
-            raise unknown_action(other)
+    if (action := action_of(request, "run-now", "pause", "resume")) == "run-now":
+        before, id = await schedule.record(), await schedule.run_now(by=by)
+        kind: Kind = "workflow" if before.kind == "workflow" else "capability"
+        outcome = await start_outcome(console, kind, before.target, whole(before.fields.get("version")) or 1)
+        if before.kind == "workflow":
+            return console.done(request, outcome, f"/runs/{id}")
+        is_new = id != before.last and id.startswith(f"{console.mesh.keys.id_stem(before.name)}~")
+        return console.done(request, outcome if is_new else "merged", f"/tasks/{id}")
+    reply = await (schedule.pause if action == "pause" else schedule.resume)(by=by)
+    state = (await schedule.record()).state
+    is_same = reply != "ok" and state in ("active", "paused")
+    return console.done(request, "unchanged" if is_same else _DONE[state])

@@ -11,9 +11,8 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.inspection.task_explain import TaskExplainer
 from streammesh.tasks.record import TaskRecord, TaskState
 from streammesh.text.commands import command_line
-from streammesh.web.console import LOOKED_AT, Console, unknown_action
+from streammesh.web.console import LOOKED_AT, Console, action_of
 from streammesh.web.downloads import download
-from streammesh.web.guard import form_of
 from streammesh.web.list_filter import ListFilter
 from streammesh.web.redaction import redacted
 
@@ -117,14 +116,10 @@ async def show(console: Console, request: Request) -> Response:
 
 async def act(console: Console, request: Request) -> Response:
     id, mesh, by = request.path_params["id"], console.mesh, console.by(request)
-    match dict(form_of(request)).get("act"):
-        case "cancel":
-            reply = (await mesh.queue.cancel([id], by=by))[0].partition(" ")[0]
-            return console.done(request, {"ok": "cancelled", "running": "asked"}.get(reply, reply))
-        case "retry":
-            reply = (await mesh.queue.retry([id]))[0].partition(" ")[0]
-            if reply == "ok":
-                await mesh.registry.record_act("retry", task=id, by=by)
-            return console.done(request, {"ok": "replayed"}.get(reply, reply))
-        case other:
-            raise unknown_action(other)
+    if action_of(request, "cancel", "retry") == "cancel":
+        reply = (await mesh.queue.cancel([id], by=by))[0].partition(" ")[0]
+        return console.done(request, {"ok": "cancelled", "running": "asked"}.get(reply, reply))
+    reply = (await mesh.queue.retry([id]))[0].partition(" ")[0]
+    if reply == "ok":
+        await mesh.registry.record_act("retry", task=id, by=by)
+    return console.done(request, {"ok": "replayed"}.get(reply, reply))
