@@ -148,8 +148,8 @@ class Calls:
 
         ``trace`` is the trace context of the protocol's message, which overrides that of the HTTP request.
         """
-        id, created = await self._start(caller, name, payload, key, headers=headers, trace=trace)
-        return self._view_of(await self._record(caller, id), created=created)
+        id, _ = await self._start(caller, name, payload, key, headers=headers, trace=trace)
+        return await self.view(caller, id)
 
     async def deliver(self, sender: Caller, name: str, delivery: Delivery) -> str:
         """Start the call for a webhook's event, or retry the event's unhandled call. Return the call's ID."""
@@ -219,8 +219,8 @@ class Calls:
         notes.call, notes.started = id, name if created else ""
         return id, created
 
-    def _view_of(self, record: CallRecord, *, created: bool = False) -> CallView:
-        return view_of(record, created=created, human=any(map(self._catalog.is_human, record.asking)))
+    def _view_of(self, record: CallRecord) -> CallView:
+        return view_of(record, human=any(map(self._catalog.is_human, record.asking)))
 
     async def _record(self, caller: Caller, id: str) -> CallRecord:
         with public_errors():
@@ -245,11 +245,9 @@ class Calls:
                             break
         return view or await self.view(caller, id)
 
-    async def changes(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
+    def changes(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
         """Yield the view now and after each change, until the call ends or the gateway stops."""
-        async with aclosing(self._merged(self._views(caller, id))) as views:
-            async for view in views:
-                yield view
+        return self._merged(self._views(caller, id))
 
     async def _views(self, caller: Caller, id: str) -> AsyncGenerator[CallView]:
         with public_errors():

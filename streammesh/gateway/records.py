@@ -213,7 +213,6 @@ class CallRecords:
         headers: Mapping[str, str] | None = None,
         with_headers: Sequence[str] = (),
         open_only: bool = False,
-        since: datetime | None = None,
     ) -> Page[CallRecord]:
         """List the owner's calls, newest first, without results. Raises InvalidPayload for an invalid filter.
 
@@ -221,7 +220,7 @@ class CallRecords:
         """
         wanted = {**(headers or {}), CALL_HEADER: owner}
         names = (*LISTED_FIELDS, *(f"header.{name}" for name in with_headers))
-        found = await self._search(wanted, names, check_limit(limit) + 1, open_only, since, cursor)
+        found = await self._search(wanted, names, check_limit(limit) + 1, open_only, cursor)
         positions = sorted((fields["position"].split(" ") for fields in found.values()), reverse=True)
 
         async def listed(id: str) -> CallRecord:
@@ -239,14 +238,13 @@ class CallRecords:
         names: Sequence[str],
         count: int,
         open_only: bool,
-        since: datetime | None = None,
         cursor: str | None = None,
     ) -> Found:
         """Return at least the newest ``count`` tasks and runs, each with its ``position`` in the index."""
         state = "open" if open_only else None
         states = {"task": states_of(state, TaskState), "run": states_of(state, RunState)}
         queries = [
-            Query.of(kind, (*first, *names), states[kind], None, headers, None, since, None, cursor)
+            Query.of(kind, (*first, *names), states[kind], None, headers, None, None, None, cursor)
             for kind, first in _SEARCHED.items()
         ]
         store, keys = self._mesh.store, self._mesh.keys

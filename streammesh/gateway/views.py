@@ -39,7 +39,6 @@ class CallView:
     name: str
     state: str
     final: bool
-    created: bool
     result: Any
     error: str
     broken: bool
@@ -54,7 +53,7 @@ class CallView:
     human: bool = False
 
 
-def view_of(record: CallRecord, *, created: bool = False, human: bool = False) -> CallView:
+def view_of(record: CallRecord, *, human: bool = False) -> CallView:
     """Translate a record. Only the text of a `Reject` or of invalid input becomes the error."""
     error = ""
     if record.state in ("succeeded", "cancelled"):
@@ -72,7 +71,6 @@ def view_of(record: CallRecord, *, created: bool = False, human: bool = False) -
         name=record.name,
         state=state,
         final=record.final,
-        created=created,
         result=record.result,
         error=error,
         broken=record.reason in _BROKEN,
