@@ -10,9 +10,9 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from streammesh.errors import InvalidPayload
-from streammesh.inspection.all_records import matching
 from streammesh.inspection.list_filters import since_text
 from streammesh.inspection.runs.run_conditions import NO_CONDITIONS, RunConditions
+from streammesh.store.lenient_replies import list_of
 from streammesh.store.shared_reads import SHARED
 from streammesh.store.store import Store
 from streammesh.wire.keys import Keys
@@ -143,15 +143,25 @@ class Query:
         return {id: found[id] for id in self.newest(found, count)[0]} if len(found) > 2 * count else found
 
     async def batches(self, store: Store, keys: Keys) -> AsyncIterator[Found]:
-        """Yield all matches in unordered batches, by reading every record."""
+        """Yield all matches in unordered batches. The scan reads every record, in pages that do not block Redis."""
         SHARED.set(None)  # as in `Query.search`
         names = (*self.fields, *self.headers[::2])
-        async for batch in matching(store, keys, self.kind, names, self.matches, self.prefix):
-            yield {
-                id: {name: record[name] for name in self.fields if name in record}
-                for id, record in batch
-                if self.since <= self.position(id, record) < self.before
-            }
+        for shard in range(keys.shards):
+            start, cursor, seen = f"{keys.prefix(shard)}{self.kind}:", "0", set[str]()
+            while True:
+                cursor, scanned = await store.command("SCAN", cursor, "MATCH", f"{start}{self.prefix}*", "COUNT", 1000)
+                replies = await store.commands([("HMGET", key, *names) for key in scanned])
+                batch: Found = {}
+                for key, reply in zip(scanned, replies, strict=True):
+                    # The record is empty if the key has the wrong type.
+                    id, record = key.removeprefix(start), dict(zip(names, list_of(reply), strict=False))
+                    if id not in seen and self.matches(record):
+                        seen.add(id)
+                        if self.since <= self.position(id, record) < self.before:
+                            batch[id] = {name: record[name] for name in self.fields if record.get(name)}
+                yield batch
+                if cursor == "0":
+                    break
 
     def matches(self, record: Mapping[str, Any]) -> bool:
         """Check every filter except the prefix and the position."""

@@ -598,9 +598,7 @@ logging.getLogger("shop").error("the payment service is down")
     assert "StoreUnavailable" in out
 
 
-@pytest.mark.parametrize(
-    "module", ["anyio._backends._asyncio", "stringprep", "_itertools", "task_listing", "all_records"]
-)
+@pytest.mark.parametrize("module", ["anyio._backends._asyncio", "stringprep", "_itertools", "task_listing", "paging"])
 def test_child_forked_during_the_first_call_of_another_thread_can_use_the_client(
     script: Callable[..., subprocess.Popen[str]], module: str
 ) -> None:
