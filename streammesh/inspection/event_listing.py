@@ -70,46 +70,37 @@ def event_streams(keys: Keys) -> list[str]:
     return [*map(keys.events, range(keys.shards)), keys.control]
 
 
-class EventListing:
-    """Lists the events of one mesh."""
-
-    def __init__(self, store: Store, keys: Keys) -> None:
-        self._store = store
-        self._keys = keys
-
-    async def newest(self, limit: int, wanted: EventFilter) -> list[Event]:
-        """Return up to `limit` events, newest first. Among actions, consecutive task cancellations are folded."""
-        most = LOOKED_AT if wanted.only_actions else limit
-        found = await asyncio.gather(*(self._search(stream, most, wanted) for stream in event_streams(self._keys)))
-        events: list[Event] = []
-        for event in sorted(chain(*found), key=lambda event: -event.at):
-            if wanted.only_actions and events and event.kind == "task.cancelled" and _alike(events[-1], event):
-                events[-1] = replace(events[-1], more=events[-1].more + 1)
-            else:
-                events.append(event)
-        return events[:limit]
-
-    async def _search(self, stream: str, limit: int, wanted: EventFilter) -> list[Event]:
-        found: list[Event] = []
-        last = "+"
-        for _ in range(LOOKED_AT // PAGE_SIZE):
-            page = entries_of(await self._store.look("XREVRANGE", stream, last, "-", "COUNT", PAGE_SIZE))
-            for entry, fields in page:
-                if wanted.matches(fields):
-                    fields.pop("at", None)
-                    kind, text = fields.pop("type", ""), fields.pop("msg", "")
-                    found.append(Event(number(entry.partition("-")[0]), kind, text, fields))
-                if len(found) == limit:
-                    return found
-            if len(page) < PAGE_SIZE:
-                break
-            last = f"({page[-1][0]}"
-        return found
+async def newest_events(store: Store, keys: Keys, limit: int, wanted: EventFilter) -> list[Event]:
+    """Return up to `limit` events, newest first. Among actions, consecutive task cancellations are folded."""
+    most = LOOKED_AT if wanted.only_actions else limit
+    found = await asyncio.gather(*(_search(store, stream, most, wanted) for stream in event_streams(keys)))
+    events: list[Event] = []
+    for event in sorted(chain(*found), key=lambda event: -event.at):
+        folds = wanted.only_actions and event.kind == "task.cancelled"
+        if folds and events and _fold_key(events[-1]) == _fold_key(event):
+            events[-1] = replace(events[-1], more=events[-1].more + 1)
+        else:
+            events.append(event)
+    return events[:limit]
 
 
-def _alike(event: Event, other: Event) -> bool:
-    return (event.kind, event.text, event.fields.get("capability")) == (
-        other.kind,
-        other.text,
-        other.fields.get("capability"),
-    )
+async def _search(store: Store, stream: str, limit: int, wanted: EventFilter) -> list[Event]:
+    found: list[Event] = []
+    last = "+"
+    for _ in range(LOOKED_AT // PAGE_SIZE):
+        page = entries_of(await store.look("XREVRANGE", stream, last, "-", "COUNT", PAGE_SIZE))
+        for entry, fields in page:
+            if wanted.matches(fields):
+                fields.pop("at", None)
+                kind, text = fields.pop("type", ""), fields.pop("msg", "")
+                found.append(Event(number(entry.partition("-")[0]), kind, text, fields))
+            if len(found) == limit:
+                return found
+        if len(page) < PAGE_SIZE:
+            break
+        last = f"({page[-1][0]}"
+    return found
+
+
+def _fold_key(event: Event) -> tuple[str | None, ...]:
+    return event.kind, event.text, event.fields.get("capability")

@@ -121,12 +121,8 @@ class MeshOverview:
 
     async def names(self) -> list[str]:
         """List every capability that was ever used, excluding agent inboxes."""
-        found: set[str] = set()
-        for reply in await self._store.commands(
-            [("SMEMBERS", self._keys.caps(shard)) for shard in range(self._keys.shards)]
-        ):
-            found.update(list_of(reply))
-        return sorted(found - {"inbox"})
+        replies = await self._store.commands(("SMEMBERS", self._keys.caps(shard)) for shard in range(self._keys.shards))
+        return sorted({name for reply in replies for name in list_of(reply)} - {"inbox"})
 
     async def page(self, limit: int = PAGE, agents: Iterable[AgentInfo] | None = None) -> tuple[list[str], int]:
         """Return up to `limit` sorted capability names and the approximate total.

@@ -80,8 +80,9 @@ class Traces:
         for flow in flows:
             await self._flow(flow, found)
             fresh = [node for node in list(found.values()) if node.kind == "run" and node.id not in seen]
-            if flow not in found and await self._exists(flow):
-                fresh += [found[flow]] if (await self._root(flow, found)).kind == "run" else []
+            if flow not in found and (kind := await self._kind_of(flow)):
+                found[flow] = Traced(kind, flow)
+                fresh += [found[flow]] if kind == "run" else []
             for run in fresh:
                 seen.add(run.id)
                 flows.append(run.id)
@@ -90,22 +91,18 @@ class Traces:
                 break
         await self._events(seen, found)
         await self._records(found)
-        if not found and not await self._exists(root):
+        if not found and not await self._kind_of(root):
             raise TaskNotFound(f"no trace found for {id}: it never existed in this mesh, or it has expired")
         return _tree(root, found)
 
     async def _hash(self, key: str) -> dict[str, str]:
         return fields_of(await self._store.look("HGETALL", key))
 
-    async def _exists(self, id: str) -> bool:
-        return bool(await self._store.command("EXISTS", self._keys.task(id))) or bool(
-            await self._store.command("EXISTS", self._keys.run(id))
-        )
-
-    async def _root(self, id: str, found: dict[str, Traced]) -> Traced:
-        run = await self._store.command("EXISTS", self._keys.run(id))
-        found[id] = Traced("run" if run else "task", id)
-        return found[id]
+    async def _kind_of(self, id: str) -> str:
+        """Return `run` or `task` if such a record exists, or else ''."""
+        if await self._store.command("EXISTS", self._keys.run(id)):
+            return "run"
+        return "task" if await self._store.command("EXISTS", self._keys.task(id)) else ""
 
     async def _flow(self, flow: str, found: dict[str, Traced]) -> None:
         """Add the nodes that the Lua scripts recorded in the flow's log."""
