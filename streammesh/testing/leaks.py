@@ -41,12 +41,9 @@ async def leaked_keys(mesh: Mesh) -> list[str]:
         if ttl != -1:
             continue
         kind, _, rest = key.partition("}:")[2].partition(":")
-        if kind == "task":
+        if kind in ("task", "run"):
             state = await mesh.store.command("HGET", key, "state")
-            leaks.append(f"task {rest} is {state}, without a TTL")
-        elif kind == "run":
-            state = await mesh.store.command("HGET", key, "state")
-            leaks.append(f"run {rest} is {state}, without a TTL")
+            leaks.append(f"{kind} {rest} is {state}, without a TTL")
         elif kind in ("inbox", "mail") and await mesh.store.command("ZSCORE", f"{mesh.keys.prefix()}vanished", rest):
             # The next sweep deletes the streams of a dead agent.
             continue

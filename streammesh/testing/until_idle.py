@@ -119,8 +119,7 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
     for topic in (topic for agent in agents for topic in agent.topics):
         # A test publishes before its agents have ever run.
         await mesh.topics.declare(topic.name, topic.target.name, "head")
-    seconds, microseconds = await mesh.store.command("TIME")
-    started_ms = int(seconds) * 1000 + int(microseconds) // 1000 + await mesh.store.clock_offset_ms(mesh.keys.clock())
+    started_ms = await mesh.status.now_ms()
     serving = await _start(mesh, agents)
     attempts = fired = 0
     # Poll a deadline instead of cancelling. Before Python 3.12, the in-memory server can swallow a cancellation.
@@ -135,7 +134,7 @@ async def _run_until_idle(mesh: Mesh, agents: tuple[Agent, ...], timeout: float,
                     task.result()
                     raise RuntimeError("an agent stopped before its work was done; look for a call of agent.stop()")
             if not ready:
-                ready = {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh)
+                ready = await _are_ready(mesh, agents)
             else:
                 before, pending = pending, await _pending_work(mesh, agents)
                 last_progress = last_progress if pending == before else clock()
@@ -213,26 +212,20 @@ async def working(
     ready after ``timeout`` seconds. Agent startup errors propagate. The other options are as in `run_until_idle`.
     """
     with _switched(mesh, agents, replay_every_step, isolation), await _django_transaction():
-        async with _working(mesh, agents, timeout):
+        await _check_sleep()
+        serving = await _start(mesh, agents)
+        try:
+            async with asyncio.timeout(timeout):
+                while not await _are_ready(mesh, agents):
+                    for task in serving:
+                        if task.done():
+                            task.result()
+                    await asyncio.sleep(0.005)
             yield
-
-
-@asynccontextmanager
-async def _working(mesh: Mesh, agents: tuple[Agent, ...], timeout: float) -> AsyncIterator[None]:
-    await _check_sleep()
-    serving = await _start(mesh, agents)
-    try:
-        async with asyncio.timeout(timeout):
-            while not {agent.serving.id if agent.serving else "" for agent in agents} <= await _ready(mesh):
-                for task in serving:
-                    if task.done():
-                        task.result()
-                await asyncio.sleep(0.005)
-        yield
-    finally:
-        for agent in agents:
-            agent.stop()
-        await asyncio.gather(*serving, return_exceptions=True)
+        finally:
+            for agent in agents:
+                agent.stop()
+            await asyncio.gather(*serving, return_exceptions=True)
 
 
 @contextmanager
@@ -256,8 +249,9 @@ async def _entered(context: AbstractAsyncContextManager[None]) -> AbstractAsyncC
     return context
 
 
-async def _ready(mesh: Mesh) -> set[str]:
-    return {info.id for info in await mesh.agents() if info.state == "ready"}
+async def _are_ready(mesh: Mesh, agents: tuple[Agent, ...]) -> bool:
+    ids = {agent.serving.id if agent.serving else "" for agent in agents}
+    return ids <= {info.id for info in await mesh.agents() if info.state == "ready"}
 
 
 async def _fire_everything(mesh: Mesh, timers: bool) -> int:
@@ -283,11 +277,11 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
             outside.append(f"messages of the topic {topic.name} for {topic.target.name}")
     keys = mesh.keys
     capabilities = await mesh.registry.capabilities()
+    served = (name for agent in agents for name in agent.handlers | agent._role_handlers())
+    names = [name for name in served if not capabilities.get(name, {}).get("paused")]
     streams = {
         keys.tasks(name, lane, shard): name + ("" if lane == "normal" else f" ({lane})")
-        for agent in agents
-        for name in agent.handlers | agent._role_handlers()
-        if not capabilities.get(name, {}).get("paused")
+        for name in names
         for lane in ("high", "normal", "low")
         for shard in range(keys.shards)
     }
@@ -300,12 +294,6 @@ async def _pending_work(mesh: Mesh, agents: tuple[Agent, ...]) -> list[str]:
             streams.update((keys.runs(name, shard), f"runs of {name}") for shard in range(keys.shards))
     lengths = await mesh.store.commands([("XLEN", stream) for stream in streams])
     pending = [f"{length} of {label}" for label, length in zip(streams.values(), lengths, strict=True) if length]
-    names = [
-        name
-        for agent in agents
-        for name in agent.handlers | agent._role_handlers()
-        if not capabilities.get(name, {}).get("paused")
-    ]
     queues = (await mesh.limits.lines(names)).items()
     pending += [f"{count} of {name} waiting for its limits" for name, (count, _) in queues if count]
     return [*pending, *filter(None, outside)]
