@@ -113,8 +113,8 @@ def take(
     """
     source, leaving = f"rq:queue:{queue}", LEAVING + queue
     stayed = ""
-    for job, interrupted in _read_queue(client, queue, trust_pickle, has_task):
-        found, id = job, job.id
+    for found, interrupted in _read_queue(client, queue, trust_pickle, has_task):
+        id = found.id
         if not interrupted:
             if found.problem:
                 stayed = id

@@ -163,7 +163,8 @@ class Bridge:
 
     def tell(self, job: str, state: str) -> None:
         """Run the callback for a private worker's "began" or "returned" report."""
-        self._progress_callbacks.get(job, {}).pop(state, _noop)()
+        if callback := self._progress_callbacks.get(job, {}).pop(state, None):
+            callback()
 
     async def worker_of(self, job: Job) -> str | None:
         """Return the name of the job's worker, None if it was dequeued but has no worker, or ''. Never raises."""
@@ -223,8 +224,6 @@ class Bridge:
         while True:
             try:
                 await loop()
-            except asyncio.CancelledError:
-                raise
             except Exception as error:
                 _log.warning("the bridge to RQ was interrupted: %s", error)
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -461,10 +460,6 @@ def _raised(known: Any) -> BaseException | None:
         # This includes stand-ins for SystemExit.
         return error
     return None
-
-
-def _noop() -> None:
-    """Do nothing, as the default progress callback."""
 
 
 def _last_line(known: Any) -> str:
