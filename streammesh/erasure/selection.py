@@ -244,5 +244,4 @@ class ErasedWork:
         return int(life, 36) if life.isascii() and life.isalnum() else 0
 
     def has_life(self, id: str, life: str) -> bool:
-        """Return whether this life of a run is erased."""
         return self._first_known([(id, life or None), *ancestors(id)])

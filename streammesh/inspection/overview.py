@@ -112,8 +112,6 @@ class Overview:
 
 
 class MeshOverview:
-    """Reads the overview of one mesh."""
-
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys

@@ -72,8 +72,6 @@ def _mark(id: str) -> str:
 
 
 class TaskListing:
-    """Lists the tasks of one mesh."""
-
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys

@@ -63,8 +63,6 @@ class Traced:
 
 
 class Traces:
-    """Reads the flows of node mesh."""
-
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._keys = keys

@@ -52,7 +52,6 @@ def end_with_programs(mark: str) -> None:
 
 
 def end_descendants() -> None:
-    """Kill the descendants of this process."""
     _kill(_with_descendants([os.getpid()]))
 
 

@@ -65,8 +65,6 @@ async def connect(url: str, namespace: str) -> AsyncIterator[Migration]:
 
 
 class Migration:
-    """The migration of one mesh."""
-
     def __init__(self, store: Store, keys: Keys) -> None:
         self._store = store
         self._link = store.link("call")

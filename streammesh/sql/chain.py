@@ -31,7 +31,6 @@ class Chain:
         self._last = now
 
     def start_at(self, expected: list[int], found: list[int]) -> None:
-        """Set the positions."""
         self.expected, self.found, self.linked = expected, found, [*found]
         self._last = max(self.now, self.newest, *expected, *found)
 

@@ -20,7 +20,6 @@ def driver_for(source: Any) -> Driver | None:
 
 
 def is_connection(value: object) -> bool:
-    """Return whether ``value`` is a connection."""
     return hasattr(value, "vendor")
 
 

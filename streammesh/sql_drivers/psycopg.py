@@ -35,7 +35,6 @@ def driver_at(url: str) -> Driver:
 
 
 def is_connection(value: object) -> bool:
-    """Return whether ``value`` is a connection."""
     return isinstance(value, Connection | AsyncConnection)
 
 

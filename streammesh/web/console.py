@@ -158,7 +158,6 @@ class Console:
         return time.monotonic() * 1000 + self._clock_offset_ms
 
     async def questions(self) -> int:
-        """Count the open questions."""
         return await self.read("questions", self.mesh.inbox.count)
 
     async def run_counts(self) -> list[WorkflowCounts]:
@@ -277,7 +276,6 @@ def action_of(request: Request, *supported: str) -> str:
 
 
 def unknown_action(action: str | None) -> MeshError:
-    """Build the error for a form with an action that its page does not support."""
     return InvalidPayload(f"{action!r:.40} is not an action of this page")
 
 

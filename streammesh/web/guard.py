@@ -44,7 +44,6 @@ def base_of(request: Request) -> str:
 
 
 def current_user(request: Request) -> str:
-    """Return the name of the authenticated user."""
     return str(request.scope["streammesh.who"])
 
 

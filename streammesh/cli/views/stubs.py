@@ -64,7 +64,6 @@ class Offered:
 
 
 def module_text(source: str, offered: Iterable[Offered]) -> str:
-    """Return the source code of the stub module for ``source``."""
     types = _Types()
     names = {"Any", "cast", "dataclass", "field", "remote_capability", "remote_workflow", "typing", "annotations"}
     names |= {name.partition(".")[0] for name in _SCALARS.values()} | {"collections", "enum", "Encrypted"}

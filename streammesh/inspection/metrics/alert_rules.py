@@ -33,7 +33,6 @@ class Alert:
     capability: str = ""
 
     def rule(self, mesh: str) -> dict[str, Any]:
-        """Build the Prometheus rule for `mesh`."""
         own = {"capability": self.capability} if self.capability else {}
         return {
             "alert": self.name,

@@ -142,7 +142,6 @@ def outbox_metrics(outboxes: Sequence[OutboxStatus]) -> list[Metric]:
 
 
 def storage_metrics(health: StorageHealth) -> list[Metric]:
-    """Build the metrics of the external storage."""
     return [
         _metric("storage_errors_total", "counter", "Failed calls to the external storage.", [("", {}, health.errors)]),
         _metric(

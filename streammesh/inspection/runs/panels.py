@@ -100,7 +100,6 @@ def shown_result(result: Mapping[str, Any]) -> dict[str, Any]:
 
 
 async def read_panels(store: Store, keys: Keys, votes: Sequence[Asked]) -> list[Panel]:
-    """Return the panel of each vote."""
     results = [vote.result for vote in votes]
     lacking = [n for n, result in enumerate(results) if "panel" not in result][-MAX_LOOKUPS:]
     found = await asyncio.gather(*(_stored_result(store, keys, votes[n]) for n in lacking))

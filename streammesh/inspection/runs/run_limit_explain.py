@@ -80,7 +80,6 @@ async def lines_of(store: Store, keys: Keys, limit: LimitState) -> list[Line]:
 
 
 async def holder_states(store: Store, keys: Keys, lines: Sequence[Line]) -> dict[str, str]:
-    """Return the state of each listed holder."""
     ids = [id for line in lines for id in line.holders]
     states = await store.commands([("HGET", keys.run(id), "state") for id in ids])
     return {id: state if isinstance(state, str) else "deleted" for id, state in zip(ids, states, strict=True)}

@@ -44,7 +44,6 @@ class JournaledServer(Proxy):
         return [*map(Tool.model_validate, self._tools)]
 
     async def call_tool(self, tool_name: str, arguments: dict[str, Any] | None, **meta: Any) -> Any:
-        """Call one of the server's tools."""
         from mcp.types import CallToolResult
 
         async def request() -> Any:
