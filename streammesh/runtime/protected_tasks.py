@@ -75,6 +75,13 @@ def unlisted(work: Coroutine[Any, Any, _Result]) -> asyncio.Task[_Result]:
     return task
 
 
+def unlisted_in(running: set[asyncio.Task[_Result]], work: Coroutine[Any, Any, _Result]) -> None:
+    """Start an `unlisted` task, which is in ``running`` until it ends."""
+    task = unlisted(work)
+    running.add(task)
+    task.add_done_callback(running.discard)
+
+
 def cancel_once_started(task: asyncio.Task[Any], message: str | None = None) -> None:
     """Cancel a task, but only after its first step. Otherwise its ``finally`` would never run to free its slot."""
     work: Any = task.get_coro()

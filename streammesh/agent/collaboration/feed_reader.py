@@ -13,7 +13,7 @@ from streammesh.client.mesh import Mesh
 from streammesh.errors import BroadcastGap, MeshError, StoreUnavailable
 from streammesh.registry.membership_events import Membership
 from streammesh.runtime.guarded_call import in_own_task
-from streammesh.runtime.protected_tasks import listed, unlisted
+from streammesh.runtime.protected_tasks import listed, unlisted_in
 from streammesh.serialization import codec
 from streammesh.store.confirmations import CONFIRM_TIMEOUT_S
 from streammesh.store.store import LONGEST_READ_S
@@ -156,9 +156,7 @@ class FeedReader:
                 except MeshError as error:
                     _log.warning("agent=%s could not trace broadcast %s: %s", self.me, fields.get("id"), error)
 
-        task = unlisted(hear())
-        self._handler_tasks.add(task)
-        task.add_done_callback(self._handler_tasks.discard)
+        unlisted_in(self._handler_tasks, hear())
 
     def close(self) -> None:
         """Hand running broadcast handlers over to the event loop's shutdown cleanup."""

@@ -13,7 +13,7 @@ from streammesh.agent.claiming.outcome import Outcome, RetryLater
 from streammesh.agent.claiming.timing import MaintenanceWakeup
 from streammesh.client.mesh import Mesh
 from streammesh.errors import MeshError
-from streammesh.runtime.protected_tasks import unlisted
+from streammesh.runtime.protected_tasks import unlisted_in
 from streammesh.store.reply_listener import ended
 
 #: A resume ends the delay early, unless this agent has exited.
@@ -53,9 +53,7 @@ class PausedTasks:
         if resumed := [id for id, capability in self._delayed.items() if capability not in paused]:
             for id in resumed:
                 del self._delayed[id]
-            waking = unlisted(self._wake(resumed))
-            self._waking.add(waking)
-            waking.add_done_callback(self._waking.discard)
+            unlisted_in(self._waking, self._wake(resumed))
 
     async def _wake(self, ids: list[str]) -> None:
         keys = self._mesh.keys
