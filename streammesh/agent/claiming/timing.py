@@ -30,8 +30,10 @@ class MaintenanceWakeup:
         self.sweep_at = 0.0
         self._changed = asyncio.Event()
 
-    def within(self, seconds: float) -> None:
-        """Wake the loop in ``seconds`` at the latest, because something is due then."""
+    def within(self, seconds: float | None) -> None:
+        """Wake the loop in ``seconds`` at the latest, because something is due then. None means that nothing is."""
+        if seconds is None:
+            return
         # Err on the late side, because the server clock decides what is due.
         at = time.monotonic() + seconds + 0.001
         if at < self.due_at:

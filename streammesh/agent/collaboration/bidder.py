@@ -72,8 +72,7 @@ class Bidder:
         if status == "invalid":
             _log.warning("agent=%s auction=%s bid %s was rejected as invalid", self.me, id, answer)
             status, wait = await self.mesh.auctions.bid(id, self.me, Refusal("invalid bid"), self._free())
-        if wait is not None:
-            self.wakeup.within(wait)
+        self.wakeup.within(wait)
 
     async def _answer(self, invitation: Mapping[str, Any]) -> Bid | Refusal:
         capability = invitation["capability"]
@@ -187,17 +186,12 @@ class Bidder:
 
     async def tend(self, id: str) -> None:
         """Advance an auction that is due, and schedule a wakeup for its next step."""
-        wait = await self.mesh.auctions.tend(id)
-        if wait is not None:
-            self.wakeup.within(wait)
+        self.wakeup.within(await self.mesh.auctions.tend(id))
 
     async def notify_deaths(self, dead: Iterable[str]) -> None:
         """Stop auctions from waiting for agents that have died."""
         try:
-            wait = await self.mesh.auctions.tend_all(dead)
+            self.wakeup.within(await self.mesh.auctions.tend_all(dead))
         except MeshError as error:
             # The auctions still advance when their timers fire.
             _log.warning("agent=%s could not remove dead agents from open auctions: %s", self.me, error)
-            return
-        if wait is not None:
-            self.wakeup.within(wait)
