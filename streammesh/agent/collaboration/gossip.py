@@ -15,6 +15,7 @@ import random
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import asdict
 from typing import Any
 
 from streammesh.agent.liveness.suspicion import DetectionLoop
@@ -168,9 +169,7 @@ class GossipLoop:
 
     async def hear(self) -> None:
         """Wait until gossip is on, then answer incoming frames until cancelled."""
-        while True:
-            if self.active:
-                break
+        while not self.active:  # noqa: ASYNC110 (no event tells when the mesh has grown)
             await asyncio.sleep(self._interval)
         tail = Tail(self._mesh.store, "gossip", self._cursors)
         while True:
@@ -214,16 +213,10 @@ class GossipLoop:
         owner, key = str(request.get("owner") or self._me), str(request.get("key") or "")
         match request.get("ask"):
             case "digest":
-                counters = self.state.counters
                 reply: dict[str, Any] = {
                     "owners": [list(row) for row in self.state.digest()],
                     "tombstones": self.state.tombstones,
-                    "begun": counters.begun,
-                    "answered": counters.answered,
-                    "equal": counters.equal,
-                    "resets": counters.resets,
-                    "rejected": counters.rejected,
-                    "unreadable": counters.unreadable,
+                    **asdict(self.state.counters),
                 }
             case "peers":
                 facts, suspects = self._mesh.edges.facts(time.monotonic()), self._detecting.suspicion.suspects
