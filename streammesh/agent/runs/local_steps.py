@@ -8,6 +8,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import cached_property, partial
 from types import FrameType
 from typing import Any
@@ -181,6 +182,7 @@ class _FairSemaphore:
             turn.set_result(None)
 
 
+@dataclass(eq=False, repr=False)
 class LocalSteps:
     """The local steps of one execution.
 
@@ -189,37 +191,24 @@ class LocalSteps:
     ``limited`` means that the workflow has limits.
     """
 
-    def __init__(
-        self,
-        me: str,
-        execution: Execution,
-        claim: RunClaim,
-        threads: Threads,
-        *,
-        namespace: str,
-        now: Callable[[], str],
-        on_outcome: Callable[[], None],
-        agent_cancelled: Callable[[], bool],
-        around: Around,
-        inject: Callable[[Callable[..., Any]], Callable[..., Any]],
-        chunks: ChunkWriter,
-        limited: bool = False,
-    ) -> None:
-        self._limited = limited
-        self._chunks = chunks
-        self._me = me
-        self._outbox = execution.outbox
+    me: str
+    execution: Execution
+    claim: RunClaim
+    threads: Threads
+    namespace: str
+    now: Callable[[], str]
+    on_outcome: Callable[[], None]
+    agent_cancelled: Callable[[], bool]
+    around: Around
+    #: Injects the values that lifespans yield into a function.
+    inject: Callable[[Callable[..., Any]], Callable[..., Any]]
+    chunks: ChunkWriter
+    limited: bool
+
+    def __post_init__(self) -> None:
+        execution = self.execution
+        self._id, self._outbox, self._cursor = execution.id, execution.outbox, execution.cursor
         self._commands, self._pending = execution.commands, execution.commands.pending
-        self._claim = claim
-        self._id = execution.id
-        self._namespace, self._cursor = namespace, execution.cursor
-        self._threads = threads
-        self._now = now
-        self._on_outcome = on_outcome
-        self._agent_cancelled = agent_cancelled
-        self._around = around
-        #: Injects the values that lifespans yield into a function.
-        self._inject = inject
         self._tables = Tables()
         #: The running steps that the workflow awaits, by path.
         self.tasks: dict[str, asyncio.Task[None]] = {}
@@ -243,7 +232,7 @@ class LocalSteps:
 
     @cached_property
     def _backoffs(self) -> StepBackoffs:
-        return StepBackoffs(self._cursor, self._claim.backoffs, self._now)
+        return StepBackoffs(self._cursor, self.claim.backoffs, self.now)
 
     def unsaved_backoffs(self) -> str:
         """Return the failed attempts that the run's next agent has to know, or '' if none are new."""
@@ -256,9 +245,9 @@ class LocalSteps:
 
     @cached_property
     def _lineage(self) -> Lineage:
-        hops, _, trace = self._claim.flow.partition(" ")
+        hops, _, trace = self.claim.flow.partition(" ")
         flow = {"correlation": self._id, "hops": hops, "traceparent": trace}
-        return Lineage.of(flow, self._id, self._me, self._claim.fields)
+        return Lineage.of(flow, self._id, self.me, self.claim.fields)
 
     @property
     def busy(self) -> bool:
@@ -314,7 +303,7 @@ class LocalSteps:
         self._queued[start.path] = start
         if self.leaving:
             self._take_back(start)
-            self._on_outcome()
+            self.on_outcome()
         await asyncio.sleep(self._backoffs.seconds_left(start))
         self._queued.pop(start.path, None)
 
@@ -364,8 +353,8 @@ class LocalSteps:
                     f"step {start.name!r} at path {start.path!r} may have run before Redis lost its recent writes, and "
                     "may run at most once; its outcome is unknown"
                 )
-                self._outbox.step_done(start, None, {"error": reason, "doubt": True}, self._now())
-                self._on_outcome()
+                self._outbox.step_done(start, None, {"error": reason, "doubt": True}, self.now())
+                self.on_outcome()
         return [start for start in starts if not start.once]
 
     async def _start_steps(self, starts: list[StepStart]) -> None:
@@ -405,7 +394,7 @@ class LocalSteps:
         """Cancel a step without waiting for it."""
         step.cancel()
         listed(step)
-        timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self._me, self._id)
+        timer = step.get_loop().call_later(CANCEL_TIMEOUT_S, _log.warning, _STILL_RUNNING, self.me, self._id)
         step.add_done_callback(lambda _: timer.cancel())
         if self._has_follower:
             self._wait_for(step)
@@ -413,7 +402,7 @@ class LocalSteps:
     @property
     def _has_follower(self) -> bool:
         """Whether a compensation or the next run has to wait for cancelled steps."""
-        return self._limited or bool(self._commands.lifecycle.sagas)
+        return self.limited or bool(self._commands.lifecycle.sagas)
 
     def _on_abandon(self, thread: asyncio.Future[None]) -> bool:
         return self._wait_for(thread) if self._has_follower else _warn_abandoned(self._id, thread)
@@ -428,11 +417,11 @@ class LocalSteps:
         work.remove_done_callback(self._stop_waiting_for)
         if timer := self.stopping.pop(work, None):
             timer.cancel()
-            self._on_outcome()
+            self.on_outcome()
         if not work.done():
             message = "agent=%s run=%s a cancelled step is still running after %g s, and may overlap %s"
             follower = "a compensation" if self._commands.lifecycle.sagas else "the next run"
-            _log.warning(message, self._me, self._id, FOLLOWER_GRACE_S, follower)
+            _log.warning(message, self.me, self._id, FOLLOWER_GRACE_S, follower)
 
     def _on_step_done(self, start: StepStart, step: asyncio.Task[None]) -> None:
         self._queued.pop(start.path, None)
@@ -441,19 +430,19 @@ class LocalSteps:
             del self.tasks[start.path]
             # Other code cancelled the task before it recorded an outcome, or an unexpected error ended it.
             fault = _unexpected_cancellation() if step.cancelled() else step.exception()
-            if fault is not None and not self._agent_cancelled():
+            if fault is not None and not self.agent_cancelled():
                 # Record a failure, or the run would wait forever.
-                details = self._me, self._id, start.path, error_text(fault)
+                details = self.me, self._id, start.path, error_text(fault)
                 _log.error("agent=%s run=%s step %s failed: %s", *details, exc_info=exc_info(fault))
                 self._failed.add(start.path)
-                self._outbox.step_done(start, None, {"error": error_text(fault)}, self._now())
-                self._on_outcome()
+                self._outbox.step_done(start, None, {"error": error_text(fault)}, self.now())
+                self.on_outcome()
 
     async def _attempts(self, start: StepStart, on_done: Callable[[asyncio.Task[None]], None]) -> None:
         attempt, me = self._backoffs.failures(start) if start.retries else 0, asyncio.current_task()
         assert me is not None
         run, path = self._id, start.path
-        stream = StepStream(self._chunks, run, self._claim.attempt, start)
+        stream = StepStream(self.chunks, run, self.claim.attempt, start)
         step_emitter.set((run, stream.emit))
         try:
             if start.library and start.library.tracker:
@@ -470,17 +459,17 @@ class LocalSteps:
                 try:
                     if attempt > 1:
                         await self._back_off(start)
-                    if self._around:
+                    if self.around:
                         work = self._work(start, attempt)
-                        result = await self._around.call(work, partial(self._call, start, attempt))
+                        result = await self.around.call(work, partial(self._call, start, attempt))
                     else:
                         result = await self._call(start, attempt)
                     if stream.used:
                         await stream.flush()
-                    self._outbox.step_done(start, result, None, self._now())
+                    self._outbox.step_done(start, result, None, self.now())
                     break
                 except (Exception, asyncio.CancelledError) as caught:
-                    if self.tasks.get(path) is not me or self._agent_cancelled():
+                    if self.tasks.get(path) is not me or self.agent_cancelled():
                         # The agent cancelled the step, so nothing awaits its outcome.
                         await threads_ended(current, lambda: me in self.stopping)
                         return
@@ -497,16 +486,16 @@ class LocalSteps:
             del self.tasks[path]
             self._queued.pop(path, None)
             self._in_threads.discard(path)
-        self._on_outcome()
+        self.on_outcome()
 
     def _work(self, start: StepStart, attempt: int) -> Work:
-        return Work("step", start.name, self._id, attempt, self._claim.traceparent, headers=self._claim.headers)
+        return Work("step", start.name, self._id, attempt, self.claim.traceparent, headers=self.claim.headers)
 
     def _new_attempt(self, start: StepStart) -> WorkAttempt:
         run, step = self._cursor.start, identity_of(start.name, start.fields)
         attempt = WorkAttempt()
-        attempt.identity = self._namespace, "step", self._id, run.life, run.generation, *step
-        attempt.function, attempt.claim = start.function, self._claim
+        attempt.identity = self.namespace, "step", self._id, run.life, run.generation, *step
+        attempt.function, attempt.claim = start.function, self.claim
         if "keyless" in start.fields:
             attempt.problem = keyless_reason(self._id, start.fields)
         return attempt
@@ -517,7 +506,7 @@ class LocalSteps:
         _log.log(
             logging.WARNING if last else logging.INFO,
             "agent=%s run=%s step %s failed%s: %s",
-            self._me,
+            self.me,
             self._id,
             start.path,
             "" if last else " and will be retried",
@@ -532,7 +521,7 @@ class LocalSteps:
             failure: Record = {"error": error_text(error), "attempts": attempt, "detail": detail}
             failure |= self._error_data(start, error) | rejection_of(error) | cause_fields(error)
             self._failed.add(start.path)
-            self._outbox.step_done(start, None, failure, self._now())
+            self._outbox.step_done(start, None, failure, self.now())
         else:
             self._backoffs.add(start, attempt)
         return last
@@ -544,7 +533,7 @@ class LocalSteps:
         try:
             body = codec.encode(start.library.error_data(error), what="error data", limit=MAX_ERROR_DATA_BYTES)
         except Exception as fault:
-            details = self._me, self._id, start.path, error_text(fault)
+            details = self.me, self._id, start.path, error_text(fault)
             _log.warning("agent=%s run=%s step %s is recorded without its error data: %s", *details)
             return {}
         return {} if body == b"null" else {"data": codec.decode_own(body)}
@@ -555,7 +544,7 @@ class LocalSteps:
             if (shown := shortened(shown_input())) is not None:
                 start.fields["shown"] = shown
         except Exception as fault:
-            details = self._me, self._id, start.path, error_text(fault)
+            details = self.me, self._id, start.path, error_text(fault)
             _log.warning("agent=%s run=%s step %s is recorded without its input: %s", *details)
 
     def _call(self, start: StepStart, attempt: int) -> Awaitable[Any]:
@@ -567,7 +556,7 @@ class LocalSteps:
         if start.retries:
             function, args, kwargs = copied(function, args, kwargs, start.kept, self._tables, plain=plain is not None)
         if plain is None:
-            function = self._inject(function)
+            function = self.inject(function)
             if isinstance(function, BoundFunction):
                 return self._in_turn(
                     start, function, partial(self._call_function, start, attempt, function, args, kwargs)
@@ -591,11 +580,11 @@ class LocalSteps:
         plain = start.plain
         if not (plain.is_async if plain else inspect.iscoroutinefunction(function)):
             work = partial(function, *args, **kwargs)
-            if self._around.thread_hooks:
-                work = partial(call_with_hooks, self._around.thread_hooks, self._work(start, attempt), work)
+            if self.around.thread_hooks:
+                work = partial(call_with_hooks, self.around.thread_hooks, self._work(start, attempt), work)
             self._queued[start.path] = start
             on_start = partial(self._entered_thread, start.path)
-            return self._threads.call(self._id, work, partial(_as_replayed, start), on_start, self._on_abandon)
+            return self.threads.call(self._id, work, partial(_as_replayed, start), on_start, self._on_abandon)
         return on_loop(_answer, start, function, args, kwargs)
 
 
