@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from dataclasses import dataclass
-from datetime import datetime
 
 from streammesh.agent.claiming.claimed_entry import Claim, TaskClaim
 from streammesh.agent.claiming.outcome import (
@@ -20,6 +19,7 @@ from streammesh.agent.claiming.outcome import (
 from streammesh.agent.claiming.timing import ServerClock
 from streammesh.store.lenient_replies import number, whole
 from streammesh.wire.task_statistics import BOUNDS, COUNTED
+from streammesh.wire.times import epoch_ms
 
 #: Reports are part of the heartbeat. Whatever does not fit goes with the next one.
 MAX_REPORT_BYTES = 1400
@@ -131,10 +131,8 @@ def _add_time(row: list[float], at: int, ms: float) -> None:
 
 def _queued_at(claim: TaskClaim) -> float:
     """Return when the entry was created, in ms. Any client may have written the field."""
-    try:
-        return datetime.fromisoformat(claim.fields["at"]).timestamp() * 1000
-    except (KeyError, ValueError, OverflowError):
-        return number(claim.entry.partition("-")[0])
+    queued_at = epoch_ms(claim.fields.get("at"))
+    return number(claim.entry.partition("-")[0]) if queued_at is None else queued_at
 
 
 @dataclass(slots=True)
