@@ -18,7 +18,6 @@ replay, so their texts must not change.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from hashlib import sha256
 from typing import Any
 
@@ -69,7 +68,14 @@ async def solve(
     Raises TooFewAnswers, StepFailed if there is no agent to ask, or VoteError if there is no idea or no decision.
     """
     phases: list[dict[str, Any]] = []
-    collect = partial(_collect_phase, run, phases, roles, timeout, stall)
+
+    async def collect(phase: str, type: str, payload: dict[str, Any], at_least: int) -> list[tuple[str, Any]]:
+        """Ask all agents, and return the (agent, answer) pairs whose answer is not None."""
+        run.set_status(phase=phase)
+        collected = await run.collect(type, payload, roles=roles, at_least=at_least, timeout=timeout, stall=stall)
+        phases.append({"phase": phase, "inputs": _input_hash(payload), **_participation(collected)})
+        return [(agent, answer) for agent, answer in collected.responses if answer is not None]
+
     answers = await collect("brainstorm", brainstorm, {"problem": problem}, at_least)
     ideas = [{"id": f"idea-{n}", "author": author, "idea": idea} for n, (author, idea) in enumerate(answers, 1)]
     if not ideas:
@@ -87,24 +93,6 @@ async def solve(
     chosen = await _vote_phase(run, phases, material, rules, roles, own=own)
     owner, result = await _implement_phase(run, phases, material, chosen, implement, by_roles=roles is not None)
     return {"idea": chosen, "ideas": ideas, "critiques": remarks, "owner": owner, "result": result, "phases": phases}
-
-
-async def _collect_phase(
-    run: Run,
-    phases: list[dict[str, Any]],
-    roles: list[str] | None,
-    timeout: float,
-    stall: float | None,
-    phase: str,
-    type: str,
-    payload: dict[str, Any],
-    at_least: int,
-) -> list[tuple[str, Any]]:
-    """Ask all agents, and return the (agent, answer) pairs whose answer is not None."""
-    run.set_status(phase=phase)
-    collected = await run.collect(type, payload, roles=roles, at_least=at_least, timeout=timeout, stall=stall)
-    phases.append({"phase": phase, "inputs": _input_hash(payload), **_participation(collected)})
-    return [(agent, answer) for agent, answer in collected.responses if answer is not None]
 
 
 async def _vote_phase(
