@@ -9,7 +9,7 @@ Callers supply all times, in seconds on one clock, preferably that of Redis.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
@@ -154,18 +154,14 @@ class FailureDetector:
         self._last_check = now
         # If most peers are late, the likely cause is this observer or Redis.
         self.held = len(late) >= MIN_MASS_FAILURE_PEERS and 2 * len(late) > len(self._peers)
-        votes: dict[str, int] = {}
-        for by, named in self._reports.items():
-            for id in named:
-                if id != by:
-                    votes[id] = votes.get(id, 0) + 1
+        votes = Counter(id for by, named in self._reports.items() for id in named if id != by)
         before, after = self._suspects, dict[str, str]()
         for id, peer in self._peers.items():
             if peer.broken:
                 after[id] = "breaker"
             elif id in late and not self.held:
                 after[id] = "late"
-            elif votes.get(id, 0) >= 2:
+            elif votes[id] >= 2:
                 after[id] = "peers"
         self._suspects = after
         return Judgement(

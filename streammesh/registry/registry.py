@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from streammesh.errors import ConfigError, MeshMismatch, UnknownAgent
@@ -140,11 +141,7 @@ class Registry:
         ``missed`` maps each ID to its last heartbeat when it was found disconnected. An agent that has sent a newer
         heartbeat is not expired.
         """
-        return tuple(
-            await self._store.run(
-                "agent_remove_disconnected", self._shard0, [value for pair in missed.items() for value in pair]
-            )
-        )
+        return tuple(await self._store.run("agent_remove_disconnected", self._shard0, [*chain(*missed.items())]))
 
     # -- Client operations
 
@@ -202,16 +199,10 @@ class Registry:
 
     async def capabilities(self, some: Iterable[str] | None = None) -> dict[str, dict[str, str]]:
         """Return the hash fields (paused, retries, timeout and so on) of ``some`` or all known capabilities."""
-        names = set(some or ())
-        for reply in (
-            ()
-            if some is not None
-            else await self._store.commands(
-                [("SMEMBERS", self._keys.caps(shard)) for shard in range(self._keys.shards)]
-            )
-        ):
-            names.update(list_of(reply))
-        listed = sorted(names - {"inbox"})
+        if some is None:
+            reads = [("SMEMBERS", self._keys.caps(shard)) for shard in range(self._keys.shards)]
+            some = [name for reply in await self._store.commands(reads) for name in list_of(reply)]
+        listed = sorted(set(some) - {"inbox"})
         hashes = await self._store.commands([("HGETALL", self._keys.cap(name)) for name in listed])
         return {name: fields_of(flat) for name, flat in zip(listed, hashes, strict=True)}
 
