@@ -7,7 +7,6 @@ over.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass
 
@@ -130,16 +129,14 @@ class BulkActs:
         parts = [fields for reply in replies if (fields := fields_of(reply))]
         if not parts:
             raise TaskNotFound(f"there is no bulk operation {id!r:.80}, or it finished more than a week ago", id=id)
-        counts: Counter[str] = Counter()
-        for part in parts:
-            counts.update({name: whole(part.get(name)) for name in ("count", "done", "refused")})
+        count, done, refused = (sum(whole(part.get(name)) for part in parts) for name in ("count", "done", "refused"))
         states = {part.get("state", "") for part in parts}
         state = next((candidate for candidate in ("running", "stopped") if candidate in states), "done")
         ended = max(part.get("finished_at", "") for part in parts) if state != "running" else ""
         first = parts[0]
         verb, choice, by = (first.get(name, "") for name in ("verb", "choice", "by"))
         began = min(part.get("began_at", "") for part in parts)
-        return BulkAct(id, verb, choice, by, state, counts["count"], counts["done"], counts["refused"], began, ended)
+        return BulkAct(id, verb, choice, by, state, count, done, refused, began, ended)
 
     async def all(self, limit: int = 100) -> list[BulkAct]:
         """Return the most recent operations, newest first."""

@@ -342,8 +342,6 @@ def _auction_outcome(answer: Answer, text: str) -> Any:
     match answer.state:
         case "done":
             return codec.decode(text, what="result")
-        case "failed":
-            raise _failure(answer, {})
         case "cancelled":
             raise AuctionCancelled(text or "cancelled", id=id)
         case "expired":
