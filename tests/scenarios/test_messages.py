@@ -36,7 +36,7 @@ async def events(mesh: Mesh, kind: str) -> list[dict[str, str]]:
 
 
 async def refused(mesh: Mesh) -> dict[str, int]:
-    flat = await mesh.store.command("HGETALL", mesh.keys.refused())
+    flat = await mesh.store.command("HGETALL", f"{mesh.keys.prefix()}refused")
     return {name: int(count) for name, count in zip(flat[::2], flat[1::2], strict=True)}
 
 
@@ -51,7 +51,7 @@ async def quiet(mesh: Mesh, count: Callable[[], int]) -> int:
 
     async def still() -> bool:
         nonlocal last
-        boxes = await mesh.store.command("ZRANGE", mesh.keys.inboxes(), 0, -1)
+        boxes = await mesh.store.command("ZRANGE", f"{mesh.keys.prefix()}inboxes", 0, -1)
         waiting = await mesh.store.commands([("XLEN", mesh.keys.mail(box)) for box in boxes])
         before, last = last, count()
         return before == last and not any(waiting)
