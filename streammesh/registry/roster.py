@@ -79,7 +79,6 @@ class Roster:
         return "suspect" if self.doubt(peer.id) else "alive"
 
     def get(self, id: str) -> AgentInfo | None:
-        """Return a cached agent, or None."""
         return self._peers.get(id)
 
     async def page(self, cursor: int = 0, count: int = 100) -> tuple[list[AgentInfo], int]:

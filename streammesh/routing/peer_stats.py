@@ -42,7 +42,6 @@ class PeerStats:
         self._edges: dict[str, _Edge] = {}
 
     def breaker(self, peer: str) -> Breaker:
-        """Return the peer's circuit breaker."""
         return self._edge(peer).breaker
 
     async def watch(self, peer: str, request: Awaitable[_T]) -> _T:

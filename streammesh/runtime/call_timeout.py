@@ -38,5 +38,4 @@ class CallTimeout:
             self._on_timeout(*self._args)
 
     def cancel(self) -> None:
-        """Stop the timer."""
         self._handle.cancel()

@@ -45,7 +45,6 @@ _detached: set[threading.Thread] = set()
 
 
 def hosts_an_agent() -> bool:
-    """Return whether an agent is serving in this process."""
     return bool(_agents)
 
 
@@ -81,7 +80,6 @@ def patched_by_gevent(module: str) -> bool:
 
 
 def serves(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether an agent is serving on ``loop``."""
     return any(agent.loop is loop for agent in [*_agents])
 
 

@@ -100,7 +100,6 @@ class Recurrence:
         return occurrences if self.end is None else takewhile(lambda at: at <= (self.end or 0), occurrences)
 
     def first_after(self, moment: int) -> int | None:
-        """Return the first occurrence after ``moment``, or None."""
         return next(self.after(moment), None)
 
     def newest(self, since: int, until: int, limit: int) -> list[int]:

@@ -41,7 +41,6 @@ class _FileCredentials(CredentialProvider):
         self._url = url
 
     def get_credentials(self) -> Any:
-        """Return the credentials for a new connection."""
         with suppress(OSError, ValueError):
             self._url = URLInFile.read(self._url.file) or self._url
         parts = urlsplit(self._url)
@@ -56,7 +55,6 @@ class _ProviderCredentials(CredentialProvider):
         self._credentials = credentials
 
     def get_credentials(self) -> Any:
-        """Return the credentials for a new connection."""
         try:
             return self._credentials.fetch(CALL_TIMEOUT)
         except ConnectionError as error:

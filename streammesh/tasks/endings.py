@@ -50,5 +50,4 @@ class Endings:
             await self._store.run("failure_hook_put", [self._keys.prefix(shard)], [*chain(*fields.items())])
 
     async def stored(self) -> dict[str, str]:
-        """Return the stored fields."""
         return fields_of(await self._store.look("HGETALL", self._keys.failure_hooks))

@@ -9,7 +9,6 @@ from typing import Self
 
 
 def matching(names: Collection[str], *patterns: str) -> set[str]:
-    """Return the names that match any of the patterns."""
     return {name for name in names for pattern in patterns if fnmatchcase(name, pattern)}
 
 

@@ -85,7 +85,6 @@ class Slots:
         self.count = count
 
     def reserve(self, count: int) -> None:
-        """Reserve slots for a claim."""
         self.free -= count
         self.reserved += count
 
@@ -107,7 +106,6 @@ class Slots:
         return False
 
     def release(self) -> None:
-        """Free a slot."""
         self.free += 1
         self.changed.set()
 

@@ -134,11 +134,9 @@ class Streams(ABC):
         return [source.stream for source in self._shards[shard].sources]
 
     def quiet(self, shard: int) -> frozenset[str]:
-        """Return the quiet streams."""
         return self._shards[shard].quiet
 
     def set_quiet(self, shard: int, streams: frozenset[str]) -> None:
-        """Replace the quiet streams."""
         if streams != self._shards[shard].quiet:
             self._shards[shard].quiet = streams
             self._update(self._shards[shard])

@@ -55,7 +55,6 @@ class MessageExecutor:
         self.deaf = ""
 
     def start(self, held: Claim) -> None:
-        """Start handling a message."""
         self._slots.begin(held, self._message(held), partial(self._give_up, held))
 
     def start_alone(self, held: Claim) -> None:

@@ -255,7 +255,6 @@ class JournalLoader:
         self._holds_values = True
 
     def release_memory(self) -> None:
-        """Release the reservation, if there is one."""
         if self._reserved_bytes:
             self._services.journal_memory.release(self._reserved_bytes)
             self._reserved_bytes = 0

@@ -83,7 +83,6 @@ class JournalMemory:
         self.reserved += weight
 
     def release(self, weight: int) -> None:
-        """Release a reservation."""
         self.reserved -= weight
         self._uncounted = min(self._uncounted, self.reserved)
         self._released.set()

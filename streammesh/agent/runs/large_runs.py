@@ -46,6 +46,5 @@ class LargeRuns:
             self.waiting.pop(0)()
 
     def park_all(self) -> None:
-        """Make all waiting runs park."""
         while self.waiting:
             self.park_one()

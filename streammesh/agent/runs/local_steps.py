@@ -110,7 +110,6 @@ class Threads:
                 slot_permits.release(run)
 
     def remove_limits(self) -> None:
-        """Remove the limits on concurrent steps."""
         self._slot_permits.add_permits(MAX_ABANDONED_THREADS)
         self._thread_permits.add_permits(MAX_ABANDONED_THREADS)
 

@@ -110,7 +110,6 @@ class RunExecutor:
         self._activations: dict[RunClaim, RunActivation] = {}
 
     def start(self, claim: RunClaim) -> None:
-        """Start an activation."""
         former = self._claims.get(claim.id)
         if former and former.work and not former.work.done() and not former.stopping:
             # Redis lost data or declared this agent dead, so the previous activation is void.

@@ -48,7 +48,6 @@ class PausedTasks:
         return RetryLater("its capability is paused", PAUSED_DELAY_MS, unstarted=True)
 
     def pause(self, paused: frozenset[str]) -> None:
-        """Set the paused capabilities."""
         self.capabilities = paused
         if resumed := [id for id, capability in self._delayed.items() if capability not in paused]:
             for id in resumed:

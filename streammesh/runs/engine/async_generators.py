@@ -85,6 +85,5 @@ class AsyncGenerators:
         return [*self._held]
 
     def clear(self) -> None:
-        """Forget all generators."""
         self._held.clear()
         self._found, self.closing = [], set()

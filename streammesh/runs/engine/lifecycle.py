@@ -117,7 +117,6 @@ class Lifecycle:
         self._ending: tuple[str, Any] | None = None
 
     def begin(self, work: Coroutine[Any, Any, Any]) -> None:
-        """Start the workflow."""
         self.root = self._loop.create_task(work)
 
     def cancel(self, record: Record) -> None:

@@ -302,7 +302,6 @@ def _imported_by(space: dict[str, Any]) -> set[str]:
 
 
 def _variables_of(frame: FrameType) -> dict[str, Any]:
-    """Return a frame's variables."""
     found = {**frame.f_locals}
     if sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         # The frame would keep them alive: an async generator of the workflow would end later than in a replay.

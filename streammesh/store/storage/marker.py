@@ -94,7 +94,6 @@ class Marker:
         return json.dumps(asdict(self), indent=2).encode() + b"\n"
 
     def owned_by(self, server: RedisServer) -> Self:
-        """Return the marker with ``server`` as its owner."""
         addresses = self.addresses if server.address in self.addresses else [*self.addresses, server.address]
         moved_in = self.server != server.id and all(map(_LOCAL.match, addresses))
         return replace(
