@@ -207,9 +207,9 @@ def make_agent(name: str, *, slots: int, lease: float, grace: float, notebook: N
     call = LocalSteps._call
 
     async def noting(self: LocalSteps, start: Any, *rest: Any) -> Any:
-        notebook.note(self._id, start.path, self._claim.attempt, process)
+        notebook.note(self._id, start.path, self.claim.attempt, process)
         result = await call(self, start, *rest)
-        notebook.note(self._id, start.path, self._claim.attempt, process, result["token"])
+        notebook.note(self._id, start.path, self.claim.attempt, process, result["token"])
         return result
 
     LocalSteps._call = noting  # type: ignore[method-assign]
