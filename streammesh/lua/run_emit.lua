@@ -20,8 +20,7 @@ local function has_chunks(id, step, issued_at)
   while true do
     local page = soft('XREVRANGE', TAG .. 'chunks:run ' .. id, before, text(math.max(0, since)), 'COUNT', 100) or {}
     for _, entry in ipairs(page) do
-      local values = {}
-      for i = 1, #entry[2], 2 do values[entry[2][i]] = entry[2][i + 1] end
+      local values = fields(entry[2])
       if values.step == step or values.mark == 'anew' then return not values.mark end
       before = '(' .. entry[1]
     end
