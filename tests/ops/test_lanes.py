@@ -147,7 +147,18 @@ def test_a_change_repeats_the_release_lanes_that_use_the_file(path: str, repeate
     assert using & {"core", "slow/gossip", "soak/server-0"} == {*repeated.split()}
 
 
-ON_PATH = ["git", "redis-server", "redis-cli", "chromium", "promtool", "openssl", "systemd-analyze", "cc", "valgrind"]
+ON_PATH = [
+    "git",
+    "redis-server",
+    "redis-cli",
+    "chromium",
+    "promtool",
+    "curl",
+    "openssl",
+    "systemd-analyze",
+    "cc",
+    "valgrind",
+]
 IN_CACHE = [
     *(f"{name}/bin/{name}" for name in ("valkey-server", "docker-compose", "weed", "python3.14", "node", "nginx")),
     "python3.11/bin/python3.11",
