@@ -41,7 +41,8 @@ def outcome(function, *args, **kwargs):
     try:
         return described(function(*args, **kwargs))
     except Exception as error:
-        return f"{type(error).__name__}: {error!s}"
+        # A validator's address differs in each process.
+        return re.sub(r" at 0x\w+", "", f"{type(error).__name__}: {error!s}")
 
 
 def annotated(annotation):
@@ -57,8 +58,8 @@ def generated(seed, faults=None):
     while True:
         try:
             return values.kind()
-        except (TypeError, RuntimeError):
-            continue  # Pydantic rejects this class.
+        except (TypeError, RuntimeError, AttributeError):
+            continue  # Pydantic or dataclasses rejects this class.
 
 
 def conversions(seed):
