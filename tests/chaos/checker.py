@@ -279,8 +279,8 @@ class Trial:
                     yield Violation(3, id, f"attempt {two.attempt} was claimed after attempt {one.attempt}")
             asked = {(event.agent, event.attempt): event for event in self.said(id, "settle", "invoke")}
             for settled in self.said(id, "settle", "ok"):
-                # An agent that hands a task on without starting it may give its attempt number back.
-                is_used = self.verb(asked, settled) != "delegate" or any(
+                # An agent that hands a task on or delays it without starting it may give its attempt number back.
+                is_used = self.verb(asked, settled) not in ("delegate", "again") or any(
                     (start.agent, start.attempt) == (settled.agent, settled.attempt) for start in starts
                 )
                 for start in starts:

@@ -104,6 +104,14 @@ def handed_on_unstarted() -> Story:
     return story.done(attempt=1, agent="b.2")
 
 
+def delayed_for_an_absent_agent() -> Story:
+    story = Story()
+    story.enqueue("t")
+    story.settle("t", 1, "a.1", "again")
+    story.start("t", 1, "b.2")
+    return story.done(attempt=1, agent="b.2")
+
+
 def killed() -> Story:
     story = begun()
     story.fault("kill", "a.1")
@@ -228,6 +236,7 @@ GOOD: list[Callable[[], Story]] = [
     plain,
     retried,
     handed_on_unstarted,
+    delayed_for_an_absent_agent,
     killed,
     killed_before_it_noted_anything,
     zombie,
