@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -129,6 +130,24 @@ def test_calls_wait_behind_a_large_transfer_and_fail_with_it() -> None:
             await wait_for(1.1)
             assert isinstance(upload.exception(), TimeoutError)
             assert isinstance(queued.exception(), TimeoutError)
+
+    run(test)
+
+
+def test_calls_wait_in_a_long_queue_for_as_long_as_the_server_answers() -> None:
+    async def test() -> None:
+        async with Puppet() as puppet, connected(puppet.url) as link:
+            calls = [asyncio.create_task(link.call("SAY", "", 1, "stall", timeout=LONG)) for _ in range(8)]
+            for _ in range(6):
+                await puppet.stalled.wait()
+                puppet.stalled.clear()
+                await wait_for(0.6)
+                assert not any(call.exception() for call in calls if call.done())
+                puppet.writers[-1].write(b"+OK\r\n")
+            await puppet.stalled.wait()
+            await wait_for(1.01)
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+            assert Counter(map(type, outcomes)) == {str: 6, TimeoutError: 2}
 
     run(test)
 
