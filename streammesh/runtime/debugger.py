@@ -7,6 +7,8 @@ import os
 import sys
 import threading
 
+from streammesh.runtime.thread_stack import reading_stacks
+
 #: Python's -X option with the descriptor of the supervisor's stdin. Unlike a variable, no subprocess inherits it.
 STDIN_OPTION = "streammesh_stdin"
 #: The module and function in which each debugger waits for its user. debugpy and PyCharm use pydevd.
@@ -15,9 +17,12 @@ _PROMPTS = {("pdb", "interaction"), ("pydevd", "do_wait_suspend")}
 
 def in_debugger(thread: int) -> bool:
     """Return whether a debugger has stopped ``thread``. Code that only runs under a debugger does not count."""
-    frame = sys._current_frames().get(thread)
-    while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) not in _PROMPTS:
-        frame = frame.f_back
+    if not any(module in sys.modules for module, _ in _PROMPTS):
+        return False
+    with reading_stacks():
+        frame = sys._current_frames().get(thread)
+        while frame is not None and (frame.f_globals.get("__name__"), frame.f_code.co_name) not in _PROMPTS:
+            frame = frame.f_back
     return frame is not None
 
 

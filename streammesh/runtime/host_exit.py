@@ -23,6 +23,7 @@ from streammesh.runtime import handler_threads
 from streammesh.runtime.forced_exit import EXIT_WAIT_S, IDLE_EXIT_S, UNRESPONSIVE_S, flush_files, warn_abandoned_at_exit
 from streammesh.runtime.guarded_call import abandoned
 from streammesh.runtime.protected_tasks import agent_loop
+from streammesh.runtime.thread_stack import reading_stacks
 
 _HINT = "join the agent's thread in the main thread, or call agent.run() there"
 
@@ -107,6 +108,7 @@ def _drain_at_exit() -> None:
     detach_abandoned()
 
 
+@reading_stacks()
 def _anyio_threads() -> list[threading.Thread]:
     """Return the anyio worker threads that still run code for the handlers of a stopped agent."""
     kind = getattr(sys.modules.get("anyio._backends._asyncio"), "WorkerThread", None)

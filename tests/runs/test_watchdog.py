@@ -176,6 +176,38 @@ def test_a_profiler_works_after_a_workflow_was_interrupted() -> None:
     assert subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True, timeout=50) == "profiled\n"
 
 
+COLLECTED_WHILE_A_STACK_IS_READ = """
+import gc, itertools, threading, time
+import pdb  # without a debugger, the stack is not read
+from streammesh.runtime.debugger import in_debugger
+
+def narrow(depth):
+    return narrow(depth - 1) if depth else time.sleep(0)
+
+def wide(depth, a=len, b=len, c=len, d=len, e=len, f=len, g=len):
+    return wide(depth - 1) if depth else time.sleep(0)
+
+def work():
+    for descend in itertools.cycle([narrow, wide]):
+        descend(30)
+
+worker = threading.Thread(target=work, daemon=True)
+worker.start()
+gc.callbacks.append(lambda *_: time.sleep(0.001))
+gc.set_threshold(10)
+for _ in range(300):
+    time.sleep(0.001)
+    assert not in_debugger(worker.ident)
+assert gc.isenabled()
+"""
+
+
+@pytest.mark.full
+def test_the_stack_of_a_running_thread_is_read_safely_although_collections_release_the_gil() -> None:
+    # In a child process, because the failure corrupts the memory of Python 3.11.
+    subprocess.run([sys.executable, "-c", COLLECTED_WHILE_A_STACK_IS_READ], check=True, timeout=50)
+
+
 @pytest.mark.full
 def test_the_collector_callback_runs_only_uninterruptible_code() -> None:
     called = set()

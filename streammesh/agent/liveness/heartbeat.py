@@ -31,6 +31,7 @@ from streammesh.health import MAX_AGE
 from streammesh.registry.registry import Beat, Card
 from streammesh.runs.engine.cpython.watchdog import Watchdog
 from streammesh.runtime.debugger import exempt_from_debugger, in_debugger
+from streammesh.runtime.thread_stack import reading_stacks
 from streammesh.store.thread_link import ThreadLink
 
 MAX_STALLED_LEASES = 6
@@ -182,7 +183,9 @@ class Heartbeat(threading.Thread):
 
     def _report_blocking_run(self) -> None:
         """Record which workflow or step is blocking the event loop, so that it does not take down other agents."""
-        found = self._watchdog.lost(time.monotonic()) or blocking_step(sys._current_frames().get(self._loop_thread))
+        found = self._watchdog.lost(time.monotonic())
+        with reading_stacks():
+            found = found or blocking_step(sys._current_frames().get(self._loop_thread))
         if found is None or self._link is None:
             return
         run, place = found

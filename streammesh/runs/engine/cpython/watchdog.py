@@ -8,6 +8,7 @@ import time
 from streammesh.runs.engine.code_location import inside
 from streammesh.runs.engine.cpython.event_loop import RunLoop, driving
 from streammesh.runtime.debugger import in_debugger
+from streammesh.runtime.thread_stack import reading_stacks
 
 #: After a gap of this length without checks or CPU use, the process is assumed to have been suspended.
 SUSPENDED_S = 2.0
@@ -59,4 +60,5 @@ class Watchdog:
 
     def _place(self, loop: RunLoop) -> str:
         # If no workflow code is on the stack, asyncio or the engine is working through the workflow's commands.
-        return inside(sys._current_frames().get(self._thread)) or loop.waits_at()
+        with reading_stacks():
+            return inside(sys._current_frames().get(self._thread)) or loop.waits_at()
