@@ -277,12 +277,15 @@ class Trial:
             for one, two in pairwise(timed):
                 if two.attempt < one.attempt and not self.late(one, two):
                     yield Violation(3, id, f"attempt {two.attempt} was claimed after attempt {one.attempt}")
-            asked = {(event.agent, event.attempt): event for event in self.said(id, "settle", "invoke")}
             for settled in self.said(id, "settle", "ok"):
                 # An agent that hands a task on or delays it without starting it may give its attempt number back.
-                is_used = self.verb(asked, settled) not in ("delegate", "again") or any(
-                    (start.agent, start.attempt) == (settled.agent, settled.attempt) for start in starts
+                # It can then claim that number again, so later events do not count.
+                asked, started = (
+                    {(event.agent, event.attempt): event for event in events if event.mono <= settled.mono}
+                    for events in (self.said(id, "settle", "invoke"), starts)
                 )
+                is_handed_back = self.verb(asked, settled) in ("delegate", "again")
+                is_used = not is_handed_back or (settled.agent, settled.attempt) in started
                 for start in starts:
                     if (
                         start.attempt < settled.attempt + is_used

@@ -112,6 +112,14 @@ def delayed_for_an_absent_agent() -> Story:
     return story.done(attempt=1, agent="b.2")
 
 
+def paused_and_claimed_again() -> Story:
+    story = Story()
+    story.enqueue("t")
+    story.settle("t", 1, "a.1", "again")
+    story.start("t", 1, "a.1")
+    return story.done(attempt=1, agent="a.1")
+
+
 def killed() -> Story:
     story = begun()
     story.fault("kill", "a.1")
@@ -237,6 +245,7 @@ GOOD: list[Callable[[], Story]] = [
     retried,
     handed_on_unstarted,
     delayed_for_an_absent_agent,
+    paused_and_claimed_again,
     killed,
     killed_before_it_noted_anything,
     zombie,
