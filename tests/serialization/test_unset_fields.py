@@ -309,7 +309,9 @@ def test_generated_values_keep_their_contents_and_their_unset_fields(batch):
             for sent, received in zip(models_in(value), models_in(arrived), strict=True):
                 for name, field in fields_of(type(sent)).items():
                     is_constant = name not in ("serial", "kind", "root") and not field.exclude
-                    if is_constant and getattr(sent, name) == field.get_default(call_default_factory=True):
+                    # A default that is written under an alias which the model does not read arrives unset.
+                    is_read = field.serialization_alias in (None, field.validation_alias)
+                    if is_constant and is_read and getattr(sent, name) == field.get_default(call_default_factory=True):
                         assert (name in sent.model_fields_set) == (name in received.model_fields_set), seed
     assert shortened > 20
 
