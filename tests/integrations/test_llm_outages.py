@@ -210,7 +210,9 @@ async def test_retry_after_is_seconds_or_a_date_and_is_capped(mesh, provider, fr
 
 
 @each_framework
-async def test_waiting_run_says_why(mesh, provider, framework):
+async def test_waiting_run_says_why(mesh, provider, framework, monkeypatch):
+    if framework is langgraph:
+        monkeypatch.setenv("PROVIDER_API_KEY", KEY)
     provider.script = [failure(503, retry_after="200")]
     handle, host = await start(mesh, framework(provider.url), timers=False)
     cause = await RunExplainer(mesh.store, mesh.keys).explain(handle.id)

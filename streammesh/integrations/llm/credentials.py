@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -22,7 +23,9 @@ _KNOWN_FORMATS = re.compile(
 def redact_error(error: BaseException, secrets: Iterable[str] = ()) -> None:
     """Redact an error and its causes in place. The credentials in their own HTTP requests count as ``secrets``."""
     errors = _linked(error)
-    known = [*secrets, *(secret for linked in errors for secret in _request_secrets(linked))]
+    # OpenAI's client removes its key from the request of an error, and a graph does not reveal its clients.
+    variables = [value for name, value in os.environ.items() if name.endswith("API_KEY")]
+    known = [*secrets, *variables, *(secret for linked in errors for secret in _request_secrets(linked))]
     for linked in errors:
         BaseException.__setattr__(linked, "args", redacted(linked.args, known))
         vars(linked).update(redacted(vars(linked), known))
