@@ -84,10 +84,12 @@ async def test_each_http_request_has_a_permit_and_only_one_layer_retries(apps, m
 
 @pytest.mark.parametrize("case", ["fails", "streams", "falls back", "all fail", "sub-agent"])
 async def test_api_key_in_a_provider_error_is_neither_stored_nor_logged(
-    apps, mesh, serve, provider, caplog, replayed, case
+    apps, mesh, serve, provider, caplog, replayed, case, monkeypatch
 ):
     from pydantic_ai.models.fallback import FallbackModel
 
+    if case == "sub-agent":
+        monkeypatch.setenv("PROVIDER_API_KEY", KEY)
     caplog.set_level(logging.DEBUG, "streammesh")
     model = provider("main", 401)
 

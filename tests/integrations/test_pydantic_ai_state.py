@@ -306,12 +306,14 @@ async def test_failure_points_to_the_application_and_not_into_the_framework(apps
 
 
 async def test_change_that_the_framework_guards_with_a_patch_skips_runs_that_have_passed_it(apps, ai, mesh, replayed):
-    from pydantic_ai.durable_exec._patches import replay_patched
+    from pydantic_ai.durable_exec import _patches
 
     answers = {}
 
     async def upgraded(ctx):
-        answers[ctx.prompt] = await replay_patched(ctx, "pydantic_ai:later_change")
+        # The function became a method in Pydantic AI 2.86.
+        ask = getattr(_patches, "replay_patched", lambda ctx, id: ctx.durability.replay_patched(id))
+        answers[ctx.prompt] = await ask(ctx, "pydantic_ai:later_change")
 
     def release(*hooks):
         tool = ai.Tool(lambda: "", name="pay", requires_approval=True)

@@ -23,9 +23,7 @@ _KNOWN_FORMATS = re.compile(
 def redact_error(error: BaseException, secrets: Iterable[str] = ()) -> None:
     """Redact an error and its causes in place. The credentials in their own HTTP requests count as ``secrets``."""
     errors = _linked(error)
-    # OpenAI's client removes its key from the request of an error, and a graph does not reveal its clients.
-    variables = [value for name, value in os.environ.items() if name.endswith("API_KEY")]
-    known = [*secrets, *variables, *(secret for linked in errors for secret in _request_secrets(linked))]
+    known = [*secrets, *_key_variables(), *(secret for linked in errors for secret in _request_secrets(linked))]
     for linked in errors:
         BaseException.__setattr__(linked, "args", redacted(linked.args, known))
         vars(linked).update(redacted(vars(linked), known))
@@ -51,6 +49,11 @@ def _linked(error: BaseException) -> list[BaseException]:
             pending += [current.__cause__, current.__context__]
             pending += current.exceptions if isinstance(current, BaseExceptionGroup) else ()
     return [*found.values()]
+
+
+def _key_variables() -> list[str]:
+    # OpenAI's client removes its key from the request of an error, and tools and graphs do not reveal their clients.
+    return [value for name, value in os.environ.items() if name.endswith("API_KEY")]
 
 
 def _request_secrets(error: Any) -> Iterator[str]:
