@@ -239,9 +239,9 @@ async def test_waiting_for_a_signal_or_an_answer_can_time_out(mesh: Mesh, serve:
     @agent.workflow("patience")
     async def patience(run: Run) -> list[str]:
         said = []
-        for wait in (run.signal("approved", timeout=left), run.ask("Is it?", timeout=timedelta(seconds=left))):
+        for wait, name, timeout in ((run.signal, "approved", left), (run.ask, "Is it?", timedelta(seconds=left))):
             try:
-                said.append(str(await wait))
+                said.append(str(await wait(name, timeout=timeout)))
             except TimeoutError:
                 said.append("nobody")
         with pytest.raises(TaskExpired):

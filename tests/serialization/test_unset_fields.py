@@ -487,7 +487,7 @@ async def test_the_names_outlive_retries_and_the_record_and_are_no_header(mesh, 
         letter = await mesh.dead.letter(task.id)
         await mesh.store.command("DEL", mesh.keys.task(task.id))
         await mesh.dead.replay(letter)
-        await eventually(lambda: len(seen) == 4)
+        await task.result(30)
     assert seen == [{"name"}] * 4
 
 

@@ -121,6 +121,9 @@ async def check_winner(mesh, case: Case) -> str:
     possible = {role: case.valid_ballots(role, eligible) for role in missing}
     # Without the rule that is under test.
     fields = {name: value for name, value in record.fields.items() if name != "missing"}
-    winners = await mesh.store.command("EVAL", WINNERS, 0, json.dumps([fields, valid, missing, possible]))
-    assert winners == [case.options.index(winner) + 1], (case, record.decision)
+    # One script for all completions of four ballots can outlast the timeout of a call.
+    parts = [possible | {missing[0]: [first]} for first in possible[missing[0]]] if len(missing) > 2 else [possible]
+    for part in parts:
+        winners = await mesh.store.command("EVAL", WINNERS, 0, json.dumps([fields, valid, missing, part]))
+        assert winners == [case.options.index(winner) + 1], (case, record.decision)
     return "veto" if record.decision.reason.startswith("veto ") else "safe" if missing else "complete"

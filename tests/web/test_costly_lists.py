@@ -91,7 +91,8 @@ async def test_long_search_stays_out_of_the_reads_that_the_console_repeats(
     monkeypatch.setattr(SharedReads, "read", recorded)
     assert (await browser.get(next_page(await browser.get(second)))).status == 200
     assert (await browser.get("/runs")).status == 200
-    assert not [words for words in shared if "SCAN" in words or "HMGET" in words]
+    # Any page may renew the overview, which uses SSCAN.
+    assert not [words for words in shared if "'SCAN'" in words or "HMGET" in words]
     assert sum("run_search" in words for words in shared) == mesh.keys.shards
 
 
