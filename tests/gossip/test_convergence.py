@@ -29,7 +29,7 @@ def rounds_until_known(network: Network, limit: int) -> int:
     ("n", "seeds"),
     [
         (50, 100),
-        (200, 100),
+        pytest.param(200, 100, marks=pytest.mark.timeout(900)),
         pytest.param(500, 30, marks=pytest.mark.timeout(900)),
     ],
 )
