@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator
 
 import pytest
@@ -56,9 +57,10 @@ async def test_message_uses_at_most_400_bytes_of_redis_memory_after_delivery(
 
     async def told() -> set[str]:
         """All that came with them, once the stories tell who heard them."""
-        new = await keys() - before - {f"{mesh.keys.prefix()}sweep", mesh.keys.events()}
-        # The agent notes meanwhile who is connected.
-        new = {key for key in new if ":seen:" not in key}
+        new = await keys() - before
+        # The agent's maintenance creates a few keys meanwhile. Those of messages come once for each.
+        kinds = Counter(key.split(":")[1] for key in new)
+        new = {key for key in new if kinds[key.split(":")[1]] >= 20}
         lengths = await mesh.store.commands([("LLEN", key) for key in new if ":flow:" in key])
         assert lengths == [2] * 20
         return new
