@@ -9,6 +9,7 @@ import pytest
 
 from streammesh import Agent, Chunk, Idle, Mesh, Restarted, TaskContext
 from streammesh.errors import InvalidPayload, PayloadTooLarge, StreamGap, TaskNotFound
+from streammesh.store.reply_waits import NewReply
 from streammesh.tasks.result_stream import EmittedChunks
 from tests.support.serving import Serve
 
@@ -87,6 +88,16 @@ async def test_chunks_emitted_by_a_sync_handler_reach_many_readers_in_order(
         own = f" db={(await mesh.store.command('CLIENT', 'INFO')).partition(' db=')[2].split()[0]} "
         connections = (await mesh.store.command("CLIENT", "LIST")).splitlines()
         assert 0 < len([one for one in connections if f"name={mesh.store.name}:" in one and own in one]) <= 16
+
+
+async def test_the_work_to_subscribe_readers_of_one_task_grows_linearly(mesh, serve, go_on, monkeypatch):
+    begun, begin = [], NewReply.begin
+    monkeypatch.setattr(NewReply, "begin", lambda wait, position: begun.append(wait) or begin(wait, position))
+    task = await mesh.enqueue("in-a-thread", count=1)
+    readers = asyncio.gather(*(values(task.stream()) for _ in range(50)))
+    await serve(writer(go_on))
+    assert await readers == [[0]] * 50
+    assert 0 < len(begun) <= 100
 
 
 async def test_retry_emits_a_restart_marker_and_new_chunks(mesh: Mesh, serve: Serve, go_on: asyncio.Event) -> None:
