@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -112,6 +114,17 @@ async def test_a_worker_that_cannot_load_fails_the_task_with_the_cause(mesh, mon
     monkeypatch.setattr(process_pool, "START_TIMEOUT_S", allowed)
     async with working(mesh, isolated(where)):
         with pytest.raises(TaskDead, match=message):
+            await mesh.call("job", timeout=30)
+
+
+def killed() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+async def test_the_cause_of_death_is_named_when_the_search_for_child_processes_is_slow(mesh, monkeypatch):
+    monkeypatch.setattr(process_pool, "end_tree", lambda *_: time.sleep(2 * process_pool.EXIT_SETTLE_S))
+    async with working(mesh, isolated(killed)):
+        with pytest.raises(TaskDead, match=r"SIGKILL .* when memory runs out"):
             await mesh.call("job", timeout=30)
 
 
