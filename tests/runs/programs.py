@@ -428,6 +428,13 @@ def check(number: int, thorough: bool = True) -> list[dict[str, Any]]:
             asked = {record["path"] for record in records} | set(starts)
             # A step whose outcome is not yet on record may have been given up by now.
             given_up = {path for path in due - known if every[path]["what"] == "step"}
+            if journal[length]["what"] == "step" and (withdrawn := set(starts) - every.keys()):
+                # The next result may cancel a step before it starts. A run that resumes here starts that step.
+                resumed = World(shape, number).continued(prefix)
+                resumed.run()
+                assert withdrawn <= set(resumed.ran)
+                assert replayed(shape.function, resumed.journal)[:2] == ([], []), f"resumed after {length} records"
+                asked -= withdrawn
             assert due - given_up <= known | asked <= due | known, f"after {length} records"
             for record in records:
                 assert record == every[record["path"]]

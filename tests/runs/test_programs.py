@@ -47,6 +47,10 @@ def test_random_programs_satisfy_the_replay_invariants(part: int, pytestconfig: 
     programs.main(count, FIRST_CASE + (part - FIRST_CASE) * count)
 
 
+def test_run_resumes_between_two_results_of_which_the_second_cancels_a_step() -> None:
+    assert "0.2:identity.1" not in {record.get("path") for record in programs.check(222_190_153)}
+
+
 @cache
 def fingerprints(count: int) -> list[str]:
     """The words that `other_python_checks` must print first, computed in this process."""
