@@ -70,6 +70,8 @@ async def test_questions_move_between_0_7_and_this_release(mesh, tmp_path):
     await old_client("inbox", "answer", "data", "deny")
     async with old_agent():
         assert await with_data.result(120) == "deny"
+        # 0.7's repair can list the question before its case has handled the cancellation.
+        await reaches(runs["shielded"], "parked")
         await listed("nested", "shielded")
     await audit(mesh)
     for id in ("nested", "shielded"):
