@@ -11,7 +11,7 @@ if redis.call('EXISTS', TAG .. 'meta') == 1 then redis.call('HSET', TAG .. 'meta
 for _, beats in ipairs({TAG .. 'agents', TAG .. 'inboxes'}) do
   for _, agent in ipairs(redis.call('ZRANGE', beats, 0, -1)) do redis.call('ZINCRBY', beats, text(step_ms), agent) end
 end
-for _, name in ipairs({'tick', 'grace', 'held', 'behind', 'ahead'}) do
+for _, name in ipairs({'tick', 'grace', 'held'}) do
   local stored = redis.call('HGET', TAG .. 'sweep', name)
   if stored then redis.call('HSET', TAG .. 'sweep', name, text(tonumber(stored) + step_ms)) end
 end

@@ -1,7 +1,7 @@
 #!lua flags=allow-oom
 -- Finds the entries and inboxes that dead agents left in one shard. Deletes their consumers from the first served
 -- stream once nothing is pending. Leftover consumers are harmless, so the caller rotates that stream.
--- Uses deadlines, deferred_releases
+-- Uses streams, deadlines, deferred_releases
 -- KEYS 1 prefix of the shard  2.. streams that the calling agent serves, then those that it would serve if they existed
 -- ARGV 1 lease ms  2 longest gap between sweeps, in ms, that is not a stall  3 number of served streams
 --      4 server time in ms at which the live agents were listed
@@ -27,11 +27,7 @@ if stored_grace > grace or math.abs(now - tick) > stall and now + lease > grace 
 end
 local leap = math.abs(now - tick) > stall and text(now - tick) or stored[4]
 if leap and leap ~= stored[4] then soft('HSET', sweep, 'leap', leap) end
-if tick - now > stall then
-  -- The clock was ahead. Entries delivered then look fresh until the clock reaches that time again.
-  soft('HSET', sweep, 'ahead', text(tick), 'behind', text(now))
-  event('clock.went_back', 'ms', text(tick - now), 'at', iso(now))
-end
+if tick - now > stall then event('clock.went_back', 'ms', text(tick - now), 'at', iso(now)) end
 soft('HSET', sweep, 'tick', text(now))
 
 local served = 1 + tonumber(ARGV[3])
@@ -70,6 +66,7 @@ local orphans, inboxes = {}, {}
 for s = 2, served do
   local pending = redis.pcall('XPENDING', KEYS[s], 'agents')
   for _, consumer in ipairs(not pending.err and pending[4] or {}) do
+    if not listed[consumer[1]] then restart_idle_times(KEYS[s], 'agents', consumer[1], consumer[2]) end
     if orphaned(consumer[1]) then
       orphans[#orphans + 1] = s
       orphans[#orphans + 1] = consumer[1]

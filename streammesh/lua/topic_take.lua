@@ -2,7 +2,7 @@
 -- Renews a group member's messages and delivers more: first those whose lease has expired, then new ones. A message
 -- that has reached the delivery limit becomes a dead letter of `inbox`. A declared subscription has no such limit,
 -- because it runs no user code that the message could crash.
--- Uses dead_letters, topic_retention
+-- Uses streams, dead_letters, topic_retention
 -- KEYS 1 prefix of shard 0
 -- ARGV 1 topic  2 group  3 member  4 number of messages (0 to only renew)  5 lease ms  6 delivery limit
 --      7.. entries that the member holds
@@ -73,6 +73,8 @@ if left > 0 then
       local consumer = fields(flat)
       if consumer.pending == 0 and consumer.idle > 20 * lease and consumer.name ~= member then
         redis.call('XGROUP', 'DELCONSUMER', stream, group, consumer.name)
+      elseif consumer.pending > 0 and consumer.idle <= 0 and consumer.name ~= member then
+        restart_idle_times(stream, group, consumer.name, consumer.pending)
       end
     end
   end

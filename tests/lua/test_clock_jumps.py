@@ -5,42 +5,79 @@ Takeover must still happen within about a lease.
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
 import pytest
 
 from tests.lua.shard import LEASE, Shard
+from tests.support.eventually import eventually_sync
+from tests.support.servers import Clock, Server
 
 HOUR, DAY = 3_600_000, 86_400_000
 
 
-@pytest.mark.parametrize("ahead", [HOUR, DAY])
-def test_clock_jump_delays_takeover_by_at_most_one_lease(shard: Shard, ahead: int) -> None:
-    """Times that a sweep wrote meanwhile, and entries that were handed out then, look as if they were from just now."""
-    shard.running("a", "ann.1")
-    shard.redis.execute_command(
-        "XCLAIM", shard.key("tasks:x"), "agents", "ann.1", 0, *shard.pending(), "TIME", shard.now() + ahead, "JUSTID"
-    )
-    shard.redis.hset(
-        shard.key("sweep"),
-        mapping={
-            "tick": shard.now() + ahead,
-            "grace": shard.now() + ahead + LEASE,
-            "span": LEASE,
-            "held": shard.now() + ahead,
-        },
-    )
-    assert shard.sweep("bob.2") == ([], [])
-    assert int(shard.redis.hget(shard.key("sweep"), "grace")) <= shard.now() + LEASE
-    (told,) = shard.events("clock.went_back")
-    assert abs(int(told["ms"]) - ahead) < 10_000
-    # A lease later.
-    for field in ("grace", "behind", "tick"):
-        known = int(shard.redis.hget(shard.key("sweep"), field))
-        shard.redis.hset(shard.key("sweep"), field, known - LEASE)
+@pytest.fixture
+def clock(tmp_path: Path) -> Clock:
+    try:
+        return Clock(tmp_path)
+    except FileNotFoundError as error:
+        pytest.skip(str(error))
+
+
+@pytest.fixture
+def jumping(each_server: Server, tmp_path: Path, clock: Clock, namespace: str) -> Iterator[Shard]:
+    """A shard on a server with its own clock, because XCLAIM cannot set a time in the future."""
+    server = Server(each_server.flavour, tmp_path, clock=clock)
+    server.start()
+    try:
+        with closing(Shard(server.url, namespace)) as shard:
+            yield shard
+    finally:
+        server.kill()
+
+
+def jump(shard: Shard, clock: Clock, ahead: int) -> None:
+    """Move the clock and wait until the server sees it, because Valkey caches the time."""
+    clock.move(ahead / 1000)
+    eventually_sync(lambda: abs(shard.now() - ahead - time.time() * 1000) < LEASE / 2)
+
+
+@pytest.mark.parametrize("swept", [True, False], ids=["seen by a sweep", "between two sweeps"])
+def test_clock_jump_delays_takeover_by_at_most_one_lease(jumping: Shard, clock: Clock, swept: bool) -> None:
+    shard = jumping
+    jump(shard, clock, HOUR)
+    for id in "abc":
+        shard.running(id, "ann.1")
+    if swept:
+        shard.redis.hset(shard.key("sweep"), "tick", shard.now() - HOUR)
+        assert shard.sweep("ann.1", "bob.2") == ([], [])
+    jump(shard, clock, 0)
+    orphans, _ = shard.sweep("bob.2")
+    assert shard.claim("bob.2", orphans=orphans) == [], "the agent may only be frozen"
+    assert [round(int(event["ms"]) / HOUR) for event in shard.events("clock.went_back")] == [1] * swept
+
+    jump(shard, clock, LEASE + 1_000)
     shard.redis.hset(shard.key("sweep"), "tick", shard.now())
     orphans, _ = shard.sweep("bob.2")
     assert orphans == [("tasks:x", "ann.1")]
-    (item,) = shard.claim("bob.2", orphans=orphans)
-    assert (item.id, item.deaths) == ("a", 1)
+    taken = shard.claim("bob.2", orphans=orphans)
+    assert [(item.id, item.deaths) for item in taken] == [(id, 1) for id in "abc"]
+
+
+def test_group_takes_over_the_messages_that_a_member_held_during_a_clock_jump(jumping: Shard, clock: Clock) -> None:
+    def take(member: str) -> list[str]:
+        return [item[0] for item in jumping.run("topic_take", "news", "readers", member, 10, LEASE, 5)[4]]
+
+    entry = jumping.redis.xadd(jumping.key("topic:news"), {"payload": "1"})
+    jump(jumping, clock, HOUR)
+    assert take("ann.1") == [entry]
+    jump(jumping, clock, 0)
+    assert take("bob.2") == []
+    jump(jumping, clock, LEASE + 1_000)
+    assert take("bob.2") == [entry]
 
 
 @pytest.mark.parametrize("ahead", [HOUR, DAY])

@@ -87,7 +87,7 @@ async def spoil_card(redis: Redis, key: Callable[[str], str], what: int) -> None
 
 
 async def spoil_sweep(redis: Redis, key: Callable[[str], str], what: int) -> None:
-    field = ("tick", "grace", "held", "ahead", "span", "audit_at")[what % 6]
+    field = ("tick", "grace", "held", "span", "audit_at")[what % 5]
     await redis.hset(key("sweep"), field, NUMBERS[what % len(NUMBERS)])
 
 

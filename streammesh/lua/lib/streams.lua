@@ -127,6 +127,13 @@ local function idle_time(stream, entry)
   return not delivery.err and delivery[1] and delivery[1][3] or 0
 end
 
+-- Lets the entries of a consumer age. Those that it renewed while the clock was ahead would not until that time.
+local function restart_idle_times(stream, group, consumer, count)
+  for _, delivery in ipairs(redis.call('XPENDING', stream, group, '-', '+', count, consumer)) do
+    if delivery[3] <= 0 then redis.call('XCLAIM', stream, group, consumer, 0, delivery[1], 'JUSTID') end
+  end
+end
+
 -- Appends a message to the mailbox of `agent` in this shard. Further arguments are entry fields and values. If the
 -- agent is gone, the next sweep drains the mailbox.
 local function post_mail(agent, kind, id, payload, now, ...)
