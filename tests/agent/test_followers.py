@@ -12,6 +12,7 @@ from streammesh import Agent, Reject, Run, TaskContext, Unique
 from streammesh.agent.claiming import slots
 from streammesh.agent.claiming.claimed_entry import Claim, StopReason
 from streammesh.agent.runs import local_steps
+from streammesh.agent.tasks import task_executor
 from streammesh.errors import StepFailed, TaskCancelled, TaskDead
 from streammesh.testing import assert_replays, run_until_idle, working
 from tests.support.eventually import eventually
@@ -294,7 +295,8 @@ async def fail_on_loop(ctx: TaskContext) -> None:
 
 
 @pytest.mark.parametrize("code", [fail_in_thread, fail_on_loop])
-async def test_the_last_progress_is_stored_although_the_handler_raises_next(mesh, code):
+async def test_the_last_progress_is_stored_although_the_handler_raises_next(mesh, code, monkeypatch):
+    monkeypatch.setattr(task_executor, "FLUSH_PROGRESS_S", 60)
     tasks = await mesh.enqueue_many("charge", [{}] * 20)
     async with working(mesh, shop(code)):
         assert {*map(type, await mesh.results(tasks, raising=False))} == {TaskDead}
