@@ -26,7 +26,7 @@ import hashlib, os, re, signal, sys, threading, time
 from streammesh.runtime import forced_exit
 os.cpu_count = lambda: 1
 stop = forced_exit.watch_gil(0.2)
-print("begun", flush=True)
+os.write(1, b"begun\\n")
 """
 HOLD = """
 def hold():
@@ -39,7 +39,8 @@ def begin(code: str) -> subprocess.Popen[str]:
         [sys.executable, "-c", BEGIN + HOLD + code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
     )
     assert process.stdout is not None
-    assert process.stdout.readline() == "begun\n"
+    # A buffered read could take later lines too, and `communicate` does not look in the buffer.
+    assert os.read(process.stdout.fileno(), 6) == b"begun\n"
     return process
 
 
