@@ -57,7 +57,11 @@ def test_clock_jump_delays_takeover_by_at_most_one_lease(jumping: Shard, clock: 
     jump(shard, clock, 0)
     orphans, _ = shard.sweep("bob.2")
     assert shard.claim("bob.2", orphans=orphans) == [], "the agent may only be frozen"
-    assert [round(int(event["ms"]) / HOUR) for event in shard.events("clock.went_back")] == [1] * swept
+    jumps = [int(event["ms"]) for event in shard.events("clock.went_back")]
+    assert jumps == [pytest.approx(HOUR, abs=10_000)] * swept
+    if swept:
+        assert orphans == []
+        assert int(shard.redis.hget(shard.key("sweep"), "grace")) <= shard.now() + LEASE
 
     jump(shard, clock, LEASE + 1_000)
     shard.redis.hset(shard.key("sweep"), "tick", shard.now())
