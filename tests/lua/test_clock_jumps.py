@@ -15,6 +15,7 @@ import pytest
 from tests.lua.shard import LEASE, Shard
 from tests.support.eventually import eventually_sync
 from tests.support.servers import Clock, Server
+from tests.support.topologies import Cluster
 
 HOUR, DAY = 3_600_000, 86_400_000
 
@@ -30,13 +31,17 @@ def clock(tmp_path: Path) -> Clock:
 @pytest.fixture
 def jumping(each_server: Server, tmp_path: Path, clock: Clock, namespace: str) -> Iterator[Shard]:
     """A shard on a server with its own clock, because XCLAIM cannot set a time in the future."""
-    server = Server(each_server.flavour, tmp_path, clock=clock)
+    server: Server | Cluster
+    if isinstance(each_server, Cluster):
+        server = Cluster("valkey", tmp_path / "nodes", primaries=1, replicas=0, clock=clock)
+    else:
+        server = Server(each_server.flavour, tmp_path, clock=clock)
     server.start()
     try:
         with closing(Shard(server.url, namespace)) as shard:
             yield shard
     finally:
-        server.kill()
+        server.stop()
 
 
 def jump(shard: Shard, clock: Clock, ahead: int) -> None:
