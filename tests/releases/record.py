@@ -30,6 +30,12 @@ print(json.dumps({role: acl_rule(role, "NAMESPACE", (7, 0)) for role in ROLES}, 
 """
 
 
+def sql_of(database: str) -> list[str]:
+    script = subprocess.check_output([find_program("pg_dump"), "--inserts", "--no-owner", database], text=True)
+    # The settings and psql commands depend on the server's version.
+    return [line for line in script.splitlines() if line and not line.startswith(("--", "SET ", "\\"))]
+
+
 class Recorder:
     def __init__(self, commit: str, folder: Path) -> None:
         self.commit, self.folder = commit, folder
@@ -120,10 +126,13 @@ class Recorder:
     def postgres_tables(self) -> bytes:
         with self.server() as url, Postgres() as postgres:
             self.python(HERE / "sql_app.py", url, database := postgres.create_database())
-            script = subprocess.check_output([find_program("pg_dump"), "--inserts", "--no-owner", database], text=True)
-            # The settings and psql commands depend on the server's version.
-            lines = [line for line in script.splitlines() if line and not line.startswith(("--", "SET ", "\\"))]
-            return self.as_json(self.snapshot(url) | {"sql": lines})
+            return self.as_json(self.snapshot(url) | {"sql": sql_of(database)})
+
+    def history(self) -> bytes:
+        """A mesh, its history in PostgreSQL, and the results and rows that the release read from that."""
+        with self.server() as url, Postgres() as postgres:
+            seen = json.loads(self.python(HERE / "history_writer.py", url, database := postgres.create_database()))
+            return gzip.compress(self.as_json(self.snapshot(url) | {"sql": sql_of(database)} | seen), mtime=0)
 
     def archive(self) -> bytes:
         """The storage's files by path. They are compressed because they include values of several megabytes."""
@@ -145,6 +154,8 @@ class Recorder:
             HERE / "keys" / f"{self.commit}.json.gz": lambda: self.finished_mesh("keys_app.py"),
             HERE / "features" / f"{self.commit}.json.gz": lambda: self.finished_mesh("features_app.py"),
             HERE / "panels" / f"{self.commit}.json.gz": lambda: self.finished_mesh("panels_app.py"),
+            HERE / "reviews" / f"{self.commit}.json.gz": lambda: self.finished_mesh("reviews_app.py"),
+            HERE / "histories" / f"{self.commit}.json.gz": self.history,
             HERE / "derived" / f"{self.commit}.json": self.derived,
             HERE / "tables" / f"{self.commit}-sqlite.json": self.sqlite_tables,
             HERE / "tables" / f"{self.commit}-postgres.json": self.postgres_tables,

@@ -50,8 +50,8 @@ AUCTIONS = {"sold": "delivered", "working": "handed over", "unsold": 34}
 
 
 @asynccontextmanager
-async def serving(mesh: Mesh) -> AsyncIterator[None]:
-    agent = make_agent("new")
+async def serving(mesh: Mesh, name: str = "new") -> AsyncIterator[None]:
+    agent = make_agent(name)
     work = asyncio.create_task(agent.serve(mesh))
     try:
         yield
@@ -94,7 +94,9 @@ async def finish(url: str, recorded_at: float, first: Callable[[Mesh], Awaitable
             assert letter is not None
             await mesh.dead.replay(letter)
 
-        async with serving(mesh):
+        # Since 0.8, work for a chosen agent waits for that agent's name. Any agent takes over earlier work.
+        named = await mesh.store.command("HGET", mesh.keys.task("addressed"), "named")
+        async with serving(mesh, (named or "new").split()[0]):
             if first:
                 await first(mesh)
             await eventually(lambda: _runs_have_ended(mesh), what="all runs to end")

@@ -12,7 +12,7 @@ from streammesh.inspection.paging import Query
 from streammesh.runs.bulk_actions import belongs_to_parent
 from tests.cli.conftest import Cli
 from tests.inspection.test_complete_lists import all_pages, sweep
-from tests.releases.stored_meshes import NAMESPACE, restore
+from tests.releases.stored_meshes import NAMESPACE, recordings, restore
 
 
 async def check_lists(mesh: Mesh) -> None:
@@ -37,9 +37,7 @@ async def test_runs_stored_by_an_earlier_release_are_listed_before_and_after_ind
         await check_lists(mesh)
 
 
-@pytest.mark.parametrize(
-    "recording", ["02012eb2-1", "53baeb4f-3", "a1d1212c-3", "2e11b89d-3", "c2447581-3", "6e322737-3", "c2b8cee7-3"]
-)
+@pytest.mark.parametrize("recording", recordings("meshes"))
 async def test_end_time_and_error_filters_find_runs_ended_by_an_earlier_release(url: str, recording: str) -> None:
     recorded_at = datetime.fromtimestamp(restore(recording, url) / 1000 + 1, UTC)
     if recording.startswith("02012eb2"):

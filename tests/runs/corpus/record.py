@@ -49,8 +49,18 @@ class Recorder:
         self.index[name] = {"id": run.id, "rested": head.fields.get("rested", "") if stage else ""}
 
     async def record(self) -> None:
-        for name in ("concurrent", "peers", "saga", "saga-timeout", "saga-generator"):
+        for name in ("concurrent", "peers", "saga-timeout", "saga-generator"):
             await self.save(await self.start(name))
+
+        # The compensations wait for the sibling of the call that has failed.
+        run = await self.start("saga")
+        async with asyncio.timeout(120):
+            while "failed" not in [record["what"] for record in await run.history()]:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        await self.save(run, "waiting")
+        await run.skip(next(record["path"] for record in await run.history() if record.get("name") == "unserved"))
+        await self.save(run)
+
         await self.save(await self.start("error-texts-outcomes"))
         await self.save(await self.start("error-texts-misuse"))
 
