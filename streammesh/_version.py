@@ -1,3 +1,3 @@
 """The package version. It is in a separate module so that every layer can import it."""
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"

@@ -34,7 +34,7 @@ def _mismatch(version: str, ids: list[str]) -> Finding:
     names = ", ".join(ids[:MAX_NAMED]) + (f" and {len(ids) - MAX_NAMED} more" if len(ids) > MAX_NAMED else "")
     release = "a release before 0.4.0 (no version reported)" if version == UNREPORTED else f"streammesh {version}"
     text = f"{names} {'runs' if len(ids) == 1 else 'run'} {release}, but this client is {VERSION}"
-    if version == UNREPORTED or version.startswith(("0.4.", "0.5.", "0.6.")):
-        cure = "stop all agents and clients of 0.6 and earlier, or upgrade them to 0.7 before you run this release"
-        return Finding("versions", "note", f"{text} and can share a mesh only with 0.7 or later", cure)
+    if version == UNREPORTED or version.startswith(("0.4.", "0.5.", "0.6.", "0.7.")):
+        cure = "stop all agents and clients of 0.7 and earlier, or upgrade them to 0.8 before you run this release"
+        return Finding("versions", "note", f"{text} and can share a mesh only with 0.8 or later", cure)
     return Finding("versions", "note", text, "upgrade all agents and clients before you use a new release's features")

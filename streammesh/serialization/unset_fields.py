@@ -27,7 +27,7 @@ from streammesh.serialization.pydantic_models import (
 )
 from streammesh.text.printable import logger
 
-#: The field with the names. The claim script adds it to a task's fields, because 0.7 would see a header in the entry.
+#: The field with the names. The claim script copies it from a task's record to the fields of its entry.
 UNSET_FIELD = "~unset"
 
 _WITHOUT_MODELS = (*LEAVES, *ARRAYS, dict, Any, Ellipsis)

@@ -52,7 +52,7 @@ class NamedVeto:
         return {
             "holders": " ".join(self.holders),
             "forced": options.index(self.option) + 1,
-            # Release 0.7 ignores the veto. The quorum that it reads is out of reach, so it declares no winner.
+            # The stored format: `quorum` is out of reach, so that no reader that ignores the veto declares a winner.
             "quorum": len(roles) + 1,
             "real_quorum": quorum,
         }

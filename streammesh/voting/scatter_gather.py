@@ -135,7 +135,7 @@ def collected(result: Mapping[str, Any], at_least: int, *, lists_errors: bool = 
     # The result has the number that was in effect, unless release 0.7 has closed the collection.
     needed = result.get("needed", max(at_least, len(answers.responses) + 1))
     if outcome != "cancelled" and needed != at_least:
-        # An agent of 0.7 shows the workflow ``at_least`` instead.
+        # Release 0.7 showed the workflow ``at_least`` instead.
         note_error_text()
     missing = "; ".join(
         f"{name}: {', '.join(agents)}"

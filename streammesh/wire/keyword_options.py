@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable
 
 from streammesh.errors import InvalidPayload
 
-#: The field with those names, separated by spaces. It stays out of stream entries, where 0.7 would see a header.
+#: The field with those names, separated by spaces. Stream entries do not have it.
 KEYWORDS_FIELD = "~keywords"
 
 

@@ -9,6 +9,7 @@ import pytest
 from streammesh import Agent, AgentInfo, Mesh, __version__
 from streammesh.inspection.agent_versions import examine_versions
 from streammesh.inspection.doctor.mesh_checks import examine_mesh
+from tests.releases.release_code import PREVIOUS_VERSION
 from tests.support.serving import Serve
 
 
@@ -37,10 +38,10 @@ def test_doctor_lists_agents_whose_streammesh_version_is_different_or_unknown() 
 
 
 def test_doctor_says_that_only_agents_before_the_previous_release_must_stop() -> None:
-    cards = {"previous.1": {"version": "0.7.0"}, "old.2": {"version": "0.6.0"}, "older.3": {}}
+    cards = {"previous.1": {"version": PREVIOUS_VERSION}, "old.2": {"version": "0.7.0"}, "older.3": {}}
     old, previous, older = examine_versions(AgentInfo.of(id, card, whole_card=True) for id, card in cards.items())
-    assert "can share a mesh only with 0.7 or later" in old.text
-    assert old.cure.startswith("stop all agents and clients of 0.6")
+    assert "can share a mesh only with 0.8 or later" in old.text
+    assert old.cure.startswith("stop all agents and clients of 0.7")
     assert older.cure == old.cure
     assert "share a mesh" not in previous.text
 

@@ -130,7 +130,9 @@ async def test_runs_wait_until_the_last_agent_with_the_limit_has_left(mesh: Mesh
 
 
 @pytest.mark.full
-async def test_limit_of_0_7_stays_until_its_agent_is_killed(mesh: Mesh, serve: Serve, tmp_path: Path) -> None:
+async def test_limit_of_the_previous_release_stays_until_its_agent_is_killed(
+    mesh: Mesh, serve: Serve, tmp_path: Path
+) -> None:
     env = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
     with subprocess.Popen(release_python("-c", OLD, mesh.url, mesh.namespace), env=env, cwd=tmp_path) as old:
         try:

@@ -18,7 +18,7 @@ ROOT = HERE.parents[1]
 #: Tests share one copy of each release, so that Python compiles it once.
 RELEASES = ROOT / ".environments" / "releases"
 #: The only release whose agents and clients can share a live mesh with the current code.
-PREVIOUS_RELEASE = "c2b8cee7"
+PREVIOUS_RELEASE, PREVIOUS_VERSION = "4cc59a7b", "0.8.0"
 
 
 def git(*arguments: str) -> subprocess.CompletedProcess[bytes]:

@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, Mesh, Run
 from streammesh.testing import run_until_idle
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 
 IDS = ("queued", "paused", "twice")
 
@@ -33,7 +33,7 @@ async def test_runs_that_0_7_cancelled_in_their_queue_finish(mesh, tmp_path):
 
     command, env = (
         release_python(__file__, mesh.url, mesh.namespace),
-        unpack_release(PREVIOUS_RELEASE, tmp_path / "old"),
+        unpack_release("c2b8cee7", tmp_path / "old"),
     )
     await asyncio.to_thread(subprocess.run, command, env=env, check=True, timeout=120)
     assert [(await mesh.run(id).head()).state for id in IDS] == ["queued", "paused", "queued"]

@@ -12,7 +12,7 @@ import pytest
 
 import streammesh
 from tests.docs.test_pages import QUICKSTART, README, held_by, save, type_into
-from tests.releases.release_code import PREVIOUS_RELEASE, ROOT, git, require_commit, unpack_release
+from tests.releases.release_code import PREVIOUS_RELEASE, PREVIOUS_VERSION, ROOT, git, require_commit, unpack_release
 from tests.support.markdown_session import Shell
 
 #: Without these variables, nothing leads a program back to the checkout or to another Redis.
@@ -88,6 +88,6 @@ def test_an_upgrade_replaces_the_last_release(source: str, venv: Path, tmp_path:
         commits = git("rev-parse", PREVIOUS_RELEASE, "HEAD").stdout.decode().split()
         old, new = (f"streammesh @ git+file://localhost{ROOT}@{commit}" for commit in commits)
     install(venv, old)
-    assert run(venv / "bin" / "streammesh", "--version") == "streammesh 0.7.0\n"
+    assert run(venv / "bin" / "streammesh", "--version") == f"streammesh {PREVIOUS_VERSION}\n"
     install(venv, "--upgrade", new)
     assert run(venv / "bin" / "streammesh", "--version") == f"streammesh {streammesh.__version__}\n"

@@ -12,7 +12,7 @@ from streammesh.errors import InvalidPayload
 from streammesh.sql.delivery import _start
 from streammesh.sql.messages import OutboxMessage
 from streammesh.testing import working
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 
 VERSION = 2**60
@@ -52,7 +52,7 @@ async def write(url: str, namespace: str) -> None:
 @pytest.mark.parametrize("mesh", [4], indirect=True)
 async def test_runs_schedules_and_outbox_rows_of_0_7_above_the_limits_finish(mesh, tmp_path):
     command = release_python(__file__, mesh.url, mesh.namespace)
-    env = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
+    env = unpack_release("c2b8cee7", tmp_path / "release")
     row = await asyncio.to_thread(subprocess.check_output, command, env=env, text=True, timeout=120)
     await _start(mesh, OutboxMessage.decode(row), "")
     async with working(mesh, agent):

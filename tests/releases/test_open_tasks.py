@@ -11,7 +11,7 @@ from tenacity import Retrying, stop_after_attempt
 from streammesh import Agent, Mesh, TaskContext, __version__
 from streammesh.errors import TaskCancelled, TaskDead
 from streammesh.testing import working
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 
 
@@ -57,7 +57,7 @@ async def test_tasks_of_a_killed_agent_of_0_7_finish(mesh, tmp_path):
         return noted and read == [["running", attempt] for attempt in work.values()]
 
     command = release_python(__file__, mesh.url, mesh.namespace)
-    with subprocess.Popen(command, env=unpack_release(PREVIOUS_RELEASE, tmp_path / "release")) as old:
+    with subprocess.Popen(command, env=unpack_release("c2b8cee7", tmp_path / "release")) as old:
         try:
             (dead,) = await eventually(ready, 120)
             addressed = await mesh.enqueue("export", id=first, to=dead.id)

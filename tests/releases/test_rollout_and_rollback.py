@@ -12,13 +12,13 @@ from itertools import combinations_with_replacement
 import pytest
 
 from streammesh import Mesh, __version__
-from tests.releases.release_code import HERE, PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import HERE, PREVIOUS_RELEASE, PREVIOUS_VERSION, release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.library import waits_for
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
-OLD, NEW = "0.7.0", __version__
+OLD, NEW = PREVIOUS_VERSION, __version__
 #: The releases whose agents run in each phase. The clients have the first one.
 PHASES = [[OLD], [OLD, NEW], [NEW], [NEW, OLD], [OLD]]
 #: By run: the phases in which it opens and gets its answer.

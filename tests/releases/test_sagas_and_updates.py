@@ -10,7 +10,7 @@ import pytest
 from streammesh import Agent, Mesh, Run
 from streammesh.errors import UpdateFailed
 from streammesh.testing import run_until_idle, working
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.eventually import eventually
 from tests.support.library import waits_for
 
@@ -88,7 +88,7 @@ async def test_runs_that_a_killed_agent_of_0_7_left_in_their_cleanup_finish_with
     ]
     later, account = await mesh.start("buy", gathers=False, calls=True), await mesh.start("wallet")
     answer = asyncio.create_task(account.update("top-up", timeout=120))
-    env = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
+    env = unpack_release("c2b8cee7", tmp_path / "release")
     with subprocess.Popen(release_python(__file__, mesh.url, mesh.namespace), env=env) as old:
         try:
             await eventually(mesh.agents, 120)

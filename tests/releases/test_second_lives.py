@@ -1,4 +1,4 @@
-"""Dead letters and chunk streams that 0.7 wrote replay and read, and 0.7 finishes work that has streamed here."""
+"""Dead letters and chunk streams that 0.7 wrote replay and read."""
 
 import asyncio
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from streammesh import Agent, Chunk, Mesh, Run, TaskContext, Unique
 from streammesh.testing import run_until_idle
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.value_lifetimes import expire
 
 agent = Agent("desk", gossip=False)
@@ -44,12 +44,8 @@ async def work(url, namespace):
 @pytest.mark.full
 @pytest.mark.parametrize("mesh", [4], indirect=True)
 async def test_dead_letters_and_streams_cross_the_upgrade(mesh, tmp_path):
-    new = await mesh.start("review", id="new")
-    await run_until_idle(mesh, agent)
-    await new.signal("go")
-    command, env = release_python(__file__, mesh.url, mesh.namespace), unpack_release(PREVIOUS_RELEASE, tmp_path / "r")
+    command, env = release_python(__file__, mesh.url, mesh.namespace), unpack_release("c2b8cee7", tmp_path / "r")
     await asyncio.to_thread(subprocess.run, command, env=env, check=True, timeout=120)
-    assert await values(new) == ["draft", "approved"]
     (first,) = [part async for part in mesh.task("kept").stream()]
     await expire(mesh, "task:late")
     assert {await mesh.dead.replay(letter) async for letter in mesh.dead.letters()} == {"ok kept", "ok late"}

@@ -1,4 +1,4 @@
-"""Release 0.7 knows no unset fields. Its work, clients and agents get along with calls that name them."""
+"""Release 0.7 knows no unset fields. Its work gets along with calls that name them."""
 
 import asyncio
 import subprocess
@@ -7,8 +7,8 @@ import sys
 import pytest
 from pydantic import BaseModel
 
-from streammesh import Agent, Debounce, Mesh, Run, TaskContext, __version__, idempotency_key, sync
-from streammesh.testing import MeshClock, run_until_idle
+from streammesh import Agent, Mesh, Run, TaskContext, __version__, idempotency_key, sync
+from streammesh.testing import run_until_idle
 from tests.releases.release_code import release_python, unpack_release
 
 agent = Agent("profiles", gossip=False)
@@ -46,44 +46,16 @@ async def old_release(url, namespace):
     async with Mesh.connect(url, namespace=namespace) as mesh:
         await mesh.enqueue(update.with_options(id="old-task"), PATCH)
         await mesh.start(edit.with_options(id="old-run"), PATCH)
-        await mesh.start(edit.with_options(id="new-run"), PATCH)
         await mesh.start(review.with_options(id="open"))
         await mesh.start(review.with_options(id="failed"), fails_on=__version__)
         await mesh.start(review.with_options(id="failed-child"), child_fails_on=__version__)
         await run_until_idle(mesh, agent)
 
 
-async def replace_payloads(url, namespace):
-    async with Mesh.connect(url, namespace=namespace) as mesh:
-        other = Patch(email="ada@example.org")
-        await mesh.enqueue(update.with_options(debounce=Debounce(60, key="ada")), other)
-        await mesh.schedule("daily", every=86_400, task=update, input={"patch": other})
-        await mesh.run("run").fork("update.0", id="fork", input={"patch": other})
-
-
-async def on_old_release(function, mesh, directory):
-    command = release_python(__file__, function.__name__, mesh.url, mesh.namespace)
-    await asyncio.to_thread(subprocess.run, command, env=unpack_release("c2b8cee7", directory), check=True, timeout=120)
-
-
-@pytest.mark.full
-async def test_names_do_not_apply_to_a_payload_that_the_old_release_has_replaced(mesh, tmp_path):
-    await mesh.start(edit.with_options(id="run"), PATCH)
-    await run_until_idle(mesh, agent)
-    task = await mesh.enqueue(update.with_options(debounce=Debounce(60, key="ada")), PATCH)
-    schedule = await mesh.schedule("daily", every=86_400, task=update, input={"patch": PATCH})
-    await on_old_release(replace_payloads, mesh, tmp_path / "release")
-    handles = [task, mesh.task(await schedule.run_now()), mesh.run("fork")]
-    await (await MeshClock.take(mesh)).jump(seconds=61)
-    await run_until_idle(mesh, agent)
-    assert [(await handle.result(1))[1:] for handle in handles] == [["email", "name"]] * 3
-
-
 @pytest.mark.full
 async def test_work_crosses_the_upgrade(mesh, tmp_path):
-    new = [await mesh.enqueue(update, PATCH), await mesh.start(edit.with_options(id="new-run"), PATCH)]
-    await on_old_release(old_release, mesh, tmp_path / "release")
-    assert [(await handle.result(1))[1:] for handle in new] == [["email", "name"]] * 2
+    command, env = release_python(__file__, mesh.url, mesh.namespace), unpack_release("c2b8cee7", tmp_path / "release")
+    await asyncio.to_thread(subprocess.run, command, env=env, check=True, timeout=120)
 
     assert not (await mesh.enqueue(update.with_options(id="old-task"), PATCH)).created
     assert not (await mesh.start(edit.with_options(id="old-run"), PATCH)).created
@@ -103,4 +75,4 @@ async def test_work_crosses_the_upgrade(mesh, tmp_path):
 
 
 if __name__ == "__main__":
-    asyncio.run(globals()[sys.argv[1]](*sys.argv[2:]))
+    asyncio.run(old_release(*sys.argv[1:]))

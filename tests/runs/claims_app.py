@@ -1,11 +1,9 @@
-"""Cases whose questions come from children and roles. Release 0.7 can run this module too."""
+"""Cases whose questions come from children and roles."""
 
 import asyncio
-import sys
 from contextlib import suppress
 
-from streammesh import Agent, Ballot, Mesh, Run
-from streammesh.testing import working
+from streammesh import Agent, Ballot, Run
 
 agent = Agent("adjuster", gossip=False)
 OPTIONS = ["pay", "deny"]
@@ -44,14 +42,3 @@ async def case(run: Run, links: list[str]) -> str:
 @agent.votes()
 async def person(run: Run, ballot: Ballot[list[str]]) -> str:
     return await through(run, ballot.payload)
-
-
-async def serve(url: str, namespace: str) -> None:
-    async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
-        await asyncio.Event().wait()
-
-
-if __name__ == "__main__":
-    from tests.runs import claims_app
-
-    asyncio.run(claims_app.serve(*sys.argv[1:]))

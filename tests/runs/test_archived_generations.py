@@ -15,7 +15,7 @@ from streammesh.errors import RunNotFound
 from streammesh.runs.archive.file_format import key_of
 from streammesh.testing import run_until_idle
 from tests.cli.conftest import Cli, Outcome
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.support.archived_runs import LARGE
 from tests.support.data_scan import places_with
 from tests.support.driven_archive import Archive, archived, waiting
@@ -171,13 +171,13 @@ with Mesh.connect(sys.argv[1], namespace=sys.argv[2], storage=sys.argv[3]) as me
 
 
 @pytest.mark.full
-async def test_previous_release_archives_each_generation_under_its_own_name(
+async def test_each_generation_that_0_7_has_archived_is_read_under_its_own_name(
     mesh: Mesh, reader: Mesh, archive: Archive, directory_url: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     await live(mesh, "ada", "first", "second", "end")
     folder: Path = tmp_path_factory.mktemp("release")
     command = release_python("-c", OLD_ARCHIVER, mesh.url, mesh.namespace, directory_url)
-    env = unpack_release(PREVIOUS_RELEASE, folder / "code")
+    env = unpack_release("c2b8cee7", folder / "code")
     assert await asyncio.to_thread(subprocess.check_output, command, env=env, cwd=folder, timeout=60) == b"2\n"
     assert await generations(archive) == [("continued", "0", "1"), ("continued", "1", "2"), ("succeeded", "2", "2")]
     key = await reader.journal.key_of_generation("ada", 1)

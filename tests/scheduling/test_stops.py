@@ -206,8 +206,8 @@ async def test_commands_show_a_stopped_schedule(mesh: Mesh) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("fired_by", ["0.7", "this release"])
-async def test_schedule_of_0_7_stops_and_a_rollback_to_0_7_revives_it(
+@pytest.mark.parametrize("fired_by", ["the previous release", "this release"])
+async def test_schedule_of_the_previous_release_stops_and_a_rollback_revives_it(
     mesh: Mesh, tmp_path: Path, fired_by: str
 ) -> None:
     env = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")

@@ -1,4 +1,4 @@
-"""Generated votes among roles, which the real scripts count. `play` also runs on release 0.7."""
+"""Generated votes among roles, which the real scripts count."""
 
 import itertools
 import json

@@ -62,8 +62,8 @@ class Bidder:
         self.wakeup.within(remaining_s)
         id = invitation["auction"]
         try:
-            # A wait for replicas delays this call, and the close with it. The calls of 0.7 have no window.
-            async with asyncio.timeout(max(remaining_s, invitation.get("window", 0) / 1000) + 1.0):
+            # A wait for replicas delays this call, and the close with it.
+            async with asyncio.timeout(max(remaining_s, invitation["window"] / 1000) + 1.0):
                 answer = await self._answer(invitation)
         except TimeoutError:
             _log.warning("agent=%s auction=%s the bid function did not return before bidding closed", self.me, id)

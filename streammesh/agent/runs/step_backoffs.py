@@ -1,6 +1,6 @@
 """Counts the failed attempts of local steps, and carries the counts over a pause or drain.
 
-The counts are a field of the run's record, not journal records, so a replay and agents of release 0.7 ignore them.
+The counts are a field of the run's record, not journal records, so a replay ignores them.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from streammesh.wire.reserved_entry_fields import BIDDERS
 DUE_WITHIN_MS = 31_000
 #: The number of due items that are read per shard.
 MAX_READ = 500
-_FIELDS = ("absences", "capability", "named", "waiters", f"header.{BIDDERS}", "to", "chosen")
+_FIELDS = ("absences", "capability", "named", "waiters", f"header.{BIDDERS}")
 
 
 async def examine_named_agents(store: Store, keys: Keys, overview: Overview) -> list[Finding]:
@@ -28,15 +28,13 @@ async def examine_named_agents(store: Store, keys: Keys, overview: Overview) -> 
             f"{len(tasks)} or more waiting for {agent}, and none is running",
             f"start such an agent, or cancel the tasks, as in {command_line('task cancel', tasks[0])}",
         )
-        for agent, tasks in sorted((await awaited_agents(store, keys, overview)).items())
+        for agent, tasks in sorted((await _awaited_agents(store, keys, overview)).items())
     ]
 
 
-async def awaited_agents(
-    store: Store, keys: Keys, overview: Overview, *, earlier: bool = False
-) -> dict[str, list[str]]:
-    """Return the waiting tasks by absent agent. An ``earlier`` release marks none, so any delayed task then counts."""
-    soon = ("-inf", "+inf" if earlier else overview.now_ms + DUE_WITHIN_MS, "BYSCORE", "LIMIT", 0, MAX_READ)
+async def _awaited_agents(store: Store, keys: Keys, overview: Overview) -> dict[str, list[str]]:
+    """Return the waiting tasks by absent agent."""
+    soon = ("-inf", overview.now_ms + DUE_WITHIN_MS, "BYSCORE", "LIMIT", 0, MAX_READ)
     due = await store.commands([("ZRANGE", keys.due(shard), *soon) for shard in range(keys.shards)])
     ids = [member[5:] for reply in due for member in list_of(reply) if member.startswith("task:")]
     records = await store.commands([("HMGET", keys.task(id), *_FIELDS) for id in ids]) if ids else []
@@ -45,9 +43,6 @@ async def awaited_agents(
     for id, values in zip(ids, records, strict=True):
         fields = {name: value for name, value in zip(_FIELDS, list_of(values), strict=False) if value}
         names, capability = names_in_record(id, fields), fields.get("capability", "")
-        if earlier and not names:
-            target = "" if "chosen" in fields else fields.get("to", "").rpartition(".")[0]
-            names = fields.get("named", target).split()
-        if names and (earlier or "absences" in fields) and offered.isdisjoint((name, capability) for name in names):
+        if names and "absences" in fields and offered.isdisjoint((name, capability) for name in names):
             waiting.setdefault(awaited_agent(names, capability), []).append(id)
     return waiting

@@ -1,7 +1,7 @@
 -- Finds the questions in `{mesh}:asks` by their recipient. The index holds digests and times, so erasure can skip it.
 -- It is one sorted set in byte order, with two entries per question:
 --   r<recipient><time><question>  and  t<time><question><recipient>
--- Release 0.7 opens and closes questions without it. So writers index in order of time and leave no gap before the
+-- The questions of release 0.7 have no entries. So writers index in order of time and leave no gap before the
 -- newest entry, and readers use the index only if it also has all later questions.
 
 local function question_index() return TAG .. 'started:~question:to' end

@@ -1,7 +1,7 @@
 -- The mark of a schedule that was deleted from its agent's code.
 --
--- A stopped schedule keeps its state, its next occurrence and a timer, so that release 0.7 fires it after a rollback.
--- The field `stopped` repeats the next occurrence. If 0.7 fires the schedule, they differ, which voids the mark.
+-- A stopped schedule keeps its state, its next occurrence and a timer. The field `stopped` repeats the next occurrence.
+-- They differ if release 0.7 has fired the schedule since, which voids the mark.
 
 local function is_stopped(schedule) return schedule.stopped == (schedule.next or 'none') end
 

@@ -9,7 +9,7 @@ local WITHHOLDING = {left = 400}
 
 local function is_halted(state) return state == 'paused' or state == 'stuck' end
 
--- Returns whether a run has a cancellation that its code may not have seen. Agents of 0.7 do not clear the field.
+-- Returns whether a run has a cancellation that its code may not have seen. Release 0.7 left the field behind.
 local function is_cancelling(state, cancelling)
   return cancelling and (is_halted(state) or state == 'queued' or state == 'running')
 end

@@ -102,7 +102,7 @@ def opening(
         _note_old_input(first, records)
     if input is None:
         unset = records[0].get("fork", records[0]).get("unset", "")
-    if unset:  # Release 0.7 copies the record's other members to a fork, even if it replaces the input.
+    if unset:  # The forks of release 0.7 have the record's other members, even with a new input.
         first["fork"]["unset"] = unset
     clock = "".join(f"{codec.encode(entry).decode()}," for entry in records[0].get("clock", ()) if entry[0] <= after)
     text = encode_with_reference(first, "first record of the fork").decode()

@@ -1,4 +1,4 @@
-"""Updates that 0.7 left without an answer take effect once, and 0.7 finishes a step whose backoff was stored."""
+"""Updates that 0.7 left without an answer take effect once."""
 
 import asyncio
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from streammesh import Agent, Mesh, Reject, Run
 from streammesh.errors import UpdateFailed
 from streammesh.testing import working
-from tests.releases.release_code import PREVIOUS_RELEASE, release_python, unpack_release
+from tests.releases.release_code import release_python, unpack_release
 from tests.releases.test_sagas_and_updates import kill
 from tests.support.eventually import eventually
 from tests.support.library import reaches, waits_for
@@ -17,22 +17,14 @@ from tests.support.library import reaches, waits_for
 pytestmark = pytest.mark.parametrize("mesh", [4], ids=["four-shards"], indirect=True)
 
 agent = Agent("bank", gossip=False)
-#: The runs whose step has been called in this process.
-called: list[str] = []
 #: The steps that succeed in this process.
 repaired: set[str] = set()
 
 
 async def sync(id: str) -> None:
-    called.append(id)
     if id not in repaired:
-        repaired.update([id] if id != "backoff" else [])
+        repaired.add(id)
         raise OSError("down")
-
-
-@agent.workflow("notify")
-async def notify(run: Run) -> None:
-    await run.step(sync, run.id, retries=100)
 
 
 @agent.workflow("wallet")
@@ -56,7 +48,6 @@ async def wallet(run: Run, late: bool = False) -> int:
 
 
 async def serve(url: str, namespace: str) -> None:
-    repaired.add("backoff")
     async with Mesh.connect(url, namespace=namespace) as mesh, working(mesh, agent):
         for id in ("open", "answered", "stuck"):
             await reaches(mesh.run(id), "failed")
@@ -65,19 +56,12 @@ async def serve(url: str, namespace: str) -> None:
 
 
 @pytest.mark.full
-async def test_runs_pass_between_0_7_and_this_release(mesh, tmp_path):
-    backoff = await mesh.start("notify", id="backoff")
-    async with working(mesh, agent):
-        await eventually(lambda: called)
-        await backoff.pause()
-        await reaches(backoff, "paused")
-    assert "backoffs" in (await backoff.head()).fields
-    await backoff.resume()
+async def test_updates_of_0_7_take_effect_once(mesh, tmp_path):
     runs = {id: await mesh.start("wallet", id=id, late=id == "stuck") for id in ("open", "answered", "stuck", "failed")}
-    env = unpack_release(PREVIOUS_RELEASE, tmp_path / "release")
+    env = unpack_release("c2b8cee7", tmp_path / "release")
     with subprocess.Popen(release_python(__file__, mesh.url, mesh.namespace), env=env) as old:
         try:
-            await backoff.result(120)
+            await eventually(mesh.agents, 120)
             for cents in (0, -1):
                 with pytest.raises(UpdateFailed):
                     await runs["failed"].update("pay", cents=cents, id=f"bad{cents}")
@@ -116,6 +100,6 @@ async def is_known(mesh, run):
 
 if __name__ == "__main__":
     # A digest covers the function's module, which must not be __main__.
-    from tests.releases import test_updates_and_backoffs
+    from tests.releases import test_open_updates
 
-    asyncio.run(test_updates_and_backoffs.serve(*sys.argv[1:]))
+    asyncio.run(test_open_updates.serve(*sys.argv[1:]))
