@@ -423,7 +423,7 @@ def test_transaction_of_a_test_case_holds_no_task(shop, atomic, options):
 
 def test_invalid_argument_fails_before_the_commit_and_an_outage_after_it(shop, atomic):
     backend = backend_with(shop, ENQUEUE_ON_COMMIT=True, PATIENCE=0, URL=f"redis://127.0.0.1:{free_port()}")
-    assert backend._mesh._mesh.store.patience == 0
+    assert backend._mesh._async.store.patience == 0
     with atomic("one"), pytest.raises(PayloadError):
         backend.enqueue(shop.tasks.add, (2**100, 2), {})
     with pytest.raises(StoreUnavailable, match=r"has committed, but .*tasks\.add"), atomic("one"):

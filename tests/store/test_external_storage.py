@@ -173,5 +173,5 @@ def test_storage_argument_overrides_the_storage_url_environment_variable(
     url, first, second = f"redis://{CLOSED}", (tmp_path / "a").as_uri(), (tmp_path / "b").as_uri()
     assert Mesh.connect(url).store.external is None
     monkeypatch.setenv("STREAMMESH_STORAGE_URL", first)
-    meshes = [Mesh.connect(url), sync.Mesh.connect(url, storage=second)._mesh]
+    meshes = [Mesh.connect(url), sync.Mesh.connect(url, storage=second)._async]
     assert [mesh.store.external and mesh.store.external.where for mesh in meshes] == [first, second]

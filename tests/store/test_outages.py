@@ -120,7 +120,7 @@ async def test_handlers_keep_waiting_on_any_client(own, mesh):
 @pytest.mark.full
 def test_other_primaries_of_a_cluster_keep_their_calls(tmp_path):
     with Cluster("valkey", tmp_path, replicas=0) as cluster, sync.Mesh.connect(cluster.url, patience=SHORT) as mesh:
-        keys = mesh._mesh.keys
+        keys = mesh._async.keys
         owners = {keys.new_id(shard): cluster.owner(slot_of(keys.prefix(shard))) for shard in range(keys.shards)}
         first, lost = next(iter(owners.items()))
         lost.kill()

@@ -107,7 +107,7 @@ async def test_simple_options_stay_on_the_calling_thread_and_store_the_same_task
     assert {name for options in SIMPLE_OPTIONS for name in options} == BLOCKING_OPTIONS
     token = lineage.set(flow)
     with monkeypatch.context() as patch:
-        patch.setattr(client._mesh, "enqueue", None)
+        patch.setattr(client._async, "enqueue", None)
         for options in SIMPLE_OPTIONS:
             usual = await stored(await mesh.enqueue("pair", n=1, **options))
             assert await stored(await asyncio.to_thread(client.enqueue, "pair", n=1, **options)) == usual

@@ -16,6 +16,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from queue import Empty, SimpleQueue
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -64,6 +65,22 @@ def test_sync_methods_match_the_async_client_signatures(mirror: type, original: 
         assert mine[name].parameters == signature.parameters, name
         returned, awaited = str(mine[name].return_annotation), str(signature.return_annotation)
         assert returned == awaited.replace("AsyncIterator", "Iterator"), name
+
+
+@pytest.mark.parametrize("owner", [sync.Mesh, sync.Task, sync.RunHandle])
+def test_derived_methods_look_like_ordinary_methods_of_their_class(owner: type) -> None:
+    mock = Mock(spec=owner)
+    for name in _public(owner).keys() - {"connect"}:
+        method = getattr(owner, name)
+        assert (method.__module__, method.__qualname__) == (owner.__module__, f"{owner.__name__}.{method.__name__}")
+        assert not re.search(r"\bawait ", method.__doc__), name
+        assert not isinstance(getattr(mock, name), AsyncMock), name
+    assert typing.get_type_hints(sync.RunHandle.signal) == {
+        "name": str,
+        "payload": typing.Any,
+        "id": str,
+        "return": str,
+    }
 
 
 def test_sync_attributes_match_the_async_client() -> None:

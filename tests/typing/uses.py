@@ -160,6 +160,13 @@ def plainly(mesh: SyncMesh) -> None:
     assert_type(mesh.enqueue(count, text="…").result(5), int)
     mesh.call(summarize, txt="…")  # wrong
     mesh.start(again)  # wrong
+    assert_type(mesh.publish("news", id="n1"), str)
+    assert_type(mesh.reach_consensus("Pay?", ["yes", "no"], quorum=2).winner, str | None)
+    assert_type(mesh.start(again, folder=".").cancel(by="ada"), str)
+    mesh.publish("news", idd="n1")  # wrong
+    mesh.vote("Pay?", ["yes", "no"], quorum="two")  # wrong
+    mesh.run("order-1").signal()  # wrong
+    mesh.task("t1").cancel("ada")  # wrong
 
 
 async def as_before() -> None:
