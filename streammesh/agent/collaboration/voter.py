@@ -52,7 +52,7 @@ class Voter:
             await self._cast(message, f"invalid no voter for topic {topic} (known topics: {known})", b"null")
             return
         self.ignored.warn("votes", topic)
-        lineage.set(_lineage_of(message))
+        lineage.set(_voter_lineage())
         paper = message.payload
         eligible = map(int, message.headers.get("eligible", "").split())
         ballot = ballot_of(paper, eligible, int(message.headers.get("round", "1")), self.me, message.correlation)
@@ -73,7 +73,7 @@ class Voter:
 
     async def collect(self, message: Message) -> None:
         """Answer a collection by calling the handler for its message type."""
-        line = _lineage_of(message)
+        line = _voter_lineage()
         fields = {
             **{header_field(name): value for name, value in line.headers.items()},
             "type": message.headers.get("topic", ""),
@@ -107,9 +107,9 @@ class Voter:
         return text
 
 
-def _lineage_of(message: Message) -> Lineage:
+def _voter_lineage() -> Lineage:
     """Return a voter's lineage. The vote's headers have a prefix, because the message's own describe the vote."""
     line = lineage.get()
     assert line is not None
-    headers = {name[8:]: value for name, value in message.headers.items() if name.startswith("~header.")}
+    headers = {name[8:]: value for name, value in line.headers.items() if name.startswith("~header.")}
     return line._replace(headers=headers)

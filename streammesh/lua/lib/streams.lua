@@ -102,8 +102,8 @@ local function wrong_shard_error(id, home, new_id)
     '; add it to that shard, or enqueue it with a client. A replay from here uses the ID ' .. new_id
 end
 
--- Creates the record for an entry added by a plain XADD. Unknown fields become headers. Only a run can create a step,
--- so `run` and `step` are ignored.
+-- Creates the record for an entry added by a plain XADD. Unknown fields become headers, unless they start with `~`.
+-- Only a run can create a step, so `run` and `step` are ignored.
 local function adopt(id, values, capability, entry, now)
   values.run, values.step = nil, nil
   local key = TAG .. 'task:' .. id
@@ -116,7 +116,9 @@ local function adopt(id, values, capability, entry, now)
   end
   local headers = false
   for name, value in pairs(values) do
-    if not known[name] then headers = redis.call('HSET', key, 'header.' .. name, value) end
+    if not known[name] and string.sub(name, 1, 1) ~= '~' then
+      headers = redis.call('HSET', key, 'header.' .. name, value)
+    end
   end
   if headers then reindex_task(id, now) end
 end
