@@ -1,12 +1,10 @@
 """Measures the speed and costs of streammesh, and compares them with a bare Redis client on the same machine.
 
-    ops/bench/run                          every group, 5 interleaved rounds, a table on stdout
-    ops/bench/run throughput latency       only these groups
+    ops/bench/run                          every group of docs/benchmarks.md, in 5 interleaved rounds
+    ops/bench/run throughput runs          only these groups
     ops/bench/run --against COMMIT         the main workloads in wall time, as ratios to a release
     ops/bench/run everyday --against main  default options and plain functions, with ratios to another commit
-    ops/bench/run values --against main    the CPU time of typed values; `goals` has only its first four rows
     ops/bench/run --json figures.json      also write JSON, with the value of every round
-    ops/bench/run --slow                   include the groups that take minutes (a million tasks)
 
 Each case starts a new Valkey or Redis on loopback, with the append-only file synced every second. Agents are real
 processes with no-op handlers. IDs, records, results and fencing are enabled.

@@ -1,4 +1,4 @@
-"""The command: ``ops/bench/run [GROUP…] [--rounds N] [--against COMMIT] [--json FILE] [--slow]``."""
+"""The command: ``ops/bench/run [GROUP…] [--rounds N] [--against COMMIT] [--json FILE]``."""
 
 from __future__ import annotations
 
@@ -15,39 +15,27 @@ from pathlib import Path
 
 import ops.bench as package
 from ops.bench import (
-    auctions,
-    call_latency,
-    cluster,
-    console,
     crash,
     dbos_comparison,
     drain,
     durability,
     everyday,
-    fairness,
     fleet,
     gateway,
     graphs,
     history,
     idle_traffic,
     large_values,
-    limits,
     llm_agents,
     machine,
     outbox,
-    parked_runs,
     peers,
-    read_costs,
     release,
     roles,
-    room,
     runs,
     sizing,
-    slow_maps,
-    streams,
     task_types,
     values,
-    votes,
 )
 from ops.bench.commits import has_commit
 from ops.bench.figures import Figure, as_json, missed_targets, table
@@ -61,73 +49,28 @@ GROUPS: dict[str, Callable[..., list[Figure]]] = {
     "alone": drain.alone,
     "everyday": everyday.measure,
     "values": values.measure,
-    "goals": partial(values.measure, rows=values.GOALS),
-    "shapes": partial(values.measure, rows=values.OTHER_SHAPES),
     "release": release.measure,
-    "enqueue": call_latency.enqueueing,
-    "latency": call_latency.latency,
-    "steady": call_latency.steady,
-    "memory": room.memory,
     "sizing": sizing.measure,
-    "idle": room.idle,
     "hosted": idle_traffic.measure,
     "types": task_types.measure,
-    "fairness": fairness.measure,
     "crash": crash.measure,
     "durability": durability.measure,
     "runs": runs.measure,
-    "parked": runs.parked,
-    "timers": runs.timers,
-    "takeover": runs.takeover,
-    "slow-maps": slow_maps.measure,
     "peers": peers.measure,
-    "calls": peers.calls,
     "dbos": dbos_comparison.measure,
     "history": history.rates,
     "archive-search": history.searches,
-    "streams": streams.measure,
     "large-values": large_values.measure,
-    "auctions": auctions.measure,
-    "votes": votes.measure,
     "roles": roles.measure,
-    "limits": limits.measure,
     "gateway": gateway.measure,
     "outbox": outbox.measure,
     "pydantic-ai": llm_agents.measure,
     "openai-agents": partial(llm_agents.measure, framework="openai-agents"),
     "langgraph": graphs.measure,
-    "scale": cluster.measure,
-    "many": parked_runs.measure,
     "fleet": fleet.measure,
-    "flat": room.flat,
-    "console": console.measure,
-    "reads": read_costs.measure,
 }
-SLOW = frozenset(
-    [
-        "many",
-        "fleet",
-        "flat",
-        "console",
-        "reads",
-        "sizing",
-        "release",
-        "hosted",
-        "slow-maps",
-        "values",
-        "shapes",
-        "archive-search",
-    ]
-)
 #: The groups that can also measure another commit.
-COMPARING = ("release", "everyday", "calls", "values", "goals", "shapes")
-
-
-def spin() -> float:
-    """Return the milliseconds that a fixed Python loop takes, to show how busy the machine is before a group."""
-    began = time.perf_counter()
-    sum(range(1_000_000))
-    return (time.perf_counter() - began) * 1000
+COMPARING = ("release", "everyday", "values")
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -141,7 +84,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=int,
         metavar="N",
         help=f"interleaved rounds (default {FULL.rounds}; {FULL.everyday_rounds} for everyday; "
-        f"{FULL.release_rounds} for release; {FULL.value_rounds} for values, goals and shapes)",
+        f"{FULL.release_rounds} for release; {FULL.value_rounds} for values)",
     )
     parser.add_argument(
         "--against",
@@ -153,7 +96,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--install-peers", metavar="PYTHON", help="first install the peers group's task queues with this interpreter"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there as well")
-    parser.add_argument("--slow", action="store_true", help=f"with the slow groups: {', '.join(sorted(SLOW))}")
     parser.add_argument(
         "--tiny", action="store_true", help="a few tasks of everything: shows that it runs, measures nothing"
     )
@@ -166,8 +108,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if chosen.rounds is not None:
         counts = ("rounds", "everyday_rounds", "release_rounds", "value_rounds")
         size = dataclasses.replace(size, **dict.fromkeys(counts, chosen.rounds))
-    usual = [group for group in GROUPS if chosen.slow or group not in SLOW]
-    names = chosen.groups or (["release"] if chosen.against else usual)
+    names = chosen.groups or (["release"] if chosen.against else [group for group in GROUPS if group != "release"])
     if chosen.against and not set(COMPARING) & set(names):
         parser.error(f"--against applies only to the groups {', '.join(COMPARING)}; add one of them")
     if chosen.against and not has_commit(chosen.against):
@@ -183,11 +124,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     if chosen.install_peers:
         peers.install(chosen.install_peers, say)
-    figures, spins = {}, []
+    figures, loops = {}, []
     for name in names:
-        spins.append(spin())
+        loops.append(machine.loop_ms())
         figures[name] = groups[name](size, say)
     print(f"CPU: {setup['cpu']}; Python {setup['python']}; {setup['server']}")
+    print(f"A fixed loop took {min(loops):.1f} to {max(loops):.1f} ms before the groups: {machine.LOOP}")
     if chosen.against and (compared := [name for name in names if name in ("release", "everyday")]):
         print(
             f"{', '.join(compared)}: each ratio is this tree divided by {chosen.against}, as the median over the rounds"
@@ -198,7 +140,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             **setup,
             "machine": platform.machine(),
             "rounds": size.rounds,
-            "spin_ms": spins,
+            "loop_ms": loops,
         }
         chosen.json.write_text(json.dumps(about | {"figures": as_json(figures)}, indent=2) + "\n", encoding="utf-8")
     return int(any(figure.met is False for group in figures.values() for figure in group))

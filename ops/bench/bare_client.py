@@ -9,19 +9,17 @@ There are no records, fencing, leases or retries. A crash loses a batch, and a s
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import redis.asyncio as aio
 
-from ops.bench.load import one_at_a_time, payloads, steadily
+from ops.bench.load import payloads
 
 __all__ = ["QUEUE", "ROLES", "fill", "open_queue"]
 
 QUEUE = "floor:queue"
 GROUP = "floor"
-REPLIES = "floor:replies"
 RETENTION = 3600
 BATCH = 100
 
@@ -94,73 +92,4 @@ async def bare_task(url: str, say: Say, heard: Heard, *, me: str) -> None:
             await asyncio.gather(*(asyncio.create_task(work(entry, fields)) for entry, fields in entries))
 
 
-async def replier(url: str, say: Say, heard: Heard, *, me: str) -> None:
-    """Work like ``bare``, and push each reply to the list on which its client waits."""
-    async for pipe, entries in _batches(url, say, heard, me):
-        for entry, fields in entries:
-            pipe.set(f"floor:result:{entry}", fields["payload"], ex=RETENTION)
-            pipe.rpush(REPLIES, entry)
-
-
-async def enqueue(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Report the entries added per second, awaiting each XADD before the next."""
-    async with aio.Redis.from_url(url) as client:
-        await client.ping()
-        say("ready")
-        await heard()
-        began = time.perf_counter()
-        for payload in payloads(count):
-            await client.xadd(QUEUE, {"payload": f'{{"n":"{payload["n"]}"}}'})
-        say(count / (time.perf_counter() - began))
-
-
-async def call(url: str, say: Say, heard: Heard, *, count: int) -> None:
-    """Report the milliseconds from XADD to the reply, for one call at a time."""
-    async with aio.Redis.from_url(url, decode_responses=True) as client:
-        await client.ping()
-        say("ready")
-        await heard()
-
-        async def once() -> None:
-            await client.xadd(QUEUE, {"payload": "{}"})
-            await client.blpop([REPLIES], 10)
-
-        say(await one_at_a_time(once, count))
-
-
-async def steady(url: str, say: Say, heard: Heard, *, count: int, rate: float) -> None:
-    """Report the milliseconds from XADD to the reply, at a steady rate."""
-    async with aio.Redis.from_url(url, decode_responses=True) as client:
-        await client.ping()
-        waiting: dict[str, asyncio.Future[None]] = {}
-        loop = asyncio.get_running_loop()
-
-        def future_of(entry: str) -> asyncio.Future[None]:
-            return waiting.setdefault(entry, loop.create_future())
-
-        async def listen() -> None:
-            while True:
-                got: Any = await client.blpop([REPLIES], 0)
-                future_of(got[1]).set_result(None)
-
-        async def once() -> None:
-            entry: Any = await client.xadd(QUEUE, {"payload": "{}"})
-            # The reply may have arrived before XADD returned.
-            await future_of(entry)
-            del waiting[entry]
-
-        say("ready")
-        await heard()
-        listener = asyncio.create_task(listen())
-        say({"result": await steadily(once, count, rate)})
-        listener.cancel()
-
-
-ROLES: dict[str, Callable[..., Awaitable[None]]] = {
-    "bare": bare,
-    "bare-task": bare_task,
-    "bare-replier": replier,
-    "bare-enqueue": enqueue,
-    "bare-call": call,
-    "bare-steady": steady,
-}
+ROLES: dict[str, Callable[..., Awaitable[None]]] = {"bare": bare, "bare-task": bare_task}

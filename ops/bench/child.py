@@ -28,7 +28,7 @@ async def heard() -> str:
 async def main(role: str, url: str, options: dict[str, Any]) -> None:
     # Import only this role, so that other roles do not inflate an agent's memory.
     roles: dict[str, Callable[..., Awaitable[None]]]
-    if role in ("bare", "bare-task", "bare-replier", "bare-enqueue", "bare-call", "bare-steady"):
+    if role in ("bare", "bare-task"):
         from ops.bench import bare_client
 
         roles = bare_client.ROLES
@@ -44,14 +44,6 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import dbos_comparison
 
         roles = dbos_comparison.ROLES
-    elif role in ("speaker", "listener", "asker", "crowd"):
-        from ops.bench import streams
-
-        roles = streams.ROLES
-    elif role == "limited-agent":
-        from ops.bench import limits
-
-        roles = limits.ROLES
     elif role in ("gateway", "gateway-agent"):
         from ops.bench import gateway
 
@@ -68,11 +60,10 @@ async def main(role: str, url: str, options: dict[str, Any]) -> None:
         from ops.bench import fleet
 
         roles = fleet.ROLES
-    elif role in ("voter", "ask", "replica", "panels"):
-        from ops.bench import votes
+    elif role in ("replica", "panels"):
         from ops.bench.roles import ROLES
 
-        roles = votes.ROLES | ROLES
+        roles = ROLES
     else:
         from ops.bench import timing_clients
 

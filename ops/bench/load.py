@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator
 
-__all__ = ["one_at_a_time", "payloads", "steadily"]
+__all__ = ["one_at_a_time", "payloads"]
 
 #: The number of round trips before timing starts.
 WARM_UP = 50
@@ -24,28 +23,4 @@ async def one_at_a_time(once: Callable[[], Awaitable[None]], count: int) -> list
         began = time.perf_counter_ns()
         await once()
         took.append((time.perf_counter_ns() - began) / 1e6)
-    return took[WARM_UP:]
-
-
-async def steadily(once: Callable[[], Awaitable[None]], count: int, rate: float) -> list[float]:
-    """Start ``rate`` calls per second without waiting for them, and return the milliseconds of each of ``count`` calls.
-
-    A call's time starts when its asyncio task is created, so it includes any lag of the client's event loop.
-    """
-    # The clock of uvloop has a resolution of only one millisecond.
-    clock = time.perf_counter
-    took: list[float] = []
-    began = clock()
-
-    async def timed(made: float) -> None:
-        await once()
-        took.append((clock() - made) * 1000)
-
-    calls = []
-    for n in range(WARM_UP + count):
-        # Timers can be a millisecond late. Sleeping until a fixed time keeps the delays from adding up.
-        if (left := began + n / rate - clock()) > 0:
-            await asyncio.sleep(left)
-        calls.append(asyncio.create_task(timed(clock())))
-    await asyncio.gather(*calls)
     return took[WARM_UP:]

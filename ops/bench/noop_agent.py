@@ -9,10 +9,8 @@ from typing import Any
 
 from streammesh import Agent, Mesh, TaskContext
 
-__all__ = ["NAME", "ROLES"]
+__all__ = ["ROLES"]
 
-#: The client name of its Redis connections.
-NAME = "bench-agent"
 
 #: The CPU time of a ``toil`` task, in nanoseconds.
 TOIL = 200_000
@@ -25,7 +23,6 @@ async def serve(
     *,
     slots: int,
     lease: float = 10.0,
-    retention: float | None = None,
 ) -> None:
     """Serve four capabilities.
 
@@ -35,11 +32,11 @@ async def serve(
     agent = Agent("bench", slots=slots, lease=lease)
     released = asyncio.Event()
 
-    @agent.capability("noop", retention=retention)
+    @agent.capability("noop")
     async def noop(n: str) -> str:
         return n
 
-    @agent.capability("toil", retention=retention)
+    @agent.capability("toil")
     async def toil(n: str) -> str:
         end = time.thread_time_ns() + TOIL
         while time.thread_time_ns() < end:
@@ -57,7 +54,7 @@ async def serve(
         say(["ended", ctx.id, ctx.attempt])
         return [ctx.attempt]
 
-    async with Mesh.connect(url, patience=None, name=NAME) as mesh:
+    async with Mesh.connect(url, patience=None, name="bench-agent") as mesh:
         say("ready")
         if await heard() != "go":
             return

@@ -13,12 +13,10 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
-from ops.bench.commits import unpack
 from ops.bench.figures import Figure
 from ops.bench.process import Child, Server, quiet
 from ops.bench.workload_size import Size
@@ -103,21 +101,6 @@ def measure(size: Size, say: Callable[[str], None]) -> list[Figure]:
         for peer in peers
         if found[row, peer]
     ]
-
-
-def calls(size: Size, say: Callable[[str], None], against: str = "") -> list[Figure]:
-    """Measure only the latency, beside ardiq and the commit ``against``. Rounds are short, so use many."""
-    with TemporaryDirectory() as folder:
-        others = [replace(OURS, commit=against, folder=str(unpack(against, folder)))] if against else []
-        others += [peer for peer in PEERS if peer.name == "ardiq" and peer.python.exists()]
-        found: dict[Queue, list[float]] = {queue: [] for queue in (OURS, *others)}
-        for turn in range(size.rounds):
-            say(f"calls, round {turn + 1} of {size.rounds}")
-            for queue in reversed(found) if turn % 2 else found:
-                quiet(size.patience)
-                found[queue].append(_latency(queue, 1, size))
-    compared = [Figure(*LATENCY, tuple(found[OURS]), _label(other), tuple(found[other])) for other in others]
-    return compared or [Figure.shown(*LATENCY, found[OURS])]
 
 
 def _label(peer: Queue) -> str:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 from ops.bench.figures import Figure
 from ops.bench.process import Server
-from ops.bench.votes import Heard, Say
 from ops.bench.workload_size import Size
 from streammesh import Agent, Mesh, Message, Run
 from streammesh.testing import working
 
 __all__ = ["ROLES", "measure"]
+
+Say = Callable[[Any], None]
+Heard = Callable[[], Awaitable[str]]
 
 HANDLER_S = 0.1
 

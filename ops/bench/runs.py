@@ -1,27 +1,24 @@
-"""Workflow runs: throughput, step latency, the memory of a parked run, timer delay and takeover time."""
+"""Workflow runs: throughput and step latency."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from datetime import datetime
-from pathlib import Path
-from statistics import median, quantiles
+from statistics import median
 from typing import Any
 
-from ops.bench import run_agents, timing_clients
+from ops.bench import timing_clients
 from ops.bench.figures import Figure
 from ops.bench.process import Child, Server, until
 from ops.bench.workload_size import Size
-from streammesh import Mesh, Run
+from streammesh import Run
 from streammesh.runs.engine.execution import Execution
 from streammesh.serialization import codec
 from streammesh.wire.keys import Keys
 
-__all__ = ["measure", "parked", "run_flows", "serving", "takeover", "timers"]
+__all__ = ["measure", "run_flows", "serving"]
 
 Say = Callable[[str], None]
 
@@ -123,179 +120,3 @@ def _replay() -> float:
         assert execution.done, "the replay comes to the end"
         execution.close()
     return median(took)
-
-
-def _states(server: Server, ids: list[str]) -> set[str]:
-    """Return the states of these runs."""
-    with server.client.pipeline(transaction=False) as pipe:
-        for id in ids:
-            pipe.hget(f"{{mesh}}:run:{id}", "state")
-        return set(pipe.execute())
-
-
-def parked(size: Size, say: Say) -> list[Figure]:
-    """Measure the bytes of a parked run with four records, and check that all runs resume."""
-    say(f"parked: {size.parked:,} runs")
-    ids = [f"r{n}" for n in range(size.parked)]
-    with serving(1) as (server, agents):
-        asyncio.run(run_agents.start(server.url, "parked", ["warm-up"], {}))
-        until(lambda: _states(server, ["warm-up"]) == {"parked"}, 30.0, "one run is parked")
-        resident = agents[0].resident
-        for at in range(0, len(ids), 500):
-            asyncio.run(run_agents.start(server.url, "parked", ids[at : at + 500], {}))
-        until(lambda: _states(server, ids) == {"parked"}, 300.0, "all are parked", pause=0.3)
-        sample = ids[:: max(1, len(ids) // 200)]
-        usage = [
-            sum(int(server.client.memory_usage(f"{{mesh}}:{kind}:{id}", samples=0)) for kind in ("run", "journal"))  # type: ignore[arg-type,misc]
-            for id in sample
-        ]
-        due = int(server.client.memory_usage("{mesh}:due", samples=0)) / len(ids)  # type: ignore[arg-type]
-        grown = (agents[0].resident - resident) * 1e6 / len(ids)
-        results = asyncio.run(run_agents.finish(server.url, ids, signal="go"))
-        assert results == [1] * len(ids)
-    return [
-        Figure.at_most("a parked run of 4 records, in the server", "bytes", [median(usage) + due], 1600),
-        Figure.shown("the same, in the agent", "bytes", [max(0.0, grown)]),
-    ]
-
-
-def timers(size: Size, say: Say) -> list[Figure]:
-    """Measure how late timers fire when all are due within one second."""
-    say(f"timers: {size.timers:,} due in one second")
-    lead = 3 + size.timers / 500
-    while (journals := _journals_of_timers(size.timers, lead)) is None:
-        lead *= 2
-        say(f"    some were due before they were set: once more, with {lead:.0f} s for that")
-    late, ended, twice = [], [], 0
-    for journal in journals:
-        records = [codec.decode(text) for text in journal]
-        fired = [record for record in records if record["what"] == "fired"]
-        due = next(record["due"] for record in records if record["what"] == "timer")
-        twice += len(fired) != 1
-        late.append(datetime.fromisoformat(fired[0]["at"]).timestamp() * 1000 - due)
-        ended.append(datetime.fromisoformat(records[-1]["at"]).timestamp() * 1000 - due)
-    say(f"    p50 {median(late):.0f} ms, p99 {quantiles(late, n=100)[98]:.0f} ms")
-    return [
-        Figure.shown(
-            f"lateness of {size.timers:,} timers in one second, p99", "ms", [max(0.0, quantiles(late, n=100)[98])]
-        ),
-        Figure.shown("from due to the end of its run, p99", "ms", [quantiles(ended, n=100)[98]]),
-        Figure.at_most("timers not fired just once", "", [twice], 0),
-    ]
-
-
-def _journals_of_timers(count: int, lead: float) -> list[list[bytes]] | None:
-    """Return the journals of runs whose timers are due within one second, ``lead`` seconds from now.
-
-    Return None if some timers were not yet set at that time.
-    """
-    with serving(2) as (server, _):
-        first = time.time() + lead
-        ids = [f"t{n}" for n in range(count)]
-
-        async def start() -> None:
-            async with Mesh.connect(server.url, name="bench-start") as mesh:
-                for at in range(0, count, 1000):
-                    some = range(at, min(at + 1000, count))
-                    await asyncio.gather(*(mesh.start("timed", {"until": first + n / count}, id=ids[n]) for n in some))
-
-        asyncio.run(start())
-        until(lambda: server.client.zcard("{mesh}:due") == count or time.time() >= first, lead, "all timers are set")
-        if time.time() >= first:
-            return None
-        until(
-            lambda: server.client.zcard("{mesh}:due") == 0 and time.time() > first + 1,
-            120.0,
-            "all timers have fired",
-            pause=0.1,
-        )
-        asyncio.run(run_agents.finish(server.url, ids))
-        with server.client.pipeline(transaction=False) as pipe:
-            for id in ids:
-                pipe.lrange(f"{{mesh}}:journal:{id}", 0, -1)
-            return pipe.execute()
-
-
-def _until_lines(ledger: Path, count: int) -> None:
-    until(lambda: ledger.exists() and len(ledger.read_text().splitlines()) > count, 60.0, "runs are on their way")
-
-
-def takeover(size: Size, say: Say) -> list[Figure]:
-    """Measure the seconds from SIGKILL of an agent until its runs resume, and count the repeated steps.
-
-    The cases are: with `CLIENT LIST`, without it, and with a single agent that is restarted.
-    """
-    lease, figures, again = 2.0, [], 0
-    for looks, how in ((True, ""), (False, ", without CLIENT LIST")):
-        found: list[float] = []
-        for turn in range(size.takeovers):
-            say(f"takeover{how}, round {turn + 1} of {size.takeovers}: lease {lease:g} s")
-            took, more = _take_over(size, lease, looks)
-            say(f"    {len(took)} runs, the last one after {max(took):.2f} s")
-            found += took
-            again += more
-        figures += [
-            Figure.at_most(f"takeover of a run, lease 2 s, p99{how}", "s", [quantiles(found, n=100)[98]], lease + 1),
-            Figure.shown(f"takeover of a run, lease 2 s, p50{how}", "s", [median(found)]),
-        ]
-    last = []
-    for turn in range(size.takeovers):
-        say(f"takeover by an agent that is started then, round {turn + 1} of {size.takeovers}")
-        took, more = _take_over(size, lease, alone=True)
-        say(f"    {len(took)} runs, the last one after {max(took):.2f} s")
-        last.append(max(took))
-        again += more
-    figures.append(Figure.shown("all runs go on in an agent that is started then", "s", last))
-    return [*figures, Figure.at_most("completed steps that ran again", "", [again], 0)]
-
-
-def _take_over(size: Size, lease: float, looks: bool = True, alone: bool = False) -> tuple[list[float], int]:
-    """Return the seconds until each run of a killed agent resumed, and the number of completed steps that ran again.
-
-    With ``alone``, the second agent starts only after the kill.
-    """
-    with Server() as server:
-        if not looks:
-            server.client.execute_command("ACL", "SETUSER", "default", "-client|list")
-        ledger = Path(server.folder) / "ledger"
-
-        def begun() -> Child:
-            return server.child("flows-agent", lease=lease, ledger=str(ledger))
-
-        agents: list[Child] = []
-        for _ in range(1 if alone else 2):
-            agents.append(begun())
-            agents[-1].ready().say("go")
-            until(
-                lambda: asyncio.run(timing_clients.ready(server.url)) == len(agents),
-                30.0,
-                "the agent is ready",
-                pause=0.1,
-            )
-        # An agent must see another's connections a few times before it can notice their loss.
-        time.sleep(2.5)
-        ids = [f"r{n}" for n in range(size.chained)]
-        asyncio.run(run_agents.start(server.url, "noted", ids, {"steps": size.noted}))
-        _until_lines(ledger, 5 * size.chained)
-        holders = {id: str(server.client.hget(f"{{mesh}}:run:{id}", "agent")) for id in ids}
-        victim = Counter(holders.values()).most_common(1)[0][0]
-        killed = time.monotonic()
-        agents[int(victim.removeprefix("flows.")) - 1].kill()
-        if alone:
-            begun().ready().say("go")
-        recorded = {
-            f"{id}.{number}"
-            for id in ids
-            for number in range(
-                sum('"what":"step"' in text for text in server.client.lrange(f"{{mesh}}:journal:{id}", 0, -1))
-            )
-        }
-        asyncio.run(run_agents.finish(server.url, ids))
-        lines = [line.split() for line in ledger.read_text().splitlines()]
-        times = Counter(name for name, _ in lines)
-        resumed: dict[str, float] = {}
-        for name, at in lines:
-            if float(at) > killed:
-                resumed.setdefault(name.partition(".")[0], float(at) - killed)
-        again = sum(times[name] - 1 for name in recorded)
-        return [resumed[id] for id, holder in holders.items() if holder == victim and id in resumed], again

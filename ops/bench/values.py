@@ -1,6 +1,6 @@
-"""The CPU time of tasks with everyday values, beside ChasquiMQ, conversion by hand and another commit.
+"""The CPU time of tasks with everyday values, beside ChasquiMQ and another commit.
 
-A figure is the CPU time of the client, the agent, the gateway and Redis together, per task or step.
+A figure is the CPU time of the client, the agent and Redis together, per task.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ops.bench import machine, peers
 from ops.bench.commits import check_imported, environment_for, unpack
@@ -25,17 +25,7 @@ from ops.bench.value_turns import Work
 from ops.bench.workload_size import Size
 
 OURS, PEER, OTHER_COMMIT = "this tree", "ChasquiMQ", "the other commit"
-CALLS = ("async call", "sync call", "HTTP call")
-STEPS = ("run.call", "run.step")
 LABELS = {"dict": "plain dict", "order": "order with 20 lines", "models": "1,000 models"}
-OTHER_LABELS = {
-    "tree": "tree of 341 dataclasses",
-    "events": "200 models in a tagged union",
-    "chat": "100 TypedDicts with long text",
-    "invoices": "dict of 200 models with date, enum, Decimal",
-    "contacts": "200 dataclasses with __post_init__",
-}
-DIRECTIONS = {"argument": "as argument", "result": "as result", "both": "in and out"}
 #: A higher ratio to the other commit is a regression.
 MOST_RATIO = 1.15
 
@@ -46,39 +36,18 @@ class Row(NamedTuple):
     work: Work
     floor: str
     floor_work: Work
-    floor_system: str = OURS
-    most: float | None = None
+    floor_system: str
+    most: float
 
 
-def _by_hand(work: Work) -> Row:
-    return Row(work, "by hand", work._replace(typed=False))
-
-
-def _beside_peer(work: Work, most: float | None = None) -> Row:
-    return Row(work, PEER, work, PEER, most)
-
-
-GOALS = (
-    *(_beside_peer(Work(shape, "backlog"), most) for shape, most in (("dict", 1), ("order", 1), ("models", 2))),
-    Row(Work("dict", "backlog", headers=True), "no headers", Work("dict", "backlog"), most=1.25),
-)
-EVERYDAY = (
-    *GOALS,
-    _beside_peer(Work("dict")),
-    *(Row(Work("dict", interface), "in bulk", Work("dict")) for interface in (*CALLS, *STEPS)),
-    *(_by_hand(Work(shape, way, "both")) for shape in ("order", "models") for way in ("bulk", *CALLS, *STEPS)),
-    _by_hand(Work("models", "HTTP call")),
-)
-OTHER_SHAPES = tuple(
-    _by_hand(Work(shape, interface, direction))
-    for shape in OTHER_LABELS
-    for direction in ("argument", "result")
-    for interface in ("bulk", *CALLS, *STEPS)
+ROWS = (
+    *(Row(Work(shape), PEER, Work(shape), PEER, most) for shape, most in (("dict", 1), ("order", 1), ("models", 2))),
+    Row(Work("dict", headers=True), "no headers", Work("dict"), OURS, 1.25),
 )
 
 
 class System:
-    """A server with an agent and a client, and the gateway if there is one."""
+    """A server with an agent and a client."""
 
     def __init__(self, stack: ExitStack, python: Path, module: str, tree: Path) -> None:
         self._stack = stack
@@ -87,15 +56,15 @@ class System:
         self._env = environment_for(tree) | {"PYTHONPATH": f"{tree}{os.pathsep}{ROOT}"}
         self._children: list[Child] = []
 
-    def start(self, role: str, **options: Any) -> Child:
+    def start(self, role: str) -> Child:
         """Start a process. The client must be the last one."""
-        child = Child(role, self._server.url, options, command=self._command, env=self._env)
+        child = Child(role, self._server.url, {}, command=self._command, env=self._env)
         self._stack.callback(child.kill)
         self._children.append(child)
         return child
 
     def cost(self, work: Work, seconds: float) -> float:
-        """Return the µs of CPU time per task or step. With 0 seconds, do one batch and check its result."""
+        """Return the µs of CPU time per task. With 0 seconds, do one batch."""
         client, before = self._children[-1], self._cpu()
         client.say(json.dumps([work, seconds]))
         count: int = client.hear(peers.TIMEOUT)
@@ -107,11 +76,10 @@ class System:
         return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
 
-def _streammesh(stack: ExitStack, tree: Path, rows: Sequence[Row]) -> System:
+def _streammesh(stack: ExitStack, tree: Path) -> System:
     system = System(stack, Path(sys.executable), "values_app", tree)
     system.start("agent")
-    port = system.start("gateway").hear(120) if any(row.work.interface == "HTTP call" for row in rows) else 0
-    check_imported(system.start("client", port=port).hear(120), tree)
+    check_imported(system.start("client").hear(120), tree)
     return system
 
 
@@ -131,17 +99,17 @@ def _peer(stack: ExitStack, say: Callable[[str], None]) -> System | None:
     return None
 
 
-def measure(size: Size, say: Callable[[str], None], against: str = "", rows: Sequence[Row] = EVERYDAY) -> list[Figure]:
+def measure(size: Size, say: Callable[[str], None], against: str = "") -> list[Figure]:
     """Measure the rows and their floors in short turns, because a shared machine's speed changes within seconds."""
     costs: dict[tuple[str, Work], list[float]] = defaultdict(list)
     with ExitStack() as stack:
-        systems = {OURS: _streammesh(stack, ROOT, rows)}
+        systems = {OURS: _streammesh(stack, ROOT)}
         if against:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="streammesh-bench-"))
-            systems[OTHER_COMMIT] = _streammesh(stack, unpack(against, folder), rows)
-        if any(row.floor_system == PEER for row in rows) and (peer := _peer(stack, say)):
+            systems[OTHER_COMMIT] = _streammesh(stack, unpack(against, folder))
+        if peer := _peer(stack, say):
             systems[PEER] = peer
-        wanted = (((row.floor_system, row.floor_work), (OURS, row.work), (OTHER_COMMIT, row.work)) for row in rows)
+        wanted = (((row.floor_system, row.floor_work), (OURS, row.work), (OTHER_COMMIT, row.work)) for row in ROWS)
         turns = list(dict.fromkeys(turn for group in wanted for turn in group if turn[0] in systems))
         for system, work in turns:
             systems[system].cost(work, 0)
@@ -150,15 +118,14 @@ def measure(size: Size, say: Callable[[str], None], against: str = "", rows: Seq
             for system, work in turns:
                 costs[system, work].append(systems[system].cost(work, size.value_seconds))
             turns.reverse()
-    return [figure for row in rows for figure in _figures(row, costs, against)]
+    return [figure for row in ROWS for figure in _figures(row, costs, against)]
 
 
 def _figures(row: Row, costs: dict[tuple[str, Work], list[float]], against: str) -> Iterator[Figure]:
     work = row.work
-    label = (LABELS | OTHER_LABELS)[work.shape]
-    name = f"{label} {DIRECTIONS[work.direction]}, {work.interface}{', three headers' * work.headers}"
+    name = f"{LABELS[work.shape]} as argument{', three headers' * work.headers}"
     ours, floors = costs[OURS, work], costs[row.floor_system, row.floor_work]
-    if floors and row.most:
+    if floors:
         yield Figure.against(name, "µs", ours, row.floor, floors, most=row.most)
     else:
         yield Figure.shown(name, "µs", ours, floor=row.floor, floors=floors)

@@ -1,4 +1,4 @@
-"""The bulk rows of the `values` groups on ChasquiMQ: ``python -m ops.bench.values_peer ROLE URL OPTIONS``.
+"""The `values` group on ChasquiMQ: ``python -m ops.bench.values_peer ROLE URL OPTIONS``.
 
 It runs in the peer's virtual environment. The peer has no typed calls, so its user converts with Pydantic.
 """
@@ -13,7 +13,7 @@ from typing import Any
 import uvloop
 
 from ops.bench.value_shapes import SHAPES
-from ops.bench.value_turns import Work, take_turns
+from ops.bench.value_turns import AWAITED, Work, take_turns
 
 chasquimq: Any = import_module("chasquimq")
 
@@ -30,7 +30,7 @@ async def client(url: str) -> None:
     async def batch(work: Work) -> tuple[int, Any]:
         shape = SHAPES[work.shape]
         jobs = [{"name": work.shape, "data": {"value": shape.dump(shape.value)}} for _ in range(shape.batch)]
-        ids = [job.id for job in work.awaited(await queue.add_bulk(jobs))]
+        ids = [job.id for job in (await queue.add_bulk(jobs))[-AWAITED:]]
         # The peer does not push results. Rare polls for a single one keep the cost of waiting out of the figure.
         while await queue.get_job_result(ids[-1]) is None:  # noqa: ASYNC110
             await asyncio.sleep(0.02)

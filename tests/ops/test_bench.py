@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
         pytest.importorskip("dbos", reason=NO_BENCHMARK_PEER)
     if group == "peers" and not any(peer.python.exists() for peer in PEERS):
         pytest.skip(NO_BENCHMARK_PEER)
-    if group in ("peers", "goals") and (TOOLS / "redis8").exists():
+    if group in ("peers", "values") and (TOOLS / "redis8").exists():
         # ChasquiMQ does not run on Valkey, which comes first on the PATH.
         for module in ("process", "machine"):
             monkeypatch.setattr(f"ops.bench.{module}.find_server", lambda: str(TOOLS / "redis8/bin/redis-server"))
@@ -33,8 +34,8 @@ def test_every_benchmark_group_runs_and_loses_no_tasks(group: str, monkeypatch: 
     for figure in figures:
         assert len(figure.values) >= 1
         # Memory figures are differences. At this size, a shrinking client buffer outweighs the tasks.
-        assert figure.value >= 0 or (group in ("memory", "sizing") and figure.unit.startswith("bytes"))
-        if figure.name.startswith(("lost", "settled twice", "records after", "failed reads")):
+        assert figure.value >= 0 or (group == "sizing" and figure.unit.startswith("bytes"))
+        if figure.name.startswith(("lost", "settled twice")):
             assert figure.met, figure
         if figure.target and figure.unit in ("s", "ms", "us", "s/10,000", "tasks/s"):
             assert figure.floors or "lease" in figure.name, "a target must not depend on the machine's speed"
@@ -63,7 +64,7 @@ def test_against_option_alone_holds_each_release_workload_to_the_other_commit(tm
     assert code == any(figure["ratio"] < 0.9 for figure in figures)
 
 
-@pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("latency", "only to the groups")])
+@pytest.mark.parametrize(("group", "message"), [("everyday", "is not a commit"), ("crash", "only to the groups")])
 def test_against_option_rejects_an_unknown_commit_and_unsupported_benchmark_groups(
     group: str, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,10 +122,10 @@ def test_command_writes_json_and_exits_nonzero_if_a_target_is_missed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "figures.json"
-    code = main(["--tiny", "enqueue", "--json", str(path)])
-    figures = json.loads(path.read_text())["figures"]["enqueue"]
+    code = main(["--tiny", "crash", "--json", str(path)])
+    figures = json.loads(path.read_text())["figures"]["crash"]
     assert code == int(any(figure["met"] is False for figure in figures))
-    assert "enqueue_many" in capsys.readouterr().out
+    assert re.search(r"CPU: .*, family .*\nA fixed loop took [\d.]+ to .*\bcrash\b", capsys.readouterr().out, re.DOTALL)
 
 
 @pytest.mark.parametrize("words", [["nonsense"], ["--rounds", "0"]])
