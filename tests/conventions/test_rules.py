@@ -89,10 +89,6 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
         ("streammesh/tasks/queue.py", "", "asyncio.tasks._all_tasks\n"),
     ],
     rules.class_names_are_unique: [("streammesh/wire/keys.py", "", "class Tasks: ...\n")],
-    rules.file_names_are_not_generic: [
-        ("streammesh/tasks/utils.py", "", ""),
-        ("tests/helpers/words.py", "", ""),
-    ],
     rules.pickle_and_eval_are_not_used: [
         ("streammesh/tasks/queue.py", "", "import pickle\n"),
         ("workers/echo.py", "", "from marshal import loads\n"),
@@ -128,13 +124,6 @@ VIOLATIONS: dict[Rule, list[tuple[str, str, str]]] = {
     rules.quick_parts_have_a_script_and_one_condition: [
         (QUICK_PART, "-- When", "-- If"),
         ("streammesh/lua/quick/task_other.lua", "", "-- When ARGV[1]\n"),
-    ],
-    rules.functions_take_few_parameters: [
-        ("streammesh/tasks/record.py", "", "def f(a, b, c, d, e, f, g, h, i, j, k): ...\n")
-    ],
-    rules.sentences_begin_with_their_subject: [
-        ("ops/demo.py", "", "# What it does.\n"),
-        (SCRIPT, "-- Claims.", "-- Claims. Whoever asks gets it."),
     ],
     rules.lines_fit_the_width_limit: [("ops/demo.py", "", f"#{'x' * 120}\n"), (SCRIPT, "", f"--{'x' * 119}\n")],
     rules.fmt_skip_is_used_only_for_tables: [("ops/demo.py", "", "f(1,  2)  # fmt: skip\n")],

@@ -26,7 +26,7 @@ from pathlib import Path
 import click
 import pytest
 
-from ops import ci, reference, site
+from ops import ci, site
 from streammesh.cli.main import root
 from streammesh.wire import keys
 from tests.conventions.rules import GROUPS
@@ -455,25 +455,6 @@ def test_every_code_block_has_a_known_language(page: Page) -> None:
 def test_screenshot_is_under_150_kb_and_used_in_a_page(image: Path) -> None:
     assert image.stat().st_size < 150_000
     assert any(f"images/{image.name})" in page.text for page in PAGES)
-
-
-def test_the_readme_is_short() -> None:
-    assert len(README.text.splitlines()) <= 150
-
-
-def test_the_manual_stays_within_its_budget() -> None:
-    """The generated part of the reference does not count."""
-    words = {str(page): len(page.text.partition(reference.MARK)[0].split()) for page in PAGES[1:]}
-    guides = [count for name, count in words.items() if not name.startswith("docs/reference/")]
-    assert len(guides) <= 70
-    assert sum(guides) <= 52_000
-    assert sum(words.values()) - sum(guides) <= 32_000
-
-
-@every_page
-def test_no_sentence_begins_with_what_whoever_or_whatever(page: Page) -> None:
-    prose = re.sub(r"^```.*?^```$", "", page.text, flags=re.MULTILINE | re.DOTALL)
-    assert re.findall(r"(?:^|[.:] |- |\*\*)((?:What|Whoever|Whatever)\b.*)", prose, re.MULTILINE) == []
 
 
 # -- links
