@@ -24,7 +24,7 @@ async def enqueue(url: str, say: Say, heard: Heard, *, count: int) -> None:
         await heard()
         began = time.perf_counter()
         for payload in payloads(count):
-            await mesh.enqueue("noop", **payload)
+            await mesh.enqueue("noop", n=payload["n"])
         say(count / (time.perf_counter() - began))
 
 
