@@ -90,6 +90,7 @@ def test_peers_shows_latency_error_rate_and_circuit_breaker_state_per_peer(chat:
             assert await mesh.request("ask", timeout=30) == "hello"
 
     asyncio.run(ask())
+    eventually_sync(lambda: len(chat.ok("gossip", "peers", "north", "--json").objects) == 2)
     rows = {row["peer"]: row for row in chat.ok("gossip", "peers", "north", "--json").objects}
     met = rows[id["south"]]
     assert (met["agent"], met["error_rate"], met["breaker"], met["suspect"]) == (id["north"], 0, "closed", None)
