@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 
+from tests.support.programs import RELEASE_OPTIONS
 from tests.support.skips import NO_HISTORY, NOT_APPLICABLE
 
 HERE = Path(__file__).parent
@@ -49,7 +50,7 @@ def unpack_release(commit: str, folder: Path) -> dict[str, str]:
 
 
 def release_python(*arguments: str) -> list[str]:
-    """A command line for a fresh interpreter. With an option, the tests do not fork one that has imported main."""
+    """A command line that imports the package from its PYTHONPATH. Without the options, it would be a fork of main."""
     if redis.VERSION < (8,):
         pytest.skip(f"{NOT_APPLICABLE}the releases up to 0.4 need redis-py 8")
-    return [sys.executable, "-P", *arguments]
+    return [sys.executable, *RELEASE_OPTIONS, *arguments]

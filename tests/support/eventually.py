@@ -18,9 +18,12 @@ from typing import TypeVar, overload
 T = TypeVar("T")
 
 
-def _poll_interval(waited: float) -> float:
-    """Seconds until the next poll: a tenth of the wait so far, between 0.01 and 0.05. Polls can be expensive."""
-    return min(0.05, max(0.01, waited / 10))
+def _poll_interval(waited: float, cpu: float) -> float:
+    """Seconds until the next poll: a tenth of the wait so far, between 0.01 and 0.05.
+
+    After a second, an expensive poll waits longer, so that it takes little CPU time from the awaited work.
+    """
+    return min(0.05, max(0.01, waited / 10)) if waited < 1 else min(0.25, max(0.05, 10 * cpu))
 
 
 @overload
@@ -31,7 +34,7 @@ async def eventually(condition: Callable[[], object], timeout: float = 30.0, wha
     """Return the condition's first truthy value, or raise AssertionError after `timeout` seconds."""
     started = time.monotonic()
     while True:
-        value, last_error = None, None
+        value, last_error, cpu = None, None, time.thread_time()
         try:
             outcome = condition()
             value = await outcome if inspect.isawaitable(outcome) else outcome
@@ -41,14 +44,14 @@ async def eventually(condition: Callable[[], object], timeout: float = 30.0, wha
             return value
         if time.monotonic() - started >= timeout:
             raise _timeout_error(timeout, what, condition, value, last_error) from last_error
-        await asyncio.sleep(_poll_interval(time.monotonic() - started))
+        await asyncio.sleep(_poll_interval(time.monotonic() - started, time.thread_time() - cpu))
 
 
 def eventually_sync(condition: Callable[[], T], timeout: float = 30.0, what: str = "") -> T:
     """Like `eventually`, for tests without an event loop."""
     started = time.monotonic()
     while True:
-        value, last_error = None, None
+        value, last_error, cpu = None, None, time.thread_time()
         try:
             value = condition()
         except AssertionError as error:
@@ -57,7 +60,7 @@ def eventually_sync(condition: Callable[[], T], timeout: float = 30.0, what: str
             return value
         if time.monotonic() - started >= timeout:
             raise _timeout_error(timeout, what, condition, value, last_error) from last_error
-        time.sleep(_poll_interval(time.monotonic() - started))
+        time.sleep(_poll_interval(time.monotonic() - started, time.thread_time() - cpu))
 
 
 def _timeout_error(

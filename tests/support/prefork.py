@@ -1,6 +1,6 @@
 """A fork server that has already imported the package, which is most of a short program's run time.
 
-`tests.support.programs` starts the server, and stops it by closing its stdin. A client sends its three standard streams
+`tests.support.programs` starts the server, and stops it by closing its stdin. A client sends its descriptors
 and a `Job` as JSON, and receives the PID of the new process. If the job has `waits`, the client then receives the exit
 code. Otherwise the process is reparented to the nearest subreaper.
 """
@@ -8,6 +8,7 @@ code. Otherwise the process is reparented to the nearest subreaper.
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import gc
 import importlib
 import json
@@ -57,6 +58,9 @@ class Job(TypedDict):
     env: dict[str, str]
     session: bool
     waits: bool
+    options: list[str]
+    #: The numbers of the descriptors that follow the standard streams.
+    descriptors: list[int]
 
 
 def fork(*, new_session: bool) -> int:
@@ -74,6 +78,16 @@ def fork(*, new_session: bool) -> int:
     return child
 
 
+def move(descriptors: list[int], places: list[int]) -> None:
+    # One of the descriptors may be in the place of another.
+    copies = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, max(places) + 1) for descriptor in descriptors]
+    for descriptor in descriptors:
+        os.close(descriptor)
+    for copy, place in zip(copies, places, strict=True):
+        os.dup2(copy, place)
+        os.close(copy)
+
+
 def serve(listener: socket.socket) -> Job:
     """Fork once per request, and return the job in the child. The server exits when its stdin is closed."""
     while True:
@@ -85,7 +99,7 @@ def serve(listener: socket.socket) -> Job:
                 continue
         connection, _ = listener.accept()
         with connection:
-            text, streams, _, _ = socket.recv_fds(connection, 1 << 20, 3)
+            text, streams, _, _ = socket.recv_fds(connection, 1 << 20, 8)
             while not text.endswith(b"\n"):
                 text += connection.recv(1 << 20)
             job: Job = json.loads(text)
@@ -93,10 +107,9 @@ def serve(listener: socket.socket) -> Job:
             if intermediate == 0:
                 child = fork(new_session=job["session"])
                 if child == 0:
-                    for stream, place in zip(streams, range(3), strict=True):
-                        os.dup2(stream, place)
-                        os.close(stream)
                     listener.close()
+                    connection.close()
+                    move(streams, [0, 1, 2, *job["descriptors"]])
                     return job
                 connection.sendall(b"%d\n" % child)
                 if job["waits"]:
@@ -162,7 +175,12 @@ def execute(job: Job, path: list[str]) -> None:
     if kind not in ("-c", "-m"):
         kind, rest = "", job["words"]
     first = {"-c": "", "-m": job["cwd"]}.get(kind, str(Path(rest[0]).resolve().parent))
-    sys.path[:] = [first, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)), *path]
+    sys._xoptions.update(option[2:].split("=") for option in job["options"] if "=" in option)
+    sys.path[:] = [
+        *[first] * ("-P" not in job["options"]),
+        *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)),
+        *path,
+    ]
     sys.argv = [kind or rest[0], *rest[1:]]
     if kind == "-m":
         importlib.import_module("runpy").run_module(rest[0], run_name="__main__", alter_sys=True)
@@ -178,16 +196,18 @@ if __name__ == "__main__":
     # Ctrl-C is handled by pytest, which then stops this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     default_path = list(sys.path)
-    sys.path.insert(0, str(Path(__file__).parents[2]))
+    package_folder = sys.argv[2]
+    sys.path[:0] = [package_folder, str(Path(__file__).parents[2])]
     gc.disable()
-    for name in (*MODULES, *sys.argv[2:]):
-        # The environments for other Python versions have only the core dependencies.
+    for name in (*MODULES, *sys.argv[3:]):
+        # The environments for other Python versions have only the core dependencies, and releases have other modules.
         with contextlib.suppress(ModuleNotFoundError):
             importlib.import_module(name)
-    # Assemble the Lua scripts once, instead of in every child.
-    scripts = importlib.import_module("streammesh.store.scripts")
-    for file in (Path(__file__).parents[2] / "streammesh/lua").glob("*.lua"):
-        scripts.load_script(file.stem, shebang=True, movable=False)
+    # Assemble the Lua scripts once, instead of in every child. The first releases do that in another way.
+    with contextlib.suppress(*[Exception] * (package_folder != sys.path[1])):
+        scripts = importlib.import_module("streammesh.store.scripts")
+        for file in Path(package_folder, "streammesh/lua").glob("*.lua"):
+            scripts.load_script(file.stem, shebang=True, movable=False)
     # Freeze existing objects, so that the children keep sharing their memory pages.
     gc.collect()
     gc.freeze()

@@ -4,8 +4,8 @@ It replaces `subprocess.Popen` in all tests, and applies to commands that start 
 processes are children of this process, with their own PID, streams, directory and environment. They can be killed,
 stopped and waited for.
 
-A program starts normally if it has interpreter options, sets different Python variables or reads `sys.modules`.
-Third-party modules other than RQ's also start normally, as does every program outside Linux.
+A program starts normally if it has interpreter options other than `FORKABLE_OPTIONS`, sets different Python variables
+or reads `sys.modules`. Third-party modules other than RQ's also start normally, as does every program outside Linux.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import tempfile
 import threading
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -43,19 +44,30 @@ PRELOADED = {
     r"streammesh.* (serve|mcp) |tests\.gateway|mcp_stock": "uvicorn jsonschema mcp.server.mcpserver a2a.server.routes",
     r"": "",
 }
-#: By pattern: the address of each fork server that has started.
+#: By pattern, or by the folder of a release: the address of each fork server that has started.
 SERVER_ADDRESSES: dict[str, str | bytes] = {}
+#: With these options, a program is forked from a server that has imported the package on the program's PYTHONPATH.
+RELEASE_OPTIONS = ("-P", "-Xrelease")
+#: The second is how a supervisor starts its agents.
+FORKABLE_OPTIONS = re.compile(rf"{' '.join(RELEASE_OPTIONS)}|-Xstreammesh_stdin=\d+|")
+ROOT = Path(__file__).parents[2]
 
 
-def prefork(program: str = "") -> str | bytes:
+def prefork(program: str = "", package_folder: Path = ROOT) -> str | bytes:
     """Return the socket address of the fork server for a command line or source code. Starts the server if needed."""
-    pattern = next(pattern for pattern in PRELOADED if re.search(pattern, program))
-    if pattern not in SERVER_ADDRESSES:
-        SERVER_ADDRESSES[pattern] = _start_fork_server(PRELOADED[pattern].split())
-    return SERVER_ADDRESSES[pattern]
+    key = next(pattern for pattern in PRELOADED if re.search(pattern, program))
+    key = key if package_folder == ROOT else str(package_folder)
+    if key not in SERVER_ADDRESSES:
+        SERVER_ADDRESSES[key] = _start_fork_server(package_folder, PRELOADED.get(key, "").split())
+    return SERVER_ADDRESSES[key]
 
 
-def _start_fork_server(modules: list[str]) -> str:
+def _package_folder(environment: Mapping[str, str]) -> Path:
+    folders = map(Path, filter(None, environment.get("PYTHONPATH", "").split(os.pathsep)))
+    return next((folder.resolve() for folder in folders if (folder / "streammesh").is_dir()), ROOT)
+
+
+def _start_fork_server(package_folder: Path, modules: list[str]) -> str:
     folder, owner_pid = tempfile.mkdtemp(prefix="prefork-"), os.getpid()
     path = f"{folder}/socket"
     with socket.socket(socket.AF_UNIX) as listener:
@@ -63,7 +75,7 @@ def _start_fork_server(modules: list[str]) -> str:
         listener.listen(64)
         program = str(Path(__file__).with_name("prefork.py"))
         process = subprocess.Popen(
-            [sys.executable, "-P", program, str(listener.fileno()), *modules],
+            [sys.executable, "-P", program, str(listener.fileno()), str(package_folder), *modules],
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
@@ -129,10 +141,14 @@ class Popen(subprocess.Popen[Any]):
         *users, session, group = rest
         environment = dict(os.environ if env is None else env)
         words = list(map(str, args)) if isinstance(args, list | tuple) else []
+        options = list(takewhile(lambda word: word.startswith(("-P", "-X")), words[1:]))
+        del words[1 : 1 + len(options)]
         if (
             sys.platform != "linux"
             or not _can_fork(words)
-            or any((executable, preexec_fn, pass_fds, shell, not restore_signals, group != -1))
+            or not FORKABLE_OPTIONS.fullmatch(" ".join(options))
+            or (pass_fds and not options)
+            or any((executable, preexec_fn, shell, not restore_signals, group != -1))
             or users != [None, None, None, -1]
             or _startup_variables(environment) != _startup_variables(os.environ)
         ):
@@ -148,16 +164,19 @@ class Popen(subprocess.Popen[Any]):
             "env": environment,
             "session": bool(session),
             "waits": False,
+            "options": options,
+            "descriptors": list(pass_fds),
         }
         streams = [own if given == -1 else given for own, given in enumerate((p2cread, c2pwrite, errwrite))]
         script = Path(job["cwd"], words[1])
         source = script.read_text(errors="replace") if script.is_file() else ""
         with _fork_lock, socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(prefork(f"{' '.join(words[1:])}\n{source}"))
+            package_folder = _package_folder(environment) if "-Xrelease" in options else ROOT
+            connection.connect(prefork(f"{' '.join(words[1:])}\n{source}", package_folder))
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
             try:
                 text = json.dumps(job).encode() + b"\n"
-                socket.send_fds(connection, [text[:1]], streams)
+                socket.send_fds(connection, [text[:1]], [*streams, *pass_fds])
                 connection.sendall(text[1:])
                 with connection.makefile() as replies:
                     self.pid = int(replies.readline())
@@ -173,9 +192,7 @@ class Popen(subprocess.Popen[Any]):
 @asynccontextmanager
 async def program(*words: str) -> AsyncIterator[asyncio.subprocess.Process]:
     """Run ``python WORDS…`` in the project root, and kill it when the block exits."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, *words, cwd=Path(__file__).parents[2], stderr=subprocess.DEVNULL
-    )
+    process = await asyncio.create_subprocess_exec(sys.executable, *words, cwd=ROOT, stderr=subprocess.DEVNULL)
     try:
         yield process
     finally:

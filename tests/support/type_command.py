@@ -19,6 +19,7 @@ def forward_signals(pid: int) -> None:
 if __name__ == "__main__":
     path, *words = sys.argv[1:]
     job = {"words": words, "cwd": os.getcwd(), "env": dict(os.environ), "session": False, "waits": True}
+    job |= {"options": [], "descriptors": []}
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(path)
         text = json.dumps(job).encode() + b"\n"
