@@ -211,8 +211,6 @@ def each_server(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPat
     """Gives the test one variant for each server. With --cluster, the only server is the cluster."""
     named = {"valkey": "server", "redis": "redis_server"}
     if request.config.option.cluster:
-        if request.param != "valkey":
-            pytest.skip("not applicable: the cluster runs on Valkey")
         yield cast(Server, request.getfixturevalue("steady_cluster"))
     elif request.param in named:
         yield request.getfixturevalue(named[request.param])

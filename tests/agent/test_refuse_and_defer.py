@@ -111,6 +111,7 @@ async def test_task_sent_to_an_incapable_agent_reaches_a_capable_agent(mesh: Mes
     assert await (await routed(mesh, "other", "translate", text="hi")).result(timeout=10) == "HI"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("isolation", ["inline", "process"])
 @pytest.mark.full
 async def test_payload_with_a_new_field_goes_to_the_upgraded_agent_during_a_rollout(

@@ -8,6 +8,7 @@ from tests.chaos import full
 from tests.support import seeds
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_accepted_work_finishes_within_the_headroom_while_producers_never_slow_down(tmp_path: Path) -> None:
     report = await full.run(

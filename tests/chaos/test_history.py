@@ -23,8 +23,6 @@ from tests.chaos.sample_histories import (
     zombie,
 )
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("story", GOOD, ids=lambda story: story.__name__)
 def test_checker_accepts_valid_histories(story: Callable[[], Story]) -> None:

@@ -237,6 +237,7 @@ async def interrupted_calls(mesh, calls, stopped_pids):
 SLOW = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("count", "per_fault", "topology"),
     [(24, 8, "single"), pytest.param(500, 15, "single", marks=SLOW), pytest.param(500, 15, "cluster", marks=SLOW)],

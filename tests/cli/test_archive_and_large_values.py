@@ -39,6 +39,7 @@ def test_show_prints_only_the_size_of_large_values_unless_the_full_option_is_giv
     assert reports.ok("dead", "show", "t-2", "--json", "--full").json["payload"] == payload
 
 
+@pytest.mark.costly
 def test_a_run_looks_the_same_in_redis_and_in_the_archive(
     reports: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,6 +159,7 @@ def tried(mesh: Mesh, some: list[tuple[str, bytes, str]]) -> list[str]:
     return [item for item in wrong if item]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_read_only_commands_survive_a_sample_of_key_corruptions_without_internal_errors(mesh: Mesh) -> None:
     assert tried(mesh, pairs(mesh)[::SAMPLE]) == []

@@ -60,6 +60,7 @@ def test_explain_reports_that_no_agent_offers_the_capability(cli: Cli) -> None:
     assert text.endswith("no live agent offers greet")
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_explain_names_the_last_agent_that_offered_the_capability(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP, "--name", "lefty")
@@ -108,6 +109,7 @@ def test_explain_reports_that_a_task_is_waiting_because_its_agent_is_busy(shop: 
     shop("task", "cancel", "busy0", "busy1", "busy2", "busy3", "mine")
 
 
+@pytest.mark.costly
 def test_explain_reports_the_lost_lease_of_a_dead_agent(cli: Cli, spawn: Spawner) -> None:
     agent = spawn("agent", "--app", APP)
     agent.says(" ready ")

@@ -192,6 +192,7 @@ def prepare(cli: Cli) -> dict[str, str]:
     return {"question": question, "other_question": other_question, "voter": voter, "bulk": bulk, "file": __file__}
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_only_commands_that_create_work_are_refused(tmp_path: Path) -> None:
     server = Server("valkey", tmp_path, {"appendonly": "no"})

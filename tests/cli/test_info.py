@@ -199,6 +199,7 @@ def test_doctor_reports_a_replica_as_a_fault(cli: Cli, url: str, tmp_path: Path)
         replica.stop()
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_doctor_reports_tasks_whose_capability_no_live_agent_offers(cli: Cli, spawn: Spawner) -> None:
     cli.ok("enqueue", "greet", "-q")

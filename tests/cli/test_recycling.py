@@ -48,6 +48,7 @@ def app(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_agent_process_is_replaced_each_time_it_reaches_max_tasks(cli: Cli, spawn: Spawner, app: Path) -> None:
     with Mesh.connect(cli.url, namespace=cli.namespace) as mesh:
@@ -61,6 +62,7 @@ def test_agent_process_is_replaced_each_time_it_reaches_max_tasks(cli: Cli, spaw
     assert "WARNING" not in agent.err
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("capability", ["in-agent", "in-worker"])
 def test_max_memory_replaces_the_process_that_leaked(cli: Cli, spawn: Spawner, app: Path, capability: str) -> None:
@@ -75,6 +77,7 @@ def test_max_memory_replaces_the_process_that_leaked(cli: Cli, spawn: Spawner, a
     assert agent.ends() == 143
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_tasks_in_worker_processes_do_not_count_toward_agent_recycling(cli: Cli, spawn: Spawner, app: Path) -> None:
     agent = spawn("agent", "--app", "leaky", "--max-tasks", "2", cwd=app)

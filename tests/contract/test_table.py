@@ -9,17 +9,20 @@ import pytest
 from tests.contract.kinds import KINDS
 from tests.contract.lab import Lab
 from tests.contract.table import GAPS, ROWS
+from tests.support.seeds import SEED
 
 
 def cells():
-    for promise in ROWS:
-        for kind in KINDS:
+    for row, promise in enumerate(ROWS):
+        for column, kind in enumerate(KINDS):
+            # CI runs every fourth diagonal, so it has each promise and each kind several times.
+            marks = [pytest.mark.every_case] * ((row + column + SEED) % 4 == 0)
             gap = GAPS.get((promise.name, kind.name))
             if gap and gap.error is None:
                 continue
             for limited in (False, True)[: 1 + kind.takes_limits]:
                 name = "-".join((promise.name, kind.name, "limit" if limited else "free"))
-                yield pytest.param(promise, kind, limited, id=name.replace(" ", "_").replace("'", ""))
+                yield pytest.param(promise, kind, limited, id=name.replace(" ", "_").replace("'", ""), marks=marks)
 
 
 @pytest.mark.sharded

@@ -1,17 +1,10 @@
 """Only a few tests depend on a short real interval, and they are marked, so that CI runs them on an idle machine."""
 
-from pathlib import Path
-
 import pytest
 
 from tests.conventions.clock_races import Suite
 
 MAX_REALTIME_TESTS = 80
-
-
-@pytest.fixture(scope="module")
-def suite():
-    return Suite(Path(__file__).parents[2])
 
 
 def test_only_realtime_tests_use_a_short_lease_or_bound_elapsed_time(suite):

@@ -101,7 +101,11 @@ def test_package_includes_py_typed_and_the_lua_scripts() -> None:
 
 @pytest.mark.parametrize(
     "command",
-    ["ops/bootstrap", "ops/test", "ops/repeat", "ops/release", "ops/demo", "ops/site", ".ci/install", ".ci/run"],
+    [
+        *(f"ops/{name}" for name in ("bootstrap", "test", "repeat", "release", "soak", "demo", "site")),
+        ".ci/install",
+        ".ci/run",
+    ],
 )
 def test_project_scripts_are_executable(command: str) -> None:
     assert os.access(ROOT / command, os.X_OK)

@@ -22,6 +22,7 @@ def statements(page):
     return [block.text for block in page.blocks if block.kind == "sql"]
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(240)
 def test_the_queries_report_the_example_run(postgres, tmp_path_factory):
     pytest.importorskip("pydantic_ai")

@@ -180,6 +180,7 @@ def test_how_to_commands_produce_the_documented_output(page: Page, folder: Path,
     follow(page, folder, url, namespace)
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(240)
 @pytest.mark.full
 def test_django_backend_example_produces_the_documented_output(tmp_path_factory):

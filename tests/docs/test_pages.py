@@ -318,11 +318,15 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("page")
 
 
+def marks_of(page: Page) -> list[pytest.MarkDecorator]:
+    return [pytest.mark.model] * ("hf_hub_download" in page.text) + [pytest.mark.every_case] * (page is README)
+
+
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=[pytest.mark.model] if "hf_hub_download" in page.text else [])
+        pytest.param(page, marks=marks_of(page))
         for page in PAGES
         if page not in (QUICKSTART, SERVICE, HISTORY, *HOWTOS) and any(not held_by(line) for line in page.lines)
     ],

@@ -36,6 +36,7 @@ class Reader(markdown.Shell):
         return super().type(command)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.timeout(400)
 def test_each_step_produces_the_documented_output(tmp_path_factory):

@@ -113,6 +113,7 @@ def test_streamed_http_response_resumes_after_a_reconnect_and_a_killed_agent(
     assert text == "You ask: Why? I have to think about that for a while. "
 
 
+@pytest.mark.costly
 @needs_chromium
 @pytest.mark.timeout(180)
 @pytest.mark.full

@@ -54,6 +54,7 @@ async def waiting(mesh):
     return {task.id for task in await mesh.tasks(capability="unserved")}
 
 
+@pytest.mark.costly
 async def test_the_end_of_a_shared_chain_stays_and_a_traced_one_is_erased(mesh):
     shared = set()
     for n, chain in enumerate(CHAINS):

@@ -141,6 +141,7 @@ async def test_erase_ends_a_task_whose_proxy_has_started(url: str, namespace: st
         assert await mesh.store.command("HGET", f"{mesh.keys.prefix(1)}totals:hold", "cancelled") == "1"
 
 
+@pytest.mark.costly
 async def test_operator_acl_role_can_erase_tasks_and_runs_in_every_state(
     url: str, namespace: str, directory_url: str
 ) -> None:

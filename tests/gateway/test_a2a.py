@@ -275,6 +275,7 @@ async def test_push_notification_with_a_large_result_is_delivered_even_if_the_pu
         assert receiver.received[0][1]["task"]["artifacts"] == task["artifacts"]
 
 
+@pytest.mark.costly
 @on_both
 @pytest.mark.full
 async def test_questions_streams_and_push_survive_a_killed_gateway(gateways: Gateways) -> None:

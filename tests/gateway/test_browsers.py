@@ -89,6 +89,7 @@ async def test_signed_url_opens_only_its_stream_on_any_replica_until_it_expires(
     assert (await page.get(signed)).status_code == 403
 
 
+@pytest.mark.costly
 @needs_chromium
 @pytest.mark.full
 async def test_documented_page_streams_and_approves_although_its_gateway_restarts(gateways, tmp_path, monkeypatch):

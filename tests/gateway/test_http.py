@@ -125,6 +125,7 @@ async def test_webhook_rejects_a_bad_signature_and_starts_one_task_for_a_repeate
     assert await mesh.queue.retry([id]) == [f"ok {id}"]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @on_both
 async def test_calls_and_streams_continue_on_a_second_gateway_after_the_first_is_killed(gateways, mesh):
@@ -180,6 +181,7 @@ async def test_a_stream_restarts_when_its_agent_is_killed(gateways):
     assert (events.count("restarted"), events[-1]) == (1, "end")
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_client_generated_from_the_openapi_schema_can_run_a_workflow(http, tmp_path):
     (tmp_path / "openapi.json").write_bytes((await http.get("/openapi.json")).content)

@@ -237,6 +237,7 @@ async def test_bad_requests_get_protocol_errors_and_start_nothing(shop, gateways
     assert not await gateways.last.calls.list(server.Caller("ada"))
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_call_started_on_a_killed_gateway_can_be_finished_on_another_gateway(shop, gateways):
     first, second = [await gateways.process("--protocols", "mcp", expose=EXPOSED) for _ in range(2)]

@@ -60,6 +60,7 @@ async def check_score(url, revision, folder):
     assert sum(one["status"] == "SUCCESS" for one in tasks) == task_checks
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("revision", SCORES)
 async def test_conformance_suite_gets_the_expected_score(gateways, tmp_path, revision):

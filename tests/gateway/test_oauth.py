@@ -180,6 +180,7 @@ async def test_wrong_oauth_settings_are_reported_at_startup(gateways, mesh, issu
     await eventually(lambda: "your tenant's ID" in caplog.text)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_python_mcp_clients_sign_in_to_serve_knowing_only_its_url(gateways, issuer, mesh):
     await gateways.agent()

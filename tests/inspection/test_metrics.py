@@ -66,6 +66,7 @@ def worker(ran: Counter[int]) -> Agent:
     return agent
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_task_metrics_are_exact_after_retries_and_an_agent_crash(
     mesh: Mesh, script: Callable[[str], subprocess.Popen[str]], caplog: pytest.LogCaptureFixture

@@ -678,6 +678,7 @@ def test_import_names_a_missing_private_api(name, monkeypatch):
         runpy.run_path(adapter.__file__)
 
 
+@pytest.mark.costly
 async def test_copy_of_the_earlier_recipe_repeats_no_finished_node_after_a_kill(mesh, tmp_path: Path):
     results = await results_despite_kills(mesh, "tests.integrations.langgraph_counter:agent", tmp_path / "calls")
     assert results == [[n * n for n in range(36)]] * 10

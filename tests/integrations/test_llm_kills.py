@@ -14,7 +14,7 @@ from streammesh.testing import working
 from tests.integrations.both_ways import PER_RUN, finish
 from tests.integrations.frameworks import FRAMEWORKS
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("dropped_runs")]
+pytestmark = [pytest.mark.full, pytest.mark.usefixtures("dropped_runs")]
 
 
 def bank(framework, log, *, dies):
@@ -58,6 +58,7 @@ def supervise(name, log, url, namespace):
     asyncio.run(serve())
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("name", FRAMEWORKS)
 async def test_kill_after_every_step_changes_no_message_usage_state_or_effect(mesh, tmp_path, name):
     async def conversation():

@@ -167,6 +167,7 @@ async def test_run_retry_restores_the_state_and_gives_a_tool_all_attempts_again(
     assert (await handle.result(60)).endswith("| ['chosen']")
 
 
+@pytest.mark.costly
 async def test_mcp_server_that_fails_to_start_is_retried_and_each_call_is_made_once(mesh, framework, tmp_path):
     calls, log = [("reserve", {"item": "pen"}), ("reserve", {"item": "ink"})], tmp_path / "calls"
     result = await both_ways(mesh, framework.flow([calls], [], servers=[framework.mcp_server(log)], tool_retries=1))

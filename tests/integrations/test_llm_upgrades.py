@@ -9,6 +9,7 @@ from streammesh.testing import assert_replays
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("dropped_runs")]
 
 
+@pytest.mark.costly
 def test_open_runs_of_0_3_keep_the_behavior_that_they_have_recorded():
     from tests.integrations.open_runs_of_0_3 import CASES, worker
 

@@ -143,6 +143,7 @@ async def check_panels(mesh, provider, log, hurry):
     assert sorted(log.read_text().splitlines()) == requests(DEALS, range(LAST_TURN))
 
 
+@pytest.mark.costly
 async def test_panel_survives_a_kill_and_an_outage_of_six_attempts(mesh, mesh_clock, tmp_path):
     provider = Provider(lambda name: provider.failed_attempts[name] < 6)
     await check_panels(mesh, provider, tmp_path / "calls", lambda: mesh_clock.jump(seconds=10))

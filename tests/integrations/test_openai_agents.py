@@ -395,6 +395,7 @@ async def test_cancelling_the_run_stops_the_llm_agent_during_a_tool_call(
     assert len(provider.requests) == 1
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("runs", [3, pytest.param(10, marks=pytest.mark.slow)])
 async def test_completed_model_and_tool_calls_are_not_repeated_after_the_agent_is_killed(
     mesh: Mesh, tmp_path: Path, runs: int

@@ -67,6 +67,7 @@ def test_importing_streammesh_does_not_import_llm_frameworks_or_django() -> None
     assert {"pydantic_ai", "agents", "langgraph", "django", "streammesh.integrations"}.isdisjoint(loaded)
 
 
+@pytest.mark.costly
 async def test_completed_model_and_tool_calls_are_not_repeated_after_three_agent_kills(
     apps: Any, mesh: Mesh, script: Script, tmp_path: Path
 ) -> None:

@@ -75,6 +75,7 @@ async def fails(mesh, kind, text):
         await (mesh.request(kind, {"text": text}) if kind == "ask" else mesh.call(kind, text=text))
 
 
+@pytest.mark.costly
 async def test_three_failed_calls_replace_the_worker_even_if_other_outcomes_come_between(mesh, caplog):
     async with working(mesh, make()):
         for kind in ("infer", "embed", "embed_each", "ask"):

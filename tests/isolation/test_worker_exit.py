@@ -123,6 +123,7 @@ def test_worker_exit_flushes_buffered_log_records_and_runs_finalizers(
     assert (tmp_path / "audit").read_text() == "paid\n"
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_files_are_flushed_even_if_each_task_leaves_a_hanging_thread_in_its_worker_process(
     url: str, namespace: str, tmp_path: Path
@@ -141,6 +142,7 @@ LEFT = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("deed", "said"), LEFT.values(), ids=LEFT)
 def test_rq_job_process_waits_for_thread_pools_and_logs_leftover_threads_and_subprocesses(
     url: str, namespace: str, tmp_path: Path, deed: str, said: str
@@ -158,6 +160,7 @@ def test_compressed_file_left_open_by_a_handler_is_complete_after_exit(
     assert import_module(kind).decompress((tmp_path / "packed").read_bytes()) == b"row"
 
 
+@pytest.mark.costly
 def test_rq_job_process_does_not_wait_for_a_thread_pool_shut_down_with_wait_false(
     url: str, namespace: str, tmp_path: Path
 ) -> None:
@@ -250,6 +253,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.costly
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux can reopen a pipe")
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_task_that_makes_its_stderr_non_blocking_does_not_affect_the_agent_stderr(

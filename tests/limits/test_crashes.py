@@ -119,6 +119,7 @@ def own_server(tmp_path: Path) -> Iterator[Server]:
     found.kill()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.full
 async def test_concurrency_limits_and_task_order_hold_despite_agent_crashes_and_redis_restarts(
@@ -149,6 +150,7 @@ async def test_concurrency_limits_and_task_order_hold_despite_agent_crashes_and_
             await judge(mesh, ledger, load.count)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_limit_holds_on_a_cluster_despite_agent_kills_and_a_failover(
     cluster: Cluster, namespace: str, tmp_path: Path

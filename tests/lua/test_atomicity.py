@@ -344,6 +344,7 @@ def refuses(reply: Any) -> bool:
     return isinstance(reply, str) and reply.startswith(REFUSALS)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", sorted(SCENES))
 def test_script_is_atomic_whichever_key_is_corrupted(each_server: Server, namespace: str, name: str) -> None:
     scene, numbers = SCENES[name], itertools.count()

@@ -163,6 +163,7 @@ class World:
         return lines + [one for one in self.shard.due() if not one.startswith("limit ")]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("seed", seeds(1, with_slow=10))
 @pytest.mark.full
 def test_limit_invariants_hold_under_random_load(shard: Shard, seed: int) -> None:

@@ -138,6 +138,7 @@ def test_claim_takes_tasks_of_crashed_agents_before_new_tasks_and_returns_at_mos
     assert [one.id for one in shard.claim("bob.2", 2, orphans=[("tasks:x", "ann.1")])] == ["t2", "t3"]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_one_claim_deletes_thousands_of_duplicate_stream_entries_held_by_crashed_agents(shard: Shard) -> None:
     """More entries to be dropped than Lua can pass as arguments of one call."""

@@ -426,6 +426,7 @@ def test_the_gateway_can_be_scaled_and_listens_on_loopback_only(gateway: dict[st
     assert {"mcp", "a2a"} <= set(extras.split(","))
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_gateway_service_command_works_without_a_container(
     gateway: dict[str, Any], compose_server: Server, tmp_path: Path
@@ -451,6 +452,7 @@ def test_gateway_service_command_works_without_a_container(
     assert process.returncode == DRAINED
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_compose_service_commands_work_without_containers(
     agents: dict[str, dict[str, Any]], compose_server: Server, tmp_path: Path

@@ -50,6 +50,7 @@ def library(folder: Path) -> Path:
     return folder
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_demo_loses_and_duplicates_no_step_although_agents_are_killed_in_every_phase(tmp_path: Path) -> None:
     """Exit 0, a digest with every document, a table that says lost 0, doubled 0, and a story in which agents die."""
@@ -129,6 +130,7 @@ def test_demo_audit_reports_lost_and_duplicated_steps() -> None:
     assert audit.doubled == ["digest: read.1 has 2 outcomes"]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_running_the_printed_answer_command_picks_the_summary_that_appears_in_the_digest(tmp_path: Path) -> None:
     folder, digest = tmp_path / "library", tmp_path / "digest.md"

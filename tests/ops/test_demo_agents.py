@@ -25,6 +25,7 @@ def demo(*arguments: str | Path, typed: str = "", **environment: str) -> subproc
     return subprocess.run(command, input=typed, env=env, capture_output=True, text=True, cwd=ROOT, timeout=200)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_demo_reuses_journaled_llm_replies_after_a_kill_and_lets_the_user_break_a_tied_vote(tmp_path: Path) -> None:
     write(tmp_path, TIED)
@@ -39,6 +40,7 @@ def test_demo_reuses_journaled_llm_replies_after_a_kill_and_lets_the_user_break_
     assert "repeated after they were recorded: 0" in done.stdout
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_running_the_printed_answer_command_breaks_a_tied_vote(tmp_path: Path) -> None:
     write(tmp_path, TIED)
@@ -80,6 +82,7 @@ def mock_url() -> Iterator[str]:
         server.shutdown()
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_demo_calls_the_configured_model_over_http(tmp_path: Path, mock_url: str) -> None:
     write(tmp_path, TIED)

@@ -72,6 +72,7 @@ class Server(BaseHTTPRequestHandler):
             self.wfile.write(f"data: {json.dumps({'choices': [{'delta': {'content': text}}]})}\n\n".encode())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("key", "code"), [("right", 0), ("wrong-secret", 1)])
 def test_without_the_model_keywords_find_the_passages_for_the_writer(folder, key, code):
     with ThreadingHTTPServer(("127.0.0.1", 0), Server) as server:
@@ -97,6 +98,7 @@ class Stalling(BaseHTTPRequestHandler):
                 time.sleep(0.1)
 
 
+@pytest.mark.costly
 def test_the_demo_does_not_wait_for_a_stalled_hub(folder):
     with ThreadingHTTPServer(("127.0.0.1", 0), Stalling) as server:
         threading.Thread(target=server.serve_forever).start()

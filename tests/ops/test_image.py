@@ -9,6 +9,7 @@ import tomllib
 from importlib.metadata import packages_distributions
 from pathlib import Path
 
+import pytest
 import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -54,6 +55,7 @@ def missing_packages() -> list[str]:
     return [module for module, owners in packages_distributions().items() if owners[0].lower() in missing]
 
 
+@pytest.mark.costly
 def test_the_image_can_import_every_shipped_command() -> None:
     commands = shipped_commands()
     assert {command[1] for command in commands} == set(MODULES)

@@ -58,6 +58,7 @@ def test_prometheus_rules_file_matches_the_output_of_the_alerts_command() -> Non
     assert RULES.read_text(encoding="utf-8") == rules_text(alert_rules("mesh", {}))
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_every_alert_fires_only_when_it_should() -> None:
     """The cases are in ops/prometheus/rules_test.yml: one of each alert, and a mesh that is well for all."""

@@ -27,6 +27,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_every_page_is_built_and_in_the_menu(folder: Path) -> None:
     menu = site.navigation()
@@ -52,6 +53,7 @@ def test_broken_anchors_and_external_resources_are_detected(tmp_path: Path, monk
     assert site.foreign(tmp_path) == ["a.html: https://elsewhere.example/a.js"]
 
 
+@pytest.mark.costly
 @needs_chromium
 @pytest.mark.timeout(180)
 @pytest.mark.full
@@ -72,6 +74,7 @@ async def test_the_widest_code_blocks_are_not_cut_off(folder: Path) -> None:
                 assert set(hidden) == {0}, (path, width)
 
 
+@pytest.mark.costly
 @needs_chromium
 @pytest.mark.timeout(180)
 @pytest.mark.full

@@ -11,6 +11,7 @@ from tests.releases.sql_app import engine_for
 from tests.releases.stored_meshes import NAMESPACE, load, recordings, restore
 
 
+@pytest.mark.every_case
 @pytest.mark.full
 @pytest.mark.parametrize("release", recordings("derived"))
 async def test_stored_and_resent_work_ends_as_it_did_on_its_release(release, url, tmp_path, request):

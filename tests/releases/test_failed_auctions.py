@@ -40,6 +40,7 @@ async def work(url, namespace):
         await run_until_idle(mesh, agent, timeout=60)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("releases", [("6e322737", None), (None, PREVIOUS_RELEASE)], ids=["from 0.6", "rollback"])
 async def test_an_open_run_keeps_the_error_of_its_auction(mesh, url, tmp_path, releases):

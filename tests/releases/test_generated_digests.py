@@ -79,6 +79,7 @@ async def record(url, namespace, batch):
     json.dump(found, sys.stdout)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("batch", seeds(1, with_slow=10))
 def test_generated_arguments_have_the_digests_of_release_0_4(url, namespace, tmp_path, batch):

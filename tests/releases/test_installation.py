@@ -44,6 +44,7 @@ def venv(tmp_path: Path) -> Path:
     return tmp_path / "venv"
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("extras", ["embedded,web", pytest.param("all", marks=pytest.mark.slow)])
 def test_the_quickstart_and_the_readme_run_from_the_wheel(

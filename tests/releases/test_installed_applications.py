@@ -10,6 +10,7 @@ from tests.releases.release_code import HERE, ROOT, release_python, unpack_relea
 from tests.support.wheels import install_wheels
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_runs_of_an_installed_application_keep_their_keys_changes_and_output_functions(mesh, tmp_path):
     site = install_wheels(tmp_path, bank={path.name: path.read_text() for path in HERE.glob("installed_*.py")})

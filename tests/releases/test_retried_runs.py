@@ -90,6 +90,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.leaves_work
 async def test_retrying_a_failed_0_3_run_succeeds_without_repeating_journaled_steps_or_raises_run_conflict(

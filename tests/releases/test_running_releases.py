@@ -116,6 +116,7 @@ async def test_doctor_reports_an_agent_that_is_too_old_to_report_its_version(url
             assert f"{old.id} runs a release before 0.4.0" in (await asyncio.to_thread(cli, "doctor")).out
 
 
+@pytest.mark.costly
 async def test_agents_of_the_previous_and_the_current_release_serve_one_mesh(url: str, tmp_path: Path) -> None:
     waiting = ("steps", "concurrent", "failed-undo", "again", "parked-parent")
     workflows = (*waiting, "decisions", "saga", "parent", "busy")

@@ -27,6 +27,7 @@ async def archived(request: pytest.FixtureRequest, url: str, tmp_path: Path) -> 
         yield mesh
 
 
+@pytest.mark.every_case
 async def test_archived_runs_keep_their_outcomes(archived: Mesh) -> None:
     results = {"small": "héllo!", "large": "x" * LARGE + "!", "Order:7": "odd ID!", "reused": "second!"}
     assert {id: await archived.run(id).result(0) for id in results} == results

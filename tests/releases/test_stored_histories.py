@@ -14,6 +14,7 @@ from tests.support.eventually import eventually
 from tests.support.serving import serving
 
 
+@pytest.mark.every_case
 @pytest.mark.full
 @pytest.mark.parametrize("release", recordings("histories"))
 async def test_a_stored_history_keeps_its_runs_rows_and_large_values(release, url, postgres_url, monkeypatch):

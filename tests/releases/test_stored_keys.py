@@ -7,6 +7,7 @@ from tests.releases import keys_app
 from tests.releases.stored_meshes import NAMESPACE, load, recordings, restore
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("release", recordings("keys"))
 async def test_stored_work_keeps_its_digests_and_idempotency_keys(release, url):
     restore(release, url, folder="keys")

@@ -12,7 +12,11 @@ from tests.releases.release_code import HERE
 from tests.releases.stored_meshes import restore
 from tests.support.serving import serving
 
-pytestmark = [pytest.mark.full, pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning")]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.every_case,
+    pytest.mark.filterwarnings("ignore:Unclosed <MemoryObject:ResourceWarning"),
+]
 
 
 @pytest.fixture(params=sorted(path.stem for path in (HERE / "llm_runs").glob("*.json")), autouse=True)

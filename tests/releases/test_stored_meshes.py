@@ -21,6 +21,7 @@ from tests.runs.world import World
 RECORDED = sorted(path.stem for path in (HERE / "meshes").glob("*.json"))
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("name", RECORDED)
 async def test_current_code_finishes_work_stored_by_each_release(name: str, url: str) -> None:
     recorded_at = restore(name, url)

@@ -7,6 +7,7 @@ from tests.releases import panels_app
 from tests.releases.stored_meshes import NAMESPACE, load, recordings, restore
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("release", recordings("panels"))
 async def test_open_panels_end_as_they_did_on_their_release(release, url):
     restore(release, url, folder="panels")

@@ -6,6 +6,7 @@ from streammesh import Mesh
 from tests.releases.stored_meshes import NAMESPACE, load, recordings, restore
 
 
+@pytest.mark.every_case
 @pytest.mark.full
 @pytest.mark.parametrize("release", recordings("reviews"))
 async def test_open_reviews_end_as_they_did_on_their_release(release, url):

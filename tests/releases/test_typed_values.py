@@ -169,6 +169,7 @@ def compared(tmp_path, *arguments):
     return new
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("batch", seeds(1, with_slow=5))
 def test_values_are_converted_as_in_release_0_7(tmp_path, batch):
     found = compared(tmp_path, batch)
@@ -177,6 +178,7 @@ def test_values_are_converted_as_in_release_0_7(tmp_path, batch):
     assert sum(seen.startswith("InvalidPayload") for seen in rebuilt) > 5
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("batch", seeds(1, with_slow=3))
 def test_typed_calls_have_the_keys_and_digests_of_release_0_7(url, namespace, tmp_path, batch):

@@ -232,6 +232,7 @@ def test_job_that_a_worker_takes_during_the_drain_is_not_moved(queue, client):
     assert [job.id for job, _ in take(client, queue.name, lambda _: client.lpop(queue.key))] == [first]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_django_project_is_set_up_and_a_failed_import_leaves_the_job(url, namespace, queue, tmp_path):
     modules = {

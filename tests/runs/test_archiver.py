@@ -267,6 +267,7 @@ def topology_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str
         yield cluster.scratch
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("count", "kills"), [pytest.param(300, 3, marks=pytest.mark.full), pytest.param(10_000, 20, marks=pytest.mark.slow)]

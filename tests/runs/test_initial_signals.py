@@ -27,6 +27,7 @@ async def test_polls_get_each_initial_signal_also_in_a_retry_and_a_fork(mesh, re
         assert_replays(agent, await one.history())
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_an_open_run_of_0_6_keeps_its_branch(mesh, url, tmp_path):
     environment = unpack_release("6e322737", tmp_path / "release")

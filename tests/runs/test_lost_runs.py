@@ -68,6 +68,7 @@ async def test_a_restored_storage_gets_its_runs_again_without_a_command(mesh, ar
     assert all([0 < await ttl(mesh, id) <= 3_600_000 for id in ids if id != "new"])
 
 
+@pytest.mark.costly
 @in_a_directory
 async def test_a_restore_in_the_middle_of_a_batch_is_noticed(mesh, archive):
     restore = await back_up(archive)

@@ -57,6 +57,7 @@ def fingerprints(count: int) -> list[str]:
     return [fingerprint(), programs.main(count, thorough=False), str(len(JOURNALS))]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("version", pythons.PYTHONS)
 @pytest.mark.timeout(900)
 @pytest.mark.full
@@ -78,6 +79,7 @@ def test_journals_are_identical_on_every_python_version(version: str, pytestconf
     assert said.split()[:3] == fingerprints(count)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(
     ("version", "files"),
     [

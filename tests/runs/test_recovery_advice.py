@@ -254,6 +254,7 @@ async def check(mesh: Mesh, id: str, case: Case) -> str:
     return "skip" if "run skip" in told else "fork" if told else "retry"
 
 
+@pytest.mark.costly
 @pytest.mark.leaves_work
 async def test_the_advice_names_every_step_that_it_pays_twice_or_leaves_unpaid(
     mesh: Mesh, serve: Serve, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture

@@ -90,6 +90,7 @@ async def check_case(mesh, agent, world, seed):
     return retries
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("batch", seeds(2, with_slow=BATCHES))
 async def test_a_retried_run_has_the_effects_of_a_run_that_never_failed(

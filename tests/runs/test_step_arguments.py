@@ -176,6 +176,7 @@ def test_each_step_gets_its_own_copy_of_a_small_value() -> None:
     assert given(tables, rows)[0] is not given(tables, rows)[0]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_one_step_per_row_of_a_large_table_stays_fast(mesh: Mesh, serve: Serve) -> None:
     """With a copy for each step, this would take minutes."""

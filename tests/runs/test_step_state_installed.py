@@ -12,6 +12,7 @@ from tests.support.wheels import install_wheels
 HERE = Path(__file__).parent
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_state_is_tracked_in_an_installed_application(tmp_path):
     names = ("test_step_state.py", "test_step_state_conflicts.py")

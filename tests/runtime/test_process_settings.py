@@ -161,6 +161,7 @@ if __name__ == "__main__":
     assert "wants to handle SIGTERM" in err
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("isolation", ["thread", "process"])
 @pytest.mark.full
 def test_signal_to_a_just_forked_child_does_not_stop_the_agent(

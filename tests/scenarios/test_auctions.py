@@ -171,6 +171,7 @@ async def test_auction_closes_as_soon_as_all_bidders_have_refused(mesh: Mesh) ->
         assert closed == refused
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_concurrent_auctions_never_give_a_single_slot_agent_two_tasks_at_the_same_time(mesh: Mesh) -> None:
     running, most, done = Counter[str](), Counter[str](), Counter[int]()

@@ -111,6 +111,7 @@ async def test_agents_named_broadcast_agent_or_all_receive_only_their_own_messag
     assert heard == {name: [name] for name in heard}
 
 
+@pytest.mark.costly
 @on_server
 @pytest.mark.full
 async def test_unread_messages_are_never_trimmed(mesh: Mesh, serve: Serve) -> None:

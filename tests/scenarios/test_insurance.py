@@ -10,6 +10,7 @@ from tests.support.data_scan import places_with
 from tests.support.eventually import eventually
 
 
+@pytest.mark.costly
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("mesh", [4], ids=["four-shards"], indirect=True)
 async def test_a_panel_survives_a_crash_a_changed_prompt_and_an_erasure(mesh, tmp_path):

@@ -291,6 +291,7 @@ def models_in(value):
         yield from models_in(item)
 
 
+@pytest.mark.costly
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("batch", seeds(1, with_slow=10))
 def test_generated_values_keep_their_contents_and_their_unset_fields(batch):
@@ -504,6 +505,7 @@ def batch_in_process(patches: list[Patch]) -> list[list[str]]:
     return [[*patch.model_fields_set] for patch in patches]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_a_worker_process_gets_the_names(mesh):
     async with working(mesh, isolated):

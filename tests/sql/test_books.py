@@ -21,6 +21,7 @@ def test_books_are_right_after_a_power_cut_a_failover_and_a_restore(tmp_path, se
     assert (report["purchases"], len(report["faults"]), report["violations"]) == (109, 5, [])
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("cluster", "purchases", "faults"),

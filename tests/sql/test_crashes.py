@@ -38,6 +38,7 @@ async def test_a_crash_after_the_commit_writes_once_in_a_task_a_step_and_a_worke
     assert sql.ledger().count(("plain", 7)) > 1
 
 
+@pytest.mark.costly
 def test_each_committed_order_is_booked_once_through_pgbouncer_and_outages(tmp_path, pytestconfig):
     if not (find_program("postgres") and find_program("pgbouncer")):
         pytest.skip("needs PostgreSQL and PgBouncer")

@@ -67,6 +67,7 @@ async def test_runs_and_generations_stay_in_redis_until_their_rows_have_outlaste
         assert (pair.ids(), await waiting(mesh)) == (written, left)
 
 
+@pytest.mark.costly
 async def test_a_client_that_never_saw_the_replica_keeps_a_large_value_in_redis(mesh, pair):
     await pair.lag()
     async with Mesh.connect(mesh.url, namespace=mesh.namespace, storage=pair.endpoint.url()) as client:
@@ -115,6 +116,7 @@ async def test_a_replica_is_not_read_and_a_synchronous_one_causes_no_wait(pair, 
     await eventually(has_no_lag)
 
 
+@pytest.mark.costly
 async def test_runs_go_on_while_the_database_is_down_and_are_archived_afterwards(url, namespace):
     with Postgres() as server:
         async with Mesh.connect(url, namespace=namespace, storage=server.url()) as mesh, serving(mesh, make_agent()):

@@ -76,6 +76,7 @@ def options_of(filters):
     return words
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("storage_url", ["sqlite", "postgres", "asyncpg"], indirect=True)
 @pytest.mark.parametrize("seed", seeds(1))
 async def test_the_index_finds_what_a_scan_finds(url, storage_url, directory_url, seed, monkeypatch):

@@ -251,6 +251,7 @@ async def test_any_text_is_archived_exactly_and_stays_text_in_the_views(mesh, ar
         assert [run.id for run in found] == [f"run-{n}"]
 
 
+@pytest.mark.costly
 @on_postgres
 async def test_the_archiver_does_not_hold_a_large_value(mesh, archive, sql):
     text = "word " * 4_000_000

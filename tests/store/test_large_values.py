@@ -56,6 +56,7 @@ def store(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setenv("STREAMMESH_STORAGE_URL", request.getfixturevalue(f"{request.param}_url"))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("topology", "store", "mib"), MATRIX, indirect=["store"])
 async def test_large_value_stays_intact_across_tasks_signals_an_agent_crash_and_a_run_fork(
     request: pytest.FixtureRequest, namespace: str, tmp_path: Path, topology: str, store: None, mib: float

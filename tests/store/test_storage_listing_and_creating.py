@@ -30,6 +30,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return listed
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("namespace", ["shop", "Shop"])
 async def test_listing_has_exactly_the_objects_with_one_of_the_starts(
     storage_url: str, namespace: str, requests: list[str]

@@ -1,6 +1,6 @@
 """One seed decides every random choice of the tests, so the same tree runs the same tests.
 
-The seed is in tests/seed.txt. STREAMMESH_TEST_SEED overrides it, and ops/release uses that to try new cases.
+The seed is in tests/seed.txt. STREAMMESH_TEST_SEED overrides it. ops/release and ops/soak use it for new cases.
 """
 
 from __future__ import annotations

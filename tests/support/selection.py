@@ -1,8 +1,10 @@
-"""A pytest plugin that selects tests: a named set of files, the slow tests, and one variant of each case."""
+"""A pytest plugin that selects tests: a named set of files, one variant of each case, or the tests of CI or a soak."""
 
 from __future__ import annotations
 
 import hashlib
+import random
+import time
 from functools import cache
 from pathlib import Path
 
@@ -39,16 +41,19 @@ SETS = {
 }
 #: Fixtures and parameters that select a variant of a test: its server, its shard count or whether it has a limit.
 VARIANT_FIXTURES = ("each_server", "server", "mesh", "mesh_url", "with_limit")
+#: A test that uses none of these, even through another fixture, takes milliseconds. CI runs all of its cases.
+COSTLY_FIXTURES = {"url", "tmp_path"}
+_STARTED = pytest.StashKey[float]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--set", choices=list(SETS), help="run a set of files from tests/support/selection.py, on Valkey")
     parser.addoption("--except-set", choices=list(SETS), help="omit the tests that this set runs")
     parser.addoption("--realtime", choices=["only", "omit"], help="run only the tests marked realtime, or omit them")
-    parser.addoption("--part", metavar="K/N", help="run every Nth of the selected tests, starting with the Kth")
+    parser.addoption("--soak", type=int, metavar="SECONDS", help="run only what --slow adds, shuffled, for this long")
     for flag, text in {
         "--slow": "also run the tests marked slow, and run every test on every server and shard count",
-        "--variants": "run only the tests that have a variant for each server or shard count, in all variants",
+        "--ci": "omit the tests marked costly, and run one case of each test that needs a mesh or files",
         "--docker": "run the tests that need a Docker engine (DOCKER_HOST) as well",
         "--models": "run the tests that download a pretrained model as well",
         "--cluster": "use a cluster of three primaries, with six shards; for tests/lua and tests marked sharded",
@@ -64,9 +69,13 @@ def _is_listed(name: str, path: Path) -> bool:
     return listed and f"!{path}" not in entries
 
 
+def _is_on_valkey(item: pytest.Item) -> bool:
+    return _parameters(item).get("each_server", "valkey") == "valkey"
+
+
 def _is_in_set(name: str, item: pytest.Item) -> bool:
-    on_valkey = _parameters(item).get("each_server", "valkey") == "valkey"
-    return on_valkey and _is_listed(name, item.path) and not any(map(item.get_closest_marker, ("full", "realtime")))
+    is_quick = not any(map(item.get_closest_marker, ("full", "realtime")))
+    return _is_on_valkey(item) and _is_listed(name, item.path) and is_quick
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -79,24 +88,53 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     option = config.option
-    wanted = {} if option.markexpr else {"slow": option.slow, "docker": option.docker, "model": option.models}
+    wanted = {"slow": option.slow or bool(option.soak), "docker": option.docker, "model": option.models}
+    wanted = {"costly": not option.ci} | ({} if option.markexpr else wanted)
     kept = [item for item in items if all(wanted.get(mark.name, True) for mark in item.iter_markers())]
+    if option.cluster:
+        kept = [item for item in kept if _is_on_valkey(item)]
     if option.set:
         kept = [item for item in kept if _is_in_set(option.set, item)]
     if option.except_set:
         kept = [item for item in kept if not _is_in_set(option.except_set, item)]
     if option.realtime:
         kept = [item for item in kept if bool(item.get_closest_marker("realtime")) == (option.realtime == "only")]
-    if option.variants:
-        kept = [item for item in kept if not _parameters(item).keys().isdisjoint(VARIANT_FIXTURES)]
-    elif not (option.slow or option.cluster or option.markexpr):
+    if option.soak:
+        quick = [item for item in kept if not item.get_closest_marker("slow")]
+        usual = set(quick) - _unselected_variants(quick)
+        kept = [item for item in kept if item not in usual]
+        random.Random(seeds.SEED).shuffle(kept)
+    elif not (option.slow or option.markexpr):
         others = _unselected_variants(kept)
         kept = [item for item in kept if item not in others]
-    if option.part:
-        first, step = map(int, option.part.split("/"))
-        kept = kept[first - 1 :: step]
+    if option.ci:
+        kept = _one_case_of_each(kept)
     config.hook.pytest_deselected(items=list(set(items) - set(kept)))
     items[:] = kept
+
+
+def pytest_sessionstart(session: pytest.Session) -> None:
+    session.stash[_STARTED] = time.monotonic()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    session, seconds = item.session, item.config.option.soak
+    if seconds and time.monotonic() > session.stash[_STARTED] + seconds:
+        pytest.exit("the soak's time has ended", returncode=int(bool(session.testsfailed)))
+
+
+def _one_case_of_each(items: list[pytest.Item]) -> list[pytest.Item]:
+    """The seed picks the case."""
+    cases: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    chosen = {some[_index_of(f"{name} case") % len(some)] for name, some in cases.items()}
+    return [item for item in items if item in chosen or item.get_closest_marker("every_case") or _is_cheap(item)]
+
+
+def _is_cheap(item: pytest.Item) -> bool:
+    return COSTLY_FIXTURES.isdisjoint(item.fixturenames) and not any(map(item.get_closest_marker, ("full", "slow")))
 
 
 def _parameters(item: pytest.Item) -> dict[str, object]:
@@ -116,11 +154,11 @@ def _unselected_variants(items: list[pytest.Item]) -> set[pytest.Item]:
     return {
         item
         for name, cases in functions.items()
-        for index, variants in enumerate(cases.values(), _first_variant_index(name))
+        for index, variants in enumerate(cases.values(), _index_of(name))
         for item in variants
         if item is not variants[index % len(variants)]
     }
 
 
-def _first_variant_index(test: str) -> int:
+def _index_of(test: str) -> int:
     return int.from_bytes(hashlib.sha256(f"{seeds.SEED} {test}".encode()).digest()[:4])

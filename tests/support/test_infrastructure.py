@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
+import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import redis
 
+from streammesh import __version__
+from tests.releases.release_code import PREVIOUS_RELEASE, PREVIOUS_VERSION, release_python, unpack_release
 from tests.support import programs, seeds, selection
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import FLAVOURS, Server, free_port
 from tests.support.skips import require_server
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.costly
 
 CONFTEST = "from tests.support.selection import *"
 
@@ -87,6 +92,13 @@ def test_each_server_fixture_starts_redis_or_valkey_as_requested(each_server: Se
     assert info["process_id"] == each_server.pid
 
 
+@pytest.mark.parametrize("commit", [PREVIOUS_RELEASE, None])
+def test_a_forked_program_imports_the_release_on_its_path(commit, tmp_path):
+    command = release_python("-c", "import streammesh; print(streammesh.__version__)")
+    printed = subprocess.check_output(command, env=commit and unpack_release(commit, tmp_path / "release"), text=True)
+    assert printed.strip() == (PREVIOUS_VERSION if commit else __version__)
+
+
 def test_slow_tests_are_deselected_by_default(pytester: pytest.Pytester) -> None:
     conftest = pytester.path / "conftest.py"
     conftest.write_text(CONFTEST)
@@ -133,20 +145,60 @@ def test_seed_selects_one_shard_count_for_each_test(pytester: pytest.Pytester, m
     assert chosen(0) == variants[0]
 
 
-def test_variants_option_runs_only_tests_parametrized_by_shard_count_and_runs_all_their_cases(
-    pytester: pytest.Pytester,
-) -> None:
+MIXED = """
+    import pytest
+
+    @pytest.mark.parametrize("mesh", [1, 3])
+    def test_shards(mesh, tmp_path): pass
+
+    @pytest.mark.parametrize("size", [1, 2, pytest.param(3, marks=pytest.mark.slow)])
+    def test_sizes(size, tmp_path): pass
+
+    @pytest.mark.every_case
+    @pytest.mark.parametrize("row", [1, 2, pytest.param(3, marks=pytest.mark.costly)])
+    def test_table(row, tmp_path): pass
+
+    @pytest.mark.parametrize("row", [1, 2])
+    def test_values(row): pass
+
+    @pytest.mark.costly
+    def test_long(): pass
+"""
+
+
+@pytest.fixture
+def passed_with(pytester):
     pytester.makeconftest(CONFTEST)
-    pytester.makepyfile("""
+    pytester.makeini("[pytest]\nmarkers =\n slow\n costly\n every_case")
+    pytester.makepyfile(MIXED)
+    return lambda *options: sorted(report.head_line for report in pytester.inline_run(*options).listoutcomes()[0])
+
+
+def test_ci_omits_costly_tests_and_runs_one_case_of_those_that_need_a_mesh_or_files(passed_with, monkeypatch):
+    seen = set()
+    for seed in range(8):
+        monkeypatch.setattr(seeds, "SEED", seed)
+        shards, sizes, *whole = passed_with("--ci")
+        assert whole == ["test_table[1]", "test_table[2]", "test_values[1]", "test_values[2]"]
+        seen |= {shards, sizes}
+    assert seen == {"test_shards[1]", "test_shards[3]", "test_sizes[1]", "test_sizes[2]"}
+
+
+def test_a_soak_runs_exactly_the_cases_that_the_release_check_omits(passed_with):
+    assert sorted(passed_with() + passed_with("--soak=600")) == passed_with("--slow")
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_soak_starts_no_test_after_its_time_and_keeps_a_failure(pytester, monkeypatch, fails):
+    monkeypatch.setattr(selection, "time", SimpleNamespace(monotonic=itertools.count(0, 10).__next__))
+    pytester.makeconftest(CONFTEST)
+    pytester.makeini("[pytest]\nmarkers = slow")
+    pytester.makepyfile(f"""
         import pytest
 
-        @pytest.mark.parametrize("mesh", [1, 3])
-        def test_shards(mesh): pass
-
-        @pytest.mark.parametrize("size", [1, 3])
-        def test_sizes(size): pass
-
-        def test_plain(): pass
+        @pytest.mark.slow
+        @pytest.mark.parametrize("number", range(9))
+        def test_long(number): assert not {fails}
     """)
-    passed, _, _ = pytester.inline_run("--variants").listoutcomes()
-    assert [report.head_line for report in passed] == ["test_shards[1]", "test_shards[3]"]
+    run = pytester.inline_run("--soak=25")
+    assert (run.ret, run.countoutcomes()) == ((1, [0, 0, 2]) if fails else (0, [2, 0, 0]))

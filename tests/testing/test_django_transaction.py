@@ -16,6 +16,7 @@ from tests.support.postgres import Postgres, find_program
 PLUGINS = ("-p", "pytest_django.plugin", "-p", "streammesh.testing.plugin")
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("database", ["sqlite", "postgresql"])
 def test_the_tests_of_a_django_application_pass(database, tmp_path, url):

@@ -69,6 +69,7 @@ async def ticked(page: Page) -> list[str]:
     return [str(await box.get_attribute("value")).split()[-1] for box in await page.locator("td :checked").all()]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("scripts", [True, False])
 async def test_back_never_ticks_other_letters_and_a_double_click_enqueues_once(
     mesh: Mesh, serve: Serve, scripts: bool
@@ -128,6 +129,7 @@ async def _has_row(page: Page, url: str, id: str) -> bool:
     return f'/tasks/{id}"' in await (await page.request.get(url)).text()
 
 
+@pytest.mark.costly
 async def test_page_updates_around_an_edited_form_or_says_why_not(mesh: Mesh, serve: Serve) -> None:
     await serve(shop())
     await mesh.start("digest", id="r-1")
@@ -167,6 +169,7 @@ async def test_page_updates_around_an_edited_form_or_says_why_not(mesh: Mesh, se
         await expect(notice).to_be_hidden()
 
 
+@pytest.mark.costly
 async def test_form_survives_a_lost_login(mesh: Mesh) -> None:
     async with opened(mesh, scripts=True, posts=[]) as page:
         await page.goto(START)
@@ -191,6 +194,7 @@ def test_browsers_do_not_restore_ticks_by_position() -> None:
             assert 'autocomplete="off"' in form, path.name
 
 
+@pytest.mark.costly
 async def test_mistyped_count_keeps_the_preview(mesh: Mesh) -> None:
     await mesh.enqueue_many("mail", [{}] * 101)
     posts = list[str]()

@@ -61,6 +61,7 @@ def replay_all(link: str) -> str:
         return ask("POST", place, urlencode({**fields, "typed": str(LETTERS)}), cookie=cookie)[2]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_dead_letters_are_replayed_once_even_if_the_console_is_killed(
     mesh: Mesh, serve: Serve, redis: Redis, script: Callable[[str], subprocess.Popen[str]]

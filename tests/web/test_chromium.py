@@ -90,6 +90,7 @@ async def test_pages_update_live_and_fit_a_phone_screen(mesh: Mesh, place: str, 
     await expect(page.locator(".cause")).to_contain_text("cancelled by ada via web")
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(180)
 @pytest.mark.full
 async def test_emailed_answer_link_works_from_another_host(mesh: Mesh, serve: Serve, access: Access) -> None:
@@ -117,6 +118,7 @@ async def test_emailed_answer_link_works_from_another_host(mesh: Mesh, serve: Se
             assert await context.cookies() == []
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(180)
 @pytest.mark.full
 async def test_model_output_stays_text_and_fits_a_phone_screen(
@@ -134,6 +136,7 @@ async def test_model_output_stays_text_and_fits_a_phone_screen(
         assert await page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0
 
 
+@pytest.mark.costly
 @pytest.mark.timeout(180)
 @pytest.mark.full
 async def test_enter_in_a_note_chooses_no_option_and_the_question_can_be_declined(

@@ -202,6 +202,7 @@ async def test_cli_rejects_the_input_placeholder_of_the_footer(browser: Browser,
         payload_of(words[words.index("-p") + 1], [])
 
 
+@pytest.mark.costly
 @needs_chromium
 @pytest.mark.usefixtures("shop")
 async def test_form_is_corrected_and_sent_again_in_a_browser(mesh: Mesh, access: Access) -> None:

@@ -146,6 +146,7 @@ def promtool_case(scrape, rules, alerts):
     return {"interval": "3m", "input_series": series, "promql_expr_test": [query]}
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS)
 async def test_waiting_work_raises_its_alerts_and_wakes_only_its_pool(mesh, get, tmp_path, kind):

@@ -87,6 +87,7 @@ def test_einval_is_no_error_only_if_the_reader_has_closed_the_pipe(monkeypatch, 
     assert main.run([]) == code
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_every_module_can_be_imported():
     names = [module for module, _, _ in rules.modules(ROOT) if not rules.within(module, [*NOT_IMPORTED, "__init__"])]
@@ -95,6 +96,7 @@ def test_every_module_can_be_imported():
     python("-c", f"{setup}\n{imports}\nassert not streammesh.posix_features.HAS_POSIX")
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_a_project_uses_the_clients_commands_and_fixtures(url):
     plugins = "-panyio.pytest_plugin", "-pstreammesh.testing.plugin"
