@@ -25,6 +25,7 @@ def connections(cluster: Cluster) -> set[str]:
     }
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_connection_count_is_bounded_by_shards_and_primaries(
     cluster: Cluster, namespace: str, monkeypatch: pytest.MonkeyPatch

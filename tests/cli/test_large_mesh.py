@@ -108,6 +108,7 @@ async def test_dead_letter_listing_returns_fewer_entries_if_their_payloads_are_l
         assert (letters[-1].id, len(letters), older) == ("d19", 9, 11)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_dead_letters_are_read_newest_first_and_only_up_to_the_limit(url: str, namespace: str) -> None:
     async with Mesh.connect(url, namespace=namespace) as mesh:

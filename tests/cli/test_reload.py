@@ -113,7 +113,7 @@ async def test_a_save_ends_the_backoff_after_a_crash_and_later_saves_count(proje
     monkeypatch.setattr(supervisor, "MIN_BACKOFF_S", 30)
     start()
     await project.says("one")
-    project.child.process.kill()
+    (await eventually(lambda: project.child.process)).kill()
     await eventually(lambda: "restarting in" in caplog.text)
     project.save("two")
     await project.says("one two")

@@ -40,6 +40,7 @@ async def contents(storage):
     return {one.key: await storage.get(one.key) for folder in ("runs", "values") async for one in storage.list(folder)}
 
 
+@pytest.mark.costly
 async def test_a_repeated_copy_mirrors_the_source_until_the_target_is_adopted(old, storage_url, run_with):
     source, target = old.store.external, open_storage(storage_url, old.namespace)
     first = (await run_with(storage_url, "storage", "copy", source.url, "--json")).json

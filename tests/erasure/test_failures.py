@@ -283,6 +283,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_dead_letters_written_by_release_0_3_are_erased_if_their_customer_can_be_identified(
     url: str, namespace: str, directory_url: str, tmp_path: Path

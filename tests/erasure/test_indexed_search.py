@@ -101,6 +101,7 @@ async def test_the_index_finds_what_a_scan_finds(url: str, namespace: str, direc
     await check_rule(url, namespace, directory_url, seed, 8)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize(
     "commit",

@@ -154,6 +154,7 @@ def test_span_of_an_instrumented_server_is_the_parent_unless_the_request_names_a
         assert parent("not a trace", tracing=False) is None
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_raised_body_limit_admits_large_input_in_every_protocol(gateways):
     agent, payload = Agent("files"), {"text": "x" * 5_000_001}

@@ -67,12 +67,14 @@ async def states_become(gateways, expected, caller="ada"):
     await eventually(reached)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("package", ["sdk", "client"])
 async def test_typescript_mcp_client_with_defaults_calls_fills_in_a_form_and_cancels(gateways, front, package):
     assert json.loads(await run_script(SCRIPTS / "mcp_defaults.mjs", f"{front}/mcp", ADA, package)) == SEEN
     await states_become(gateways, ENDED)
 
 
+@pytest.mark.costly
 async def test_python_mcp_1_calls_fills_in_a_form_and_cancels(gateways, front):
     assert json.loads(await run_old_client(OLD_CLIENTS / "mcp_calls.py", f"{front}/mcp", ADA)) == SEEN
     await states_become(gateways, ENDED)

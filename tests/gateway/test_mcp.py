@@ -122,6 +122,7 @@ async def test_python_mcp_client_can_answer_a_workflow_question(shop):
         assert (await mcp.call_tool("order")).structured_content == {"result": "large"}
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_typescript_mcp_clients_can_answer_a_workflow_question(shop):
     results = json.loads(await run_script(SCRIPTS / "mcp_clients.mjs", f"{shop.url}/mcp", ADA))

@@ -245,6 +245,7 @@ async def test_runs_changed_by_an_earlier_release_are_listed_before_and_after_in
     assert await mesh.store.command("ZCARD", f"{mesh.keys.prefix()}started:~open:order") == 2
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_runs_that_an_earlier_release_dropped_from_its_run_list_are_still_listed(
     mesh: Mesh, request: pytest.FixtureRequest

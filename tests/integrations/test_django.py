@@ -271,6 +271,7 @@ async def test_unknown_task_fails_after_the_timeout_which_a_dead_letter_retry_re
     assert (await backend.aget_result(task.id)).errors[0].exception_class is LookupError
 
 
+@pytest.mark.costly
 async def test_task_enqueued_by_release_0_3_runs(shop: SimpleNamespace, serve: Serve, tmp_path: Path) -> None:
     released = unpack_release("a1d1212c", tmp_path / "release")
     code = (

@@ -296,6 +296,7 @@ async def test_run_that_the_timeout_of_the_sdk_has_ended_can_be_retried(mesh, pr
     assert await handle.result(timeout=10) == "yes"
 
 
+@pytest.mark.costly
 async def test_request_that_the_provider_may_have_acted_on_is_not_repeated_more_than_by_the_sdk(
     mesh, provider, sdk, caplog
 ):

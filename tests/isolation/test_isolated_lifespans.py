@@ -76,6 +76,7 @@ async def test_workers_are_added_up_to_at_once(mesh):
         assert len({*await asyncio.gather(*calls)}) == len(pids("load")) == 2
 
 
+@pytest.mark.costly
 async def test_a_killed_worker_is_replaced_and_the_error_names_the_cause(mesh, caplog):
     async with working(mesh, make()):
         for number, kind in enumerate(("infer", "embed", "ask"), 1):

@@ -76,6 +76,7 @@ ENDS = {
 }
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize(("given", "said"), ENDS.values(), ids=ENDS)
 def test_exiting_worker_process_flushes_files_and_runs_atexit_functions_with_a_time_limit(
@@ -111,6 +112,7 @@ def test_agent_logs_a_hanging_atexit_function_and_still_exits_with_code_0(
     assert (said.count("atexit function is still running"), said[-11:]) == (1, "exit code 0"), said
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_worker_exit_flushes_buffered_log_records_and_runs_finalizers(
@@ -150,6 +152,7 @@ def test_rq_job_process_waits_for_thread_pools_and_logs_leftover_threads_and_sub
     assert said in burst(url, namespace, tmp_path, isolation="rq", deed=deed).replace(deed, "")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 @pytest.mark.parametrize("kind", ["gzip", "bz2"])
 def test_compressed_file_left_open_by_a_handler_is_complete_after_exit(
@@ -171,10 +174,12 @@ def test_rq_job_process_does_not_wait_for_a_thread_pool_shut_down_with_wait_fals
     assert "sent" not in said
 
 
+@pytest.mark.costly
 def test_slow_handler_import_is_logged(url: str, namespace: str, tmp_path: Path) -> None:
     assert "has been importing __main__:track" in burst(url, namespace, tmp_path, imported="time.sleep(1)")
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 def test_logger_level_applies_in_the_worker_process(url: str, namespace: str, tmp_path: Path, isolation: str) -> None:
     imported = "import logging.config; logging.config.dictConfig({'version': 1})"
@@ -183,6 +188,7 @@ def test_logger_level_applies_in_the_worker_process(url: str, namespace: str, tm
     assert "by the script" in said
 
 
+@pytest.mark.costly
 def test_null_handler_on_the_root_logger_does_not_hide_worker_logs(url: str, namespace: str, tmp_path: Path) -> None:
     assert "tracked" in burst(url, namespace, tmp_path, imported="logging.root.addHandler(logging.NullHandler())")
 
@@ -218,6 +224,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("isolation", ["process", "rq"])
 @pytest.mark.parametrize(
     "pair", [os.pipe, lambda: [one.detach() for one in socket.socketpair()]], ids=["pipe", "socket"]

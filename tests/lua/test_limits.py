@@ -109,6 +109,7 @@ def test_fair_scheduling_starts_tasks_of_each_key_in_proportion_to_the_key_weigh
     assert shard.run("limit_act", "weight", "y", "a", "3") == "unfair"
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_fair_scheduling_keeps_thousands_of_tasks_of_one_key_from_starving_another_key(shard: Shard) -> None:
     declare(shard, Limit.make("api", concurrency=100), fair=True)

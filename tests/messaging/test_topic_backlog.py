@@ -87,6 +87,7 @@ async def test_a_removed_subscription_releases_its_backlog(mesh, how):
     assert await mesh.store.command("EXISTS", mesh.keys.declared_topics) == 0
 
 
+@pytest.mark.costly
 async def test_publishing_has_the_budget_of_tasks_and_each_message_starts_all_its_tasks(mesh):
     mesh.boundaries.tasks = 260
     async with working(mesh, indexer(indexed := []), indexer(indexed, "archive")):

@@ -371,6 +371,7 @@ def test_redis_user_has_only_the_required_permissions(compose_server: Server) ->
                 client.execute_command(*forbidden.split())
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_console_service_command_works_without_a_container(
     resolved: dict[str, Any], compose_server: Server, tmp_path: Path

@@ -110,6 +110,7 @@ def test_an_output_path_in_a_missing_folder_fails_before_the_run(tmp_path: Path)
     assert "pass -o a file name in an existing folder" in done.stderr
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_demo_succeeds_if_the_run_ends_before_all_planned_kills(tmp_path: Path) -> None:
     folder, digest = tmp_path / "notes", tmp_path / "digest.md"

@@ -42,6 +42,7 @@ async def write(url: str, namespace: str) -> None:
             await asyncio.Event().wait()
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_the_runs_tasks_and_schedules_of_a_killed_agent_of_0_7_finish(mesh, tmp_path):
     async def is_parked():

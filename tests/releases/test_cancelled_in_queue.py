@@ -22,6 +22,7 @@ async def cancel_in_queue(url: str, namespace: str) -> None:
             await run.cancel()
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("mesh", [4], indirect=True)
 async def test_runs_that_0_7_cancelled_in_their_queue_finish(mesh, tmp_path):

@@ -172,6 +172,7 @@ async def work_on_0_7(mesh, tmp_path, runs, state):
         await mesh.registry.evict(dead.id)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_a_retry_repeats_no_step_that_took_an_error_on_0_7(mesh, tmp_path):
     async def refunds(run):
@@ -189,6 +190,7 @@ async def test_a_retry_repeats_no_step_that_took_an_error_on_0_7(mesh, tmp_path)
     assert ((await invalid.head()).state, await refunds(invalid)) == ("stuck", keys[0])
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_runs_of_a_killed_agent_of_0_7_finish_without_repeating_a_command(mesh, tmp_path):
     runs = [await mesh.start("report", id=id) for id in (*USES, *OUTCOMES)]

@@ -58,6 +58,7 @@ async def test_previous_release_reads_the_schemas_of_a_current_agent(mesh, tmp_p
     assert (await read_and_replace(mesh, PREVIOUS_RELEASE, tmp_path))[0] == published
 
 
+@pytest.mark.costly
 async def test_schemas_stored_by_release_0_3_apply_until_a_current_agent_starts(mesh, tmp_path):
     ada = Caller("ada")
     await publish(mesh)

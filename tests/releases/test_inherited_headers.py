@@ -29,6 +29,7 @@ async def answers(run: Run) -> list:
     return [answer for _, answer in (await run.collect("later", roles=["new"])).responses]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("mesh", [4], indirect=True)

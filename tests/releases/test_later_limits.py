@@ -47,6 +47,7 @@ async def write(url: str, namespace: str) -> None:
     sys.stdout.write(OutboxMessage.for_call("start", "child", {}, {"id": "row", "version": VERSION}).encode())
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.leaves_work
 @pytest.mark.parametrize("mesh", [4], indirect=True)

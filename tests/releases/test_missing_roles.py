@@ -75,6 +75,7 @@ async def have_votes(mesh, count):
     return len(await mesh.votes.listed()) == count
 
 
+@pytest.mark.costly
 async def test_what_0_7_has_opened_keeps_its_rule_and_its_error_text(mesh, tmp_path):
     voted = await mesh.start("vote")
     collections = [await mesh.start("collect", answers=answers) for answers in (SPLIT, {})]

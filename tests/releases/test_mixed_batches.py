@@ -39,6 +39,7 @@ async def serve(url: str, namespace: str) -> None:
         await importer(hang).serve(mesh)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("mesh", [1, 4], indirect=True)
 async def test_tasks_of_0_7_finish_as_their_own_tenant(mesh, tmp_path):

@@ -43,6 +43,7 @@ async def let_time_pass(mesh: Mesh, agent: str) -> None:
         await command("ZADD", f"{keys.prefix(shard)}inboxes", 0, agent)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mesh", [4], indirect=True)
 async def test_tasks_of_a_killed_agent_of_0_7_finish(mesh, tmp_path):
     first, second, third = [id for n in range(99) if mesh.keys.shard_of(id := f"t{n}")][:3]

@@ -55,6 +55,7 @@ async def serve(url: str, namespace: str) -> None:
         await asyncio.Event().wait()
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_updates_of_0_7_take_effect_once(mesh, tmp_path):
     runs = {id: await mesh.start("wallet", id=id, late=id == "stuck") for id in ("open", "answered", "stuck", "failed")}

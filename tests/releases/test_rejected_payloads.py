@@ -69,6 +69,7 @@ async def start(url, namespace, workflow="outer"):
         await run_until_idle(mesh, agent, timers=False)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_open_runs_keep_a_caught_error_and_failed_runs_can_be_retried(mesh, tmp_path):
     command = release_python(__file__, mesh.url, mesh.namespace)
@@ -83,6 +84,7 @@ async def test_open_runs_keep_a_caught_error_and_failed_runs_can_be_retried(mesh
         assert_replays(outer, await mesh.run(id).history(), id=id, prefixes=False)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_an_open_run_keeps_the_error_for_a_numpy_payload(mesh, tmp_path):
     command = release_python(__file__, mesh.url, mesh.namespace, "vectors")

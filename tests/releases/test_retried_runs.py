@@ -38,6 +38,7 @@ agent.run(sys.argv[1], namespace=sys.argv[2])
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("release", ["53baeb4f", "a1d1212c"])
 async def test_retry_keeps_the_results_of_a_run_that_failed_under_an_earlier_release(
@@ -146,6 +147,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("state", ["queued", "parked"])
 async def test_run_retried_under_release_0_3_finishes_without_repeating_completed_steps(

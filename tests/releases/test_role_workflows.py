@@ -15,6 +15,7 @@ from tests.support.library import reaches
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("ended", ["vote", "run"])
 async def test_the_audit_ends_the_other_side(mesh, tmp_path, ended):
     env, agent = unpack_release("6e322737", tmp_path / "release"), Agent("person")

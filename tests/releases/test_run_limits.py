@@ -55,6 +55,7 @@ def old(mesh: Mesh, tmp_path: Path) -> Old:
     return lambda code: asyncio.to_thread(run, code)
 
 
+@pytest.mark.costly
 async def test_runs_that_an_old_agent_has_ended_leak_no_slot(mesh: Mesh, serve: Serve, old: Old) -> None:
     a1, a2, a3 = await start(mesh, "a1", "a2", "a3")
     await run_until_idle(mesh, Chats().agent)
@@ -65,6 +66,7 @@ async def test_runs_that_an_old_agent_has_ended_leak_no_slot(mesh: Mesh, serve: 
     assert await lines_left(mesh) == []
 
 
+@pytest.mark.costly
 async def test_old_acl_rules_allow_limits_on_runs(mesh: Mesh, old: Old, request: pytest.FixtureRequest) -> None:
     if request.config.option.cluster:
         pytest.skip("not applicable: the users are created on a single server")

@@ -91,6 +91,7 @@ async def test_large_mesh_is_migrated_although_migrate_is_killed_three_times(url
     await finish(url, time.time() * 1000, check_bulk)
 
 
+@pytest.mark.costly
 def test_agent_using_the_old_key_layout_blocks_the_migration_and_cannot_rejoin_afterwards(
     url: str, tmp_path: Path
 ) -> None:
@@ -106,6 +107,7 @@ def test_agent_using_the_old_key_layout_blocks_the_migration_and_cannot_rejoin_a
         assert client.execute_command("ZCARD", "{shop}:agents") == 0
 
 
+@pytest.mark.costly
 async def test_doctor_reports_an_agent_that_is_too_old_to_report_its_version(url: str, tmp_path: Path) -> None:
     cli = Cli(url, NAMESPACE)
     async with Mesh.connect(url, namespace=NAMESPACE) as mesh:

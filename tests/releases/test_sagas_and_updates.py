@@ -81,6 +81,7 @@ async def kill(mesh, process):
         await mesh.registry.evict(dead.id)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_runs_that_a_killed_agent_of_0_7_left_in_their_cleanup_finish_without_a_wait(mesh, tmp_path):
     orders = [

@@ -41,6 +41,7 @@ async def work(url, namespace):
         await run_until_idle(mesh, agent, timeout=60)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("mesh", [4], indirect=True)
 async def test_dead_letters_and_streams_cross_the_upgrade(mesh, tmp_path):

@@ -52,6 +52,7 @@ async def old_release(url, namespace):
         await run_until_idle(mesh, agent)
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_work_crosses_the_upgrade(mesh, tmp_path):
     command, env = release_python(__file__, mesh.url, mesh.namespace), unpack_release("c2b8cee7", tmp_path / "release")

@@ -268,6 +268,7 @@ with Mesh.connect(sys.argv[1], namespace=sys.argv[2], storage=sys.argv[3]) as me
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @in_a_directory
 async def test_ending_of_the_previous_release_stays_and_that_release_reads_the_later_one(

@@ -170,6 +170,7 @@ with Mesh.connect(sys.argv[1], namespace=sys.argv[2], storage=sys.argv[3]) as me
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_each_generation_that_0_7_has_archived_is_read_under_its_own_name(
     mesh: Mesh, reader: Mesh, archive: Archive, directory_url: str, tmp_path_factory: pytest.TempPathFactory

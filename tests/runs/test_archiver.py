@@ -210,6 +210,7 @@ async def test_acl_roles_permit_archiving(mesh: Mesh, url: str, storage_url: str
     assert [run.head.state for run in runs] == ["cancelled", "succeeded"]
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_runs_that_an_earlier_release_finishes_are_archived(
     mesh: Mesh, url: str, directory_url: str, tmp_path: Path

@@ -46,6 +46,7 @@ async def pass_of(archive):
     return sorted(run.head.id for run in await archive.write())
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("mesh", [2], indirect=True)
 @pytest.mark.parametrize("seed", seeds(1))
 async def test_a_restored_storage_gets_its_runs_again_without_a_command(mesh, archive, seed):
@@ -87,6 +88,7 @@ async def test_a_restore_in_the_middle_of_a_batch_is_noticed(mesh, archive):
     assert await pass_of(archive) == [*lost, "next"]
 
 
+@pytest.mark.costly
 @in_a_directory
 async def test_a_restore_is_noticed_after_the_newest_run_was_erased(mesh, archive):
     # The old runs fill the first page of a search.

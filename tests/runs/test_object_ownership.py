@@ -326,6 +326,7 @@ async def test_step_with_retries_rejects_an_iterator(mesh: Mesh) -> None:
     assert tries == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", [list, set, dict.fromkeys])
 def test_many_steps_share_the_copy_of_a_long_string_list(kind: Any) -> None:
     async def crawl(run: Run) -> None:

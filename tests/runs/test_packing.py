@@ -214,6 +214,7 @@ async def test_a_run_is_offered_again_after_its_packer_has_crashed(mesh):
     assert await form_of(mesh, "a") == "compressed"
 
 
+@pytest.mark.costly
 async def test_a_mesh_of_0_5_packs_only_on_request(url, namespace, tmp_path):
     environment = unpack_release("c2447581", tmp_path / "release")
     line = release_python("-m", "streammesh", "-u", url, "-N", namespace, "enqueue", "greet")

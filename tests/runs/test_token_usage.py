@@ -58,6 +58,7 @@ async def test_usage_equals_the_bill_after_retries_a_fork_and_archiving(mesh: Me
     assert first + await usage_everywhere(mesh, "second") == TokenUsage(**bill) != first
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_retried_run_of_release_0_3_with_a_large_response_is_counted(url: str, namespace: str, tmp_path: Path) -> None:
     requests = [["openai", 1, "outage", 2], ["pydantic", LARGE, "", 0], ["openai", 1, "", 0]]

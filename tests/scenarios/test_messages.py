@@ -339,6 +339,7 @@ async def test_tasks_and_runs_that_start_each_other_stop_at_the_hop_limit(mesh: 
 # -- duplicates
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_shuffled_duplicate_tasks_have_one_effect_each(mesh: Mesh, serve: Serve) -> None:
     """Ids are keys of idempotency: 1000 tasks come one to three times each, shuffled; each has its effect once."""

@@ -90,6 +90,7 @@ def answers_in(mesh: Mesh, vote: str, count: int) -> Callable[[], Awaitable[bool
     return asked
 
 
+@pytest.mark.costly
 @pytest.mark.full
 async def test_solve_finishes_although_an_agent_is_killed_in_each_phase(
     mesh: Mesh, processes: list[subprocess.Popen[bytes]]

@@ -122,6 +122,7 @@ async def one_outcome(mesh: Mesh, id: str) -> Decision:
     return decision
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("killed", "outcome"), [(4, "decided"), (5, "no_quorum")])
 @pytest.mark.full
 async def test_vote_with_killed_voters_is_decided_only_if_a_quorum_remains(

@@ -25,6 +25,7 @@ def spawn(tmp_path: Path, url: str, namespace: str) -> Iterator[Spawner]:
     spawner.close()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.slow)])
 @pytest.mark.full
 async def test_each_occurrence_starts_once_while_agents_are_killed(

@@ -137,6 +137,7 @@ FIELDS = st.tuples(
 )
 
 
+@pytest.mark.costly
 @given(
     fields=FIELDS,
     tz=st.sampled_from([BERLIN, NEW_YORK, "Australia/Lord_Howe", "America/Havana", "Asia/Kathmandu", "UTC"]),

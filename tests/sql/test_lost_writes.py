@@ -197,6 +197,7 @@ async def test_a_long_loss_waits_for_an_operator_and_holds_back_only_later_signa
     await reaches(mesh, "lost", 0)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("kind", ["sqlalchemy-async", "django-sqlite"])
 @pytest.mark.usefixtures("restored")
 async def test_an_operator_selects_rows_by_id_name_and_time(sql, mesh, monkeypatch):

@@ -50,6 +50,7 @@ async def pair(mesh):
             yield SimpleNamespace(**locals())
 
 
+@pytest.mark.costly
 async def test_runs_and_generations_stay_in_redis_until_their_rows_have_outlasted_the_lag(mesh, pair):
     await pair.lag()
     await mesh.start("pay", id="brief", retention=0)
@@ -77,6 +78,7 @@ async def test_a_client_that_never_saw_the_replica_keeps_a_large_value_in_redis(
         assert await run.result(30) == "x" * LARGE
 
 
+@pytest.mark.costly
 async def test_an_erasure_deletes_the_rows_that_a_failover_brings_back(mesh, pair, monkeypatch):
     for name in ("ada", "bob"):
         await mesh.start("echo", id=name, headers={"customer": name}, retention=0)
@@ -100,6 +102,7 @@ async def test_an_erasure_deletes_the_rows_that_a_failover_brings_back(mesh, pai
     assert (pair.ids(), len(waits)) == ([("bob", "succeeded")], 2)
 
 
+@pytest.mark.costly
 async def test_a_replica_is_not_read_and_a_synchronous_one_causes_no_wait(pair, closing_storages):
     await pair.lag()
     pair.replica.start()

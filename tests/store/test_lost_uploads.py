@@ -267,6 +267,7 @@ async def test_large_value_arrives_intact_if_its_upload_is_lost_at_any_stage(
     await survives(url, namespace, monkeypatch, (writer, kind, False))
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("place", "kind"), [("redis", "latest"), ("storage", "swept")], indirect=["place"])
 async def test_every_operation_reuploads_a_large_value_that_is_lost_before_the_reference_is_written(
     url: str, namespace: str, monkeypatch: pytest.MonkeyPatch, place: None, kind: str
@@ -344,6 +345,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.costly
 @pytest.mark.full
 @pytest.mark.parametrize("place", ["redis", "storage"], indirect=True)
 async def test_large_value_stored_by_release_0_3_is_used_without_a_second_upload(

@@ -125,11 +125,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> None:
 
 
 def _one_case_of_each(items: list[pytest.Item]) -> list[pytest.Item]:
-    """The seed picks the case."""
+    """The seed picks the case. It avoids those marked `full`, which start further servers."""
     cases: dict[str, list[pytest.Item]] = {}
     for item in items:
         cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    chosen = {some[_index_of(f"{name} case") % len(some)] for name, some in cases.items()}
+    quick = {name: [one for one in some if not one.get_closest_marker("full")] or some for name, some in cases.items()}
+    chosen = {some[_index_of(f"{name} case") % len(some)] for name, some in quick.items()}
     return [item for item in items if item in chosen or item.get_closest_marker("every_case") or _is_cheap(item)]
 
 

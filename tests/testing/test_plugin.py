@@ -131,6 +131,7 @@ def pytest_configure(config):
 )
 
 
+@pytest.mark.costly
 @pytest.mark.full
 def test_mesh_connect_in_application_code_connects_to_the_mesh_fixture(
     session: pytest.Pytester, monkeypatch: pytest.MonkeyPatch

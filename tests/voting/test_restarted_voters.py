@@ -60,6 +60,7 @@ async def test_a_run_waits_for_its_agents(mesh, how, count):
             assert await run.result(30) == "a"
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize(("judges", "error"), [(0, "no live agent has a handler"), (1, "exceeds the number of agents")])
 async def test_the_wait_ends_at_the_deadline_and_a_retry_looks_again(mesh, judges, error):
     run = await mesh.start("ask", how="collect", count=2)

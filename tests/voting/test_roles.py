@@ -290,6 +290,7 @@ def isolated(request):
     return Veto("a") if isinstance(request, Ballot) else os.getpid()
 
 
+@pytest.mark.costly
 async def test_a_renamed_agent_answers_in_a_worker_process_under_its_new_name(mesh):
     agent = Agent("template")
     agent.votes(isolation="process")(agent.on("answer", isolation="process")(isolated))
@@ -412,6 +413,7 @@ async def test_erasing_a_run_removes_its_questions_and_answers(mesh):
     assert await places_with(secret, mesh) == {}
 
 
+@pytest.mark.costly
 async def test_solve_takes_roles_and_works_in_memory():
     def member(role):
         agent = Agent(role)
