@@ -9,6 +9,7 @@ from tests.integrations.both_ways import approve, both_ways, effects
 pytestmark = pytest.mark.full
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("decision", ["approve", "deny", "decline", "ignore"])
 async def test_decision_reaches_the_workflow_and_its_note_reaches_the_model(mesh, framework, decision):
     def choose(ctx: framework.Context, customer: str) -> None:

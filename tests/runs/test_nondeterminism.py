@@ -190,6 +190,25 @@ def test_non_determinism_error_names_the_source_line_of_the_mismatched_step() ->
     assert f"{Path(__file__).name}:{line}" in str(told.value)
 
 
+def test_a_call_that_no_longer_waits_for_an_earlier_one_is_a_mismatch() -> None:
+    """Both versions issue the same calls at the same paths."""
+
+    async def before(run: Run) -> None:
+        check = asyncio.create_task(run.call("echo", v=1))
+        await check
+        await run.call("double", v=2)
+
+    async def after(run: Run) -> None:
+        check = asyncio.create_task(run.call("echo", v=1))
+        await run.call("double", v=2)
+        await check
+
+    world = World(Shape("before", before))
+    world.run()
+    with pytest.raises(NonDeterminism, match="the code issues it earlier"):
+        execute(after, world.journal)
+
+
 async def unpatched(run: Run) -> Any:
     said = []
     for n in range(3):

@@ -323,6 +323,7 @@ async def test_an_agent_in_burst_mode_runs_the_backlog(sql, mesh, monkeypatch):
     assert (await mesh.task(id).record()).state == "succeeded"
 
 
+@pytest.mark.every_case
 @pytest.mark.parametrize("verb", ["enqueue", "start", "signal"])
 async def test_a_row_that_is_not_kept_stays_while_its_write_is_unconfirmed(sql, mesh, monkeypatch, verb):
     sql.query("DROP TABLE streammesh_sent")

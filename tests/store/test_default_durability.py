@@ -9,6 +9,7 @@ import redis
 from streammesh import Agent, Bid, Mesh
 from streammesh.inspection.doctor.server_checks import examine_server
 from streammesh.sync import Mesh as SyncMesh
+from streammesh.wire.durability import AUTO
 from tests.support.eventually import eventually, eventually_sync
 from tests.support.servers import Server
 from tests.support.serving import at_work
@@ -75,6 +76,23 @@ async def test_calls_wait_for_a_replica_and_continue_without_it(kind, tmp_path):
             replica.freeze()
             assert (await mesh.enqueue("charge")).confirmed == "auto"
             replica.thaw()
+
+
+async def test_a_primary_that_is_replaced_during_a_write_confirms_nothing(pair, monkeypatch):
+    """Its replica has the write, but the new primary may not."""
+    async with Mesh.connect(pair.url) as mesh:
+        store, prefix = mesh.store, mesh.keys.prefix()
+        link, write = store.link("probe"), ("SET", f"{prefix}probe", 1)
+        await mesh.enqueue("charge")
+        assert (await store.confirmations.confirm(prefix, link, AUTO, write))[1]
+        send = link.pipeline
+
+        async def replaced_meanwhile(*args, **options):
+            monkeypatch.setattr(store.servers, "owner", lambda key: ("127.0.0.1", pair.replica.port))
+            return await send(*args, **options)
+
+        monkeypatch.setattr(link, "pipeline", replaced_meanwhile)
+        assert not (await store.confirmations.confirm(prefix, link, AUTO, write))[1]
 
 
 async def test_the_sync_client_waits_and_a_level_in_the_url_overrides_that(pair):
