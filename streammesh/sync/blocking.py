@@ -24,6 +24,9 @@ class _Placeholder:
 
     def __set_name__(self, owner: type, attribute: str) -> None:
         twin, name = self._twin, self._twin.__name__
+        if attribute != name:  # an alias
+            setattr(owner, attribute, getattr(owner, name))
+            return
 
         def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
             return self._portal.wait(lambda: getattr(self._async, name)(*args, **kwargs))

@@ -26,6 +26,7 @@ from streammesh import Mesh as AsyncMesh
 from streammesh import RunHandle as AsyncRunHandle
 from streammesh import Schedule as AsyncSchedule
 from streammesh import Task as AsyncTask
+from streammesh.registry.agent_info import AgentInfo
 from streammesh.runs.inbox import Inbox
 from streammesh.sync import handles
 from streammesh.tasks.dead_letters import DeadLetters
@@ -75,6 +76,13 @@ def test_derived_methods_look_like_ordinary_methods_of_their_class(owner: type) 
         assert (method.__module__, method.__qualname__) == (owner.__module__, f"{owner.__name__}.{method.__name__}")
         assert not re.search(r"\bawait ", method.__doc__), name
         assert not isinstance(getattr(mock, name), AsyncMock), name
+
+
+def test_the_annotations_of_derived_methods_resolve() -> None:
+    """`run.step` builds a function's result from its return annotation."""
+    for method in (sync.Mesh.agents, sync.Mesh.peers, sync.Mesh.find):
+        assert typing.get_type_hints(method)["return"] == list[AgentInfo]
+    assert sync.Mesh.reach_consensus is sync.Mesh.vote
     assert typing.get_type_hints(sync.RunHandle.signal) == {
         "name": str,
         "payload": typing.Any,
