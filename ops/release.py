@@ -18,7 +18,8 @@ LOWEST_EXTRAS = ("cli", "memory", "fast", "reload", "pydantic", "rq", "otel", "w
 #: Tests of these extras, of redis-py's connections, and of code that 3.14 does not run: the backport of django.tasks,
 #: event loop policies, copies of frame locals and the watchdog's interrupts on 3.11.
 LOWEST_TESTS = """
-    agent/test_tracing.py  cli/test_parameters.py  integrations/test_django.py  isolation/test_libraries.py
+    agent/test_broken_loops.py  agent/test_tracing.py  cli/test_parameters.py  integrations/test_django.py
+    isolation/test_libraries.py
     rq/test_queues.py  runs/test_generators.py  runs/test_object_ownership.py  runs/test_watchdog.py
     scheduling/test_recurrence.py  serialization/test_pydantic_models.py  sql/test_django_backend.py
     store/test_direct_socket.py  store/test_redis_internals.py  store/test_redis_py_versions.py  store/test_tls.py

@@ -27,7 +27,9 @@ def database(request, url, tmp_path):
     return database
 
 
-@pytest.mark.parametrize("upgrades", [False, True], ids=["old tables", "added table"])
+@pytest.mark.parametrize(
+    "upgrades", [pytest.param(False, marks=pytest.mark.every_case), True], ids=["old tables", "added table"]
+)
 async def test_stored_rows_are_sent_once_and_stored_markers_prevent_a_second_commit(database, url, request, upgrades):
     engine = engine_for(database)
     request.addfinalizer(engine.dispose)

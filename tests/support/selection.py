@@ -86,10 +86,11 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return True if name and collection_path.is_relative_to(TESTS) and not _is_listed(name, collection_path) else None
 
 
+@pytest.hookimpl(trylast=True)  # picks among the cases that -m and -k have left
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     option = config.option
     wanted = {"slow": option.slow or bool(option.soak), "docker": option.docker, "model": option.models}
-    wanted = {"costly": not option.ci} | ({} if option.markexpr else wanted)
+    wanted = {} if option.markexpr else wanted | {"costly": not option.ci}
     kept = [item for item in items if all(wanted.get(mark.name, True) for mark in item.iter_markers())]
     if option.cluster:
         kept = [item for item in kept if _is_on_valkey(item)]
@@ -101,7 +102,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept = [item for item in kept if bool(item.get_closest_marker("realtime")) == (option.realtime == "only")]
     if option.soak:
         quick = [item for item in kept if not item.get_closest_marker("slow")]
-        usual = set(quick) - _unselected_variants(quick)
+        usual = set() if option.cluster else set(quick) - _unselected_variants(quick)
         kept = [item for item in kept if item not in usual]
         random.Random(seeds.SEED).shuffle(kept)
     elif not (option.slow or option.markexpr):

@@ -184,6 +184,12 @@ def test_ci_omits_costly_tests_and_runs_one_case_of_those_that_need_a_mesh_or_fi
     assert seen == {"test_shards[1]", "test_shards[3]", "test_sizes[1]", "test_sizes[2]"}
 
 
+def test_one_case_is_picked_among_those_that_a_mark_expression_selects(passed_with, monkeypatch):
+    for seed in range(4):
+        monkeypatch.setattr(seeds, "SEED", seed)
+        assert passed_with("--ci", "-m", "slow or costly") == ["test_long", "test_sizes[3]", "test_table[3]"]
+
+
 def test_a_soak_runs_exactly_the_cases_that_the_release_check_omits(passed_with):
     assert sorted(passed_with() + passed_with("--soak=600")) == passed_with("--slow")
 
