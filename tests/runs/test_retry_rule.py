@@ -21,7 +21,7 @@ from tests.support.seeds import FIRST_CASE, seeds
 
 pytestmark = [pytest.mark.full, pytest.mark.sharded]
 
-#: CI runs the first two.
+#: All but the first two are slow.
 BATCHES = 4
 
 

@@ -1,4 +1,4 @@
-"""Connections behave alike on every version of redis-py. The `lowest` lane of CI runs this on the oldest."""
+"""Connections behave alike on every version of redis-py. The release check runs this on the oldest."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ async def test_page_of_an_absent_agent_claims_only_what_is_known(mesh: Mesh, bro
     await shows(browser, f"/agents/{id}", "not running Its lease has expired")
     assert (browser.page.status, "Drain" in browser.page.text, 'id="fault"' in browser.page.text) == (200, False, False)
 
-    # An agent of 0.7 writes this entry.
+    # Release 0.7 has stored such entries.
     await mesh.store.command("XADD", mesh.keys.members, "*", "type", "left", "agent", "old.1", "reason", "left")
     assert re.search(r"It left \S+ ago\.(?!,)", (await browser.get("/agents/old.1")).words)
     assert (await browser.get("/agents/never.1")).status == 404

@@ -67,7 +67,7 @@ async def _departure(console: Console, id: str) -> str:
     for entry, fields in entries_of(feed):
         event = Membership.read(entry, fields)
         if event.agent == id and event.type in ("left", "died"):
-            # An agent of 0.7 does not say how its drain ended.
+            # An entry that 0.7 has stored does not say how the drain ended.
             late = fields.get("unfinished")
             reason = "late" if whole(late) else "finished" if late else event.reason
             ago = duration(max(0, now - number(entry.partition("-")[0])) / 1000)
