@@ -164,6 +164,7 @@ class World:
                 self._finish(execution)
                 return
             if starts and self.crash and self.chance.random() < self.crash:
+                self.journal += [meanwhile] if meanwhile else []
                 self._restart = True
                 return
             records, execution.outbox.records = execution.outbox.records, []
