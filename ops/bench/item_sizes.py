@@ -36,7 +36,7 @@ ITEMS: dict[str, tuple[Callable[[Mesh, dict[str, Any]], Awaitable[Any]], str]] =
 #: The keys that grow with the number of items. The others are bounded.
 _GROWING = re.compile(r"\{mesh\}:(task:|tasks:unserved|dead:|run:|journal:|large:|started:~(?!archive|storage))")
 #: MEMORY USAGE omits some bytes. The ballast keeps the tables of keys from shrinking, and Redis 8 counts Lua's memory.
-_BALLAST = "for n = 1, 60000 do redis.call('SET', 'ballast ' .. n % 20000, 1, 'EX', 9999) end"
+_BALLAST = "for n = ARGV[1], ARGV[1] + 4999 do redis.call('SET', 'ballast ' .. n % 20000, 1, 'EX', 9999) end"
 _FREE = """
 local function used()
   for _ = 1, 4 do collectgarbage() end
@@ -135,7 +135,9 @@ async def item_size(
                 await turn_on(mesh.store, mesh.keys)
             keys = [*filter(_GROWING.match, await mesh.store.command("KEYS", "*"))]
             keys = [key for key in keys if kind != "runs" or not key.startswith(mesh.keys.prefix() + "task:")]
-            await mesh.store.command("EVAL", _BALLAST, 0)
+            # One script for all keys would outlast the client's timeout on a busy machine.
+            for first in range(0, 60_000, 5_000):
+                await mesh.store.command("EVAL", _BALLAST, 0, first)
             freed = await mesh.store.command("EVAL", _FREE, len(keys), *keys) + _TABLE_BYTES * len(keys)
     return ItemSize(freed / count, usage.size - (usage.saving if packed else 0))
 
