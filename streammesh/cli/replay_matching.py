@@ -1,10 +1,11 @@
-"""`run replay` with a filter or an export: checks many runs, and groups their mismatches by file and line."""
+"""The checks and reports of `run replay`, which groups the findings of many runs by file and line."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from collections import Counter
+from dataclasses import dataclass, field
 from typing import Any
 
 import click
@@ -18,15 +19,37 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.runs.encrypted_values import is_unchecked
 from streammesh.runs.engine.journal_records import ACCEPT_OFFER
 from streammesh.runs.record import RunState
-from streammesh.runs.release_check import ReleaseCheck, StoredRun, read_run, stored_run, unchecked_warning
-from streammesh.runs.replay import journals_of
+from streammesh.runs.release_check import (
+    ReleaseCheck,
+    StoredRun,
+    edits_of,
+    exported_run,
+    read_run,
+    stored_run,
+    unchecked_warning,
+)
+from streammesh.runs.replay import Replay, journals_of
 from streammesh.text.commands import command_line
 
 #: The number of journals that are read concurrently, and of run IDs that are printed for each mismatch.
 BATCH_SIZE, SHOWN_IDS = 20, 5
 
-#: By location, and by whether the change can be accepted: the first error and the IDs of the runs.
-_Groups = dict[tuple[str, bool], tuple[str, list[str]]]
+
+@dataclass
+class _Findings:
+    #: By location, and by whether the change can be accepted: the first error and the IDs of the runs.
+    mismatches: dict[tuple[str, bool], tuple[str, list[str]]] = field(default_factory=dict)
+    #: By location and effect: the IDs of the runs that continue with an edit.
+    edits: dict[tuple[str, str], list[str]] = field(default_factory=dict)
+
+    def add(self, check: ReleaseCheck, run: StoredRun) -> None:
+        verdict = check.verdict(run)
+        for where, error in verdict.mismatches.items():
+            own, any_run = (command_line("run resume --accept-changes", id) for id in (run.id, "ID"))
+            general = error.replace(own, any_run)
+            self.mismatches.setdefault((where, ACCEPT_OFFER in error), (general, []))[1].append(run.id)
+        for edit in verdict.edits:
+            self.edits.setdefault(edit, []).append(run.id)
 
 
 async def replay_matching(
@@ -45,7 +68,7 @@ async def replay_matching(
     names = {known.name for known in check.workflows.values()}
     ids = [id for id, name in listed if workflow or name in names]
     skipped = Counter(name for _, name in listed if not workflow and name not in names)
-    groups: _Groups = {}
+    findings = _Findings()
     unreadable: dict[str, str] = {}
     checked = encrypted_unchecked = 0
     hidden = out.quiet or not sys.stderr.isatty()
@@ -55,11 +78,11 @@ async def replay_matching(
                 if run is not None:
                     checked += 1
                     encrypted_unchecked += is_unchecked(run.records)
-                    _add_mismatches(groups, check, run)
+                    findings.add(check, run)
                 bar.update(1)
     if not listed:
         out.warn(f"no run of the mesh {mesh.namespace!r} at {mesh.store.where} matches; check --url and --namespace")
-    _report(out, check, checked, encrypted_unchecked, skipped, groups, unreadable)
+    _report(out, check, checked, encrypted_unchecked, skipped, findings, unreadable)
 
 
 def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
@@ -67,7 +90,7 @@ def runs_in_file(text: str, id: str | None) -> list[StoredRun]:
     runs = []
     for head, records in journals_of(text):
         if head is None:
-            runs.append(StoredRun(id or "", records, ""))
+            runs.append(exported_run(records, id))
         elif id in (None, head.id):
             runs.append(stored_run(head, records))
     if not runs:
@@ -79,18 +102,37 @@ def replay_exported(out: Output, runs: list[StoredRun], check: ReleaseCheck) -> 
     """Replay the runs of an export. Raises Ended if one does not match the code."""
     names = {known.name for known in check.workflows.values()}
     skipped = Counter(run.records[0]["workflow"] for run in runs if run.records[0]["workflow"] not in names)
-    groups: _Groups = {}
+    findings = _Findings()
     known = [run for run in runs if run.records[0]["workflow"] in names]
     for run in known:
-        _add_mismatches(groups, check, run)
-    _report(out, check, len(known), sum(is_unchecked(run.records) for run in known), skipped, groups, {})
+        findings.add(check, run)
+    _report(out, check, len(known), sum(is_unchecked(run.records) for run in known), skipped, findings, {})
 
 
-def _add_mismatches(groups: _Groups, check: ReleaseCheck, run: StoredRun) -> None:
-    for where, error in check.mismatches(run).items():
-        own, any_run = (command_line("run resume --accept-changes", id) for id in (run.id, "ID"))
-        general = error.replace(own, any_run)
-        groups.setdefault((where, ACCEPT_OFFER in error), (general, []))[1].append(run.id)
+def report_match(out: Output, label: str, run: StoredRun, report: Replay, encrypted_unchecked: bool) -> None:
+    """Describe a single run that matches the code."""
+    edits = edits_of(run, report)
+    if out.json:
+        out.object(
+            {
+                "run": label,
+                "ok": True,
+                "records": report.records,
+                "ended": report.ended or None,
+                "asks": report.asks,
+                "remark": report.remark or None,
+                **({"edits": [{"where": where, "effect": effect} for where, effect in edits]} if edits else {}),
+                **({"encrypted_unchecked": 1} if encrypted_unchecked else {}),
+            }
+        )
+        return
+    for where, effect in edits:
+        out.line(f"{where}: {effect}")
+    waits = f"continues with {', '.join(report.asks)}" if report.asks else "waits"
+    next_action = f"ends as {report.ended}" if report.ended else waits
+    out.line(f"{label} matches: {report.records} records, and the code {next_action}")
+    if report.remark:
+        out.note(report.remark)
 
 
 async def _read(mesh: Mesh, id: str, unreadable: dict[str, str]) -> StoredRun | None:
@@ -111,20 +153,24 @@ def _report(
     checked: int,
     encrypted_unchecked: int,
     skipped: Counter[str],
-    groups: _Groups,
+    findings: _Findings,
     unreadable: dict[str, str],
 ) -> None:
     """``encrypted_unchecked`` counts the replayed runs whose encrypted values this process has no key for."""
-    ordered = sorted(groups.items(), key=lambda group: -len(group[1][1]))
-    failed = len({id for _, ids in groups.values() for id in ids})
+    ordered = sorted(findings.mismatches.items(), key=lambda group: -len(group[1][1]))
+    edits = sorted(findings.edits.items(), key=lambda group: -len(group[1]))
+    failed = len({id for _, (_, ids) in ordered for id in ids})
     unserved = skipped.total() if check.fails_on_skipped else 0
     empty = check.fails_on_skipped and not checked
     if out.json:
         mismatches = [{"where": where, "error": error, "runs": ids} for (where, _), (error, ids) in ordered]
         counts = {"ok": not (failed or unreadable or unserved or empty), "checked": checked, "skipped": dict(skipped)}
-        gaps = {"unreadable": unreadable, "encrypted_unchecked": encrypted_unchecked}
-        out.object({**counts, "mismatches": mismatches, **{name: gap for name, gap in gaps.items() if gap}})
+        tolerated = [{"where": where, "effect": effect, "runs": ids} for (where, effect), ids in edits]
+        notes = {"edits": tolerated, "unreadable": unreadable, "encrypted_unchecked": encrypted_unchecked}
+        out.object({**counts, "mismatches": mismatches, **{name: note for name, note in notes.items() if note}})
     else:
+        for (where, effect), ids in edits:
+            out.line(f"{where}: in {len(ids)} {'run' if len(ids) == 1 else 'runs'}, {effect}")
         for (where, _), (error, ids) in ordered:
             more = f" and {len(ids) - SHOWN_IDS} more" if len(ids) > SHOWN_IDS else ""
             out.line(f"{where}: {' '.join(ids[:SHOWN_IDS])}{more}")

@@ -21,7 +21,7 @@ from streammesh.inspection.list_filters import states_of
 from streammesh.runs.archive.file_format import StreamedRun
 from streammesh.runs.archive.run_writer import RunLines, decoded
 from streammesh.runs.engine.journal_records import read_record, untyped
-from streammesh.runs.record import RunState
+from streammesh.runs.record import RunState, replay_facts
 from streammesh.runs.run_store import JournalChanged
 from streammesh.store.storage.value_chunks import UnreadableValue
 from streammesh.text.printable import json_text
@@ -113,9 +113,12 @@ async def print_journal(mesh: Mesh, id: str, key: str = "") -> None:
     """Print a run's journal records with their large values, as JSON Lines."""
 
     async def lines(run: StreamedRun) -> AsyncIterator[str]:
+        (facts, last), left = replay_facts(run.head), run.length
         async for text in run.texts:
             await mesh.journal.values.fill([record := untyped(read_record(text))])
-            yield json_text(record) + "\n"
+            left -= 1
+            yield json_text(record | facts | ({} if left else last)) + "\n"
+            facts = {}
 
     await mesh.journal.stream(id, lambda run: _print_if_complete(lines(run)), key=key)
 

@@ -3,14 +3,14 @@
 -- Uses streams, list_updates, journal, run_cancellation, run_limits
 -- KEYS 1 prefix of the shard
 -- ARGV 1 run ID  2 terminate | pause | resume  3 operator name
---      The action `accept` resumes the run, and records that its calls may have other arguments.
+--      The action `accept` resumes the run, and accepts the changed arguments that have made it stuck.
 -- Returns 'ok' | 'closed <state>' | 'unchanged <state>' | 'missing'
 -- A running run pauses once its local steps have finished and are journaled, or when its agent dies.
 -- Called by runs.run_store.Journal.act
 local now = clock()
 local id, action, by = ARGV[1], ARGV[2], ARGV[3]
 local key = TAG .. 'run:' .. id
-local run = redis.call('HMGET', key, 'state', 'entry', 'capability', 'version', 'client')
+local run = redis.call('HMGET', key, 'state', 'entry', 'capability', 'version', 'client', 'changes')
 local state = run[1]
 if not state then return 'missing' end
 if state == 'succeeded' or state == 'failed' or state == 'cancelled' then return 'closed ' .. state end
@@ -34,9 +34,14 @@ elseif action == 'resume' or action == 'accept' then
     return action == 'resume' and redis.call('HDEL', key, 'paused') == 1 and 'ok' or 'unchanged ' .. state
   end
   if action == 'accept' then
-    append_journal(id, '{"what":"patched","path":"accepted/","name":"accepted changes, which need agents of 0.8",' ..
-      '"after":0,"by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}')
-    action, by = 'resume', by .. ', accepting changed arguments'
+    action = 'resume'
+    if run[6] then
+      -- An agent of 0.8 lists no digests, and its changes are accepted as a whole.
+      append_journal(id, '{"what":"patched","path":"accepted/","name":"accepted changes, which need agents of 0.8",' ..
+        (string.match(run[6], '^{("covers":"%x*",)') or '') ..
+        '"after":0,"by":' .. cjson.encode(by) .. ',"at":"' .. iso(now) .. '"}')
+      by = by .. ', accepting changed arguments'
+    end
   end
   redis.call('HDEL', key, 'paused', 'error', 'changes', 'deaths', 'tries', 'misfits', 'wedged', 'wedged_at', 'tried')
   -- The journal has no record of a resume, so a history needs `<journal length>:<time>` of the latest ones.

@@ -12,7 +12,8 @@ from typing import Any
 from streammesh.declarations.signature import asked_shape
 from streammesh.errors import ConfigError, InvalidPayload
 from streammesh.runs.engine.call_digest import value_digest
-from streammesh.runs.engine.commands import Commands
+from streammesh.runs.engine.commands import SAME_WAIT_MS, Commands
+from streammesh.runs.engine.edited_calls import Remedy
 from streammesh.runs.engine.input_digest import digested
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.outbox import Effect
@@ -34,6 +35,7 @@ MAX_DATA_BYTES = 16 * 1024
 #: The question's first line names its journal record.
 MAX_NAME_CHARS = 200
 
+_AGAIN = object()
 _log = logger("streammesh.agent")
 
 
@@ -67,28 +69,31 @@ async def ask(
     end = commands.loop.now + duration if duration is not None else None
     rejected: list[str] = []
     explained = False
+    remedy = Remedy.REPEAT
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
-        given: Record = {"to": to} if to else {}
-        given |= digested([question, body.get("options")])
+        given = _record_fields(body, data, left)
         if label in commands.asked or (label and commands.cursor.start.generation):
             body["repeated"] = True
         elif label:
             commands.asked += (label,)
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
-        # A replay neither compares nor checks the data, so a deployment can add or change it.
         if commands.may_send(path):
             text = _with_details(text, data, schema, len(rejected), explained)
         if rejected:
             given |= {"replaces": rejected[-1], "problem": body["problem"]}
-        reworded = _check_wording(commands, path, name, given.get("digest"), to)
-        effect = Effect("ask", path, (left, to, text))
         commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
-        commands.issue("ask", reworded["name"] if reworded else name, reworded or given, effect, path)
-        answer = await commands.outcome(path, ("ask",))
+        known = _issue(commands, name, given, Effect("ask", path, (left, to, text)), remedy)
+        answer = await _answer(commands, path, known, left)
         by, note = commands.respondents.pop(path, ("", ""))
+        if answer is _AGAIN:
+            path = commands.path(path_name)
+            if _key(known, known) != _key(given, known):
+                # A question that contains the wall clock would be asked forever.
+                remedy, end = Remedy.REFUSE, commands.loop.now + duration if duration is not None else None
+            continue
         try:
-            if reworded and "options" in body and answer not in body["options"]:
+            if known.get("digest") != given.get("digest") and "options" in body and answer not in body["options"]:
                 raise ValueMismatch(f"{answer!r:.80} is no longer one of the options")
             return AnswerDetails(
                 answer if shape is None else with_defaults(commands, path, shape.build, answer), by, note
@@ -100,6 +105,21 @@ async def ask(
             explained = not error.private
             path = commands.path(path_name)
             commands.check_past(path, f"invalid answer to {question!r:.80}: {error}")
+
+
+async def _answer(commands: Commands, path: str, known: Record, timeout_ms: int) -> Any:
+    """Wait for the outcome. Return `_AGAIN` if it was for another question, or for a shorter timeout."""
+    began = commands.loop.now
+    try:
+        answer = await commands.outcome(path, ("ask",))
+    except Exception as error:
+        # Records of 0.8 lack the timeout.
+        waited = known.get("timeout", 1000 * (commands.loop.now - began))
+        is_longer = commands.cursor.finds_edits and (not timeout_ms or timeout_ms > waited + SAME_WAIT_MS)
+        if not commands.must_repeat(path, is_early=is_longer and isinstance(error, TimeoutError)):
+            raise
+        return _AGAIN
+    return _AGAIN if commands.must_repeat(path) else answer
 
 
 def _with_details(question: bytes, data: Any, schema: Any, rejections: int, explained: bool) -> bytes:
@@ -127,31 +147,38 @@ def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
     return "the answer could not be validated"
 
 
-def _check_wording(commands: Commands, path: str, name: str, digest: str | None, to: str) -> Record | None:
-    """Return the journal's record of this question if the code has since changed its text or options.
+def _record_fields(body: dict[str, Any], data: Any, timeout_ms: int) -> Record:
+    fields: Record = {"to": body["to"]} if body["to"] else {}
+    fields |= digested([body["question"], body.get("options")])
+    if "name" in body:
+        fields["label"] = body["name"]
+    if "name" in body or data is not None:
+        fields["terms"] = digested([body.get("options"), data]).get("digest", "")
+    if timeout_ms:
+        fields["timeout"] = timeout_ms
+    return fields
 
-    A question is identified by its path, so a changed text counts as rewording. Raises NonDeterminism if the answer
-    would go to the wrong question: the recipient has changed too, or the old text appears at another path.
-    """
-    cursor = commands.cursor
-    record = cursor.known.get(path)
-    if record is not None and (record["what"] != "ask" or record.get("digest") == digest):
-        return None
-    if digest in cursor.reworded:
-        commands.mismatch(
-            f"the journal has the question {name!r} at path {cursor.reworded[digest]!r}, but the code "
-            f"now asks it at {path!r}, after a different question"
-        )
-    # A fork with a new input, or a replay without the run's ID, may build any text.
-    if record and "digest" in record and cursor.compares and not (cursor.fork and cursor.fork.has_new_input):
-        cursor.reworded[record["digest"]] = path
-        # A run that has already acted on the answer gains nothing from becoming stuck.
-        if to and record.get("to", to) != to and cursor.last_command_after <= cursor.consumed:
-            commands.mismatch(
-                f"at path {path!r} the journal asks {record['to']!r} the question {record['name']!r}, but the code "
-                f"asks {to!r} the question {name!r}; guard the new question with run.patched"
-            )
-    return record
+
+def _key(question: Record, known: Record) -> str:
+    """Identify a question by the fields that the record ``known`` has. A name stands for the text."""
+    subject = question.get("label" if "label" in known and "label" in question else "digest")
+    return f"{question.get('to', '')} {subject} {question.get('terms') if 'terms' in known else ''}"
+
+
+def _issue(commands: Commands, name: str, given: Record, effect: Effect, remedy: Remedy) -> Record:
+    """Issue a question, and return its record. Raises NonDeterminism."""
+    path = effect.path
+    known = commands.cursor.known.get(path)
+    if known is None or known["what"] != "ask":
+        commands.issue("ask", name, given, effect, path)
+        if commands.edits.displaced:
+            commands.check_new_call(path, "ask", name, _key(given, given), _key(given, {}))
+        return given
+    # The rule for edits decides about the text, so `issue` compares only the position.
+    commands.issue("ask", known["name"], known, effect, path)
+    if "digest" in known:
+        commands.note_edit(known, _key(known, known), _key(given, known), remedy)
+    return known
 
 
 def _checked(question: Any, options: Sequence[str] | None, schema: Any, to: str) -> tuple[dict[str, Any], Shape | None]:

@@ -86,6 +86,14 @@ def is_generation(fields: Mapping[str, str]) -> bool:
     return fields.get("state") == CONTINUED
 
 
+def replay_facts(head: RunRecord) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return what an exported history adds to its first and its last record, so that it replays like the run."""
+    # Earlier releases stored headers only in the run's record.
+    first = {"id": head.id, **({"headers": head.headers} if head.headers else {})}
+    is_open = "rested" in head.fields and not head.state.final
+    return first, {"rested": head.fields["rested"]} if is_open else {}
+
+
 def first_workflow(fields: Mapping[str, str]) -> tuple[str, str]:
     """Return the workflow and version as which a run was started, even if it has continued as another since."""
     if "moved_from" not in fields:

@@ -51,6 +51,19 @@ def stored_run(head: RunRecord, records: list[Record]) -> StoredRun:
     return StoredRun(head.id, records, head.fields.get("rested", "") if records[-1]["what"] != "end" else "")
 
 
+def exported_run(records: list[Record], id: str | None = None) -> StoredRun:
+    """Read a history, which has the `replay_facts` unless it is from before release 0.9."""
+    rested = records[-1].get("rested", "") if records[-1]["what"] != "end" else ""
+    return StoredRun(id or records[0].get("id", ""), records, rested)
+
+
+class Verdict(NamedTuple):
+    """By location: why a release cannot continue a run or would lose its data, and its tolerated edits."""
+
+    mismatches: dict[str, str]
+    edits: list[tuple[str, str]]
+
+
 class ReleaseCheck(NamedTuple):
     """The workflows of a release, and the options of `run replay`."""
 
@@ -66,15 +79,25 @@ class ReleaseCheck(NamedTuple):
         )
         return replace(report, losses=tuple(loss for loss in report.losses if not loss.is_allowed(self.allowed_drops)))
 
-    def mismatches(self, run: StoredRun) -> dict[str, str]:
-        """Describe, by location, why the release cannot continue a run or would lose its data."""
+    def verdict(self, run: StoredRun) -> Verdict:
+        """Check a run of any workflow."""
         if run.workflow not in self.workflows:
-            return {run.workflow: "the code no longer has this version of the workflow"}
+            return Verdict({run.workflow: "the code no longer has this version of the workflow"}, [])
         try:
-            return {f"{run.workflow} {loss.field}": advice_on(loss) for loss in self.replay(run).losses}
+            report = self.replay(run)
         except MeshError as error:
             found = _LOCATION.search(str(error))
-            return {found[1]: str(error)[: found.start()].rstrip()} if found else {run.workflow: str(error)}
+            return Verdict(
+                {found[1]: str(error)[: found.start()].rstrip()} if found else {run.workflow: str(error)}, []
+            )
+        return Verdict(
+            {f"{run.workflow} {loss.field}": advice_on(loss) for loss in report.losses}, edits_of(run, report)
+        )
+
+
+def edits_of(run: StoredRun, report: Replay) -> list[tuple[str, str]]:
+    """Return the location and the effect of each edit that a replay has tolerated."""
+    return [(where.strip(" []") or run.workflow, effect) for where, effect in report.edits]
 
 
 def unchecked_warning(count: int) -> str:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Coroutine, Sequence
-from contextlib import closing, suppress
 from contextvars import copy_context
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,11 +17,11 @@ from typing import Any
 from streammesh.errors import InvalidPayload, NonDeterminism
 from streammesh.runs.archive.exported_runs import is_run, json_rows, runs_in
 from streammesh.runs.data_loss import DroppedValue, LossCheck
+from streammesh.runs.engine.edited_calls import ToleratedEdit, is_repeat
 from streammesh.runs.engine.execution import Execution
 from streammesh.runs.engine.initial_signals import INITIAL_MARK
-from streammesh.runs.engine.journal_records import ACCEPT_MARK, Record, inherited_count, of_kind
+from streammesh.runs.engine.journal_records import ACCEPT_MARK, Record, inherited_count, is_told, of_kind
 from streammesh.runs.engine.replay_cursor import NOTHING_COMPARED, IdlePoint
-from streammesh.runs.engine.typed_arguments import ChangedStep
 from streammesh.runs.record import RunRecord
 from streammesh.runs.run import Run
 from streammesh.runs.workflow import Workflow
@@ -56,6 +55,7 @@ class Replay:
     - ``asks``: the paths of the commands that the code issues beyond the end of the journal.
     - ``remark``: how the code's outcome differs from the recorded one, or ''. A finished run is not affected by this.
     - ``losses``: with ``find_losses``, the stored values that the code's types would drop.
+    - ``edits``: the changed calls with which the run continues.
     """
 
     records: int
@@ -63,6 +63,7 @@ class Replay:
     asks: tuple[str, ...]
     remark: str
     losses: tuple[DroppedValue, ...] = ()
+    edits: tuple[ToleratedEdit, ...] = ()
 
 
 def journal_of(text: str) -> list[Record]:
@@ -133,11 +134,6 @@ def replay(
     check = LossCheck(workflow, journal, execution) if find_losses else None
     try:
         _load(execution, journal)
-        changed = execution.commands.changed_steps
-        if changed and id == UNKNOWN_ID:
-            changed = _changed_under_any_id(changed, Execution("another", begin, write=workflow.written), journal)
-        if changed:
-            raise NonDeterminism(str(changed[0]))
         ended, remark = "", ""
         if execution.done:
             ended, value = execution.ending()
@@ -146,7 +142,9 @@ def replay(
         asks += [start.path for start in execution.outbox.starts if start.path not in asks]
         if given_up is not None:
             given_up |= execution.outbox.given_up
-        return Replay(len(journal), ended, tuple(asks), remark, check.losses(ended) if check else ())
+        commands = execution.commands
+        edits = tuple(commands.edits.tolerated({*commands.pending, *commands.timers}))
+        return Replay(len(journal), ended, tuple(asks), remark, check.losses(ended) if check else (), edits)
     finally:
         execution.close()
 
@@ -163,15 +161,6 @@ def _load(execution: Execution, journal: Sequence[Record]) -> None:
     context = copy_context()
     context.run(current_work.set, IN_WORKFLOW)
     context.run(execution.load, [json.dumps(record) for record in journal])
-
-
-def _changed_under_any_id(changed: list[ChangedStep], other: Execution, journal: Sequence[Record]) -> list[ChangedStep]:
-    """Drop the steps whose arguments depend on the unknown run ID, and so differ in an execution with another ID."""
-    other.cursor.compares, other.cursor.compared = False, NOTHING_COMPARED
-    with closing(other), suppress(NonDeterminism):
-        _load(other, journal)
-    same = {*other.commands.changed_steps}
-    return [step for step in changed if step in same]
 
 
 def replay_every_prefix(
@@ -197,12 +186,17 @@ def replay_every_prefix(
         for length, record in enumerate(journal, 1)
         if record["what"] == "retry" or record.get("path") == ACCEPT_MARK
     ]
+    repeats = [(index, record["after"]) for index, record in enumerate(journal) if is_repeat(record)]
     # The start record and its signals are written together.
     first = 1 + sum(record["payload"] for record in of_kind("patched", journal) if record["path"] == INITIAL_MARK)
     for length in range(max([inherited_count(journal), first, *retries]), len(journal)):
         last = max((record["after"] for record in journal[:length] if _is_command(record)), default=0)
         if any(_recorded_when_issued(record) and record["after"] < last for record in journal[length:]):
             # Commits are atomic, so no run ever had this prefix.
+            continue
+        told = sum(map(is_told, journal[1:length])) if repeats else 0
+        if any(index >= length and after <= told for index, after in repeats):
+            # A prefix is not checked for edits, so it would use the outcome that the run has discarded.
             continue
         try:
             prefix = replay(workflow, journal[:length], id=id, keys=keys, read=False)

@@ -92,6 +92,14 @@ async def error_of(run):
     return head.fields["error"]
 
 
+async def accept(mesh, run, agent):
+    await run.pause()
+    await run.resume()
+    await run_until_idle(mesh, agent, timers=False)
+    assert HINT in await error_of(run)
+    await run.resume(accept_changes=True)
+
+
 @sharded
 @pytest.mark.leaves_work
 async def test_every_kind_of_call_keeps_its_result_through_two_releases(mesh):
@@ -109,8 +117,10 @@ async def test_every_kind_of_call_keeps_its_result_through_two_releases(mesh):
     expected = {"redis": [[3], [8], [11]], "vote": ["pay"] * 3}
     for run in runs:
         assert await run.result(0) == ["old", *expected.get(run.id, ["old", "newer", "old"])]
-        assert not ReleaseCheck(reviewing("old").workflows, prefixes=True).mismatches(
-            await read_run(mesh.journal, run.id)
+        assert (
+            not ReleaseCheck(reviewing("old").workflows, prefixes=True)
+            .verdict(await read_run(mesh.journal, run.id))
+            .mismatches
         )
     assert made == [text for text in ("old", "newer", "old") for _ in range(len(CALLS) - 1)]
 
@@ -119,8 +129,7 @@ async def test_every_kind_of_call_keeps_its_result_through_two_releases(mesh):
 async def test_the_acceptance_holds_in_a_retry_and_a_fork_of_a_packed_journal(mesh):
     run = await mesh.start("review", kind="long")
     await run_until_idle(mesh, reviewing("old"))
-    await run.pause()
-    await run.resume(accept_changes=True)
+    await accept(mesh, run, reviewing("new"))
     await run.signal("second")
     await run.signal("third")
     await run_until_idle(mesh, reviewing("new", broken=True))
@@ -149,8 +158,7 @@ async def test_a_retry_does_not_repeat_an_accepted_call_that_succeeded_after_the
 
     run = await mesh.start("review")
     await run_until_idle(mesh, code("old", True))
-    await run.pause()
-    await run.resume(accept_changes=True)
+    await accept(mesh, run, code("new", True))
     await run.signal("go")
     await run_until_idle(mesh, code("new", True))
     await run.retry()
@@ -173,8 +181,7 @@ async def test_other_changes_stay_stuck_and_do_not_name_the_way_out(mesh):
     run = await mesh.start("review")
     await run_until_idle(mesh, listing("ada", "bob"), timers=False)
     before, calls = await run.history(), [*made]
-    await run.pause()
-    await run.resume(accept_changes=True)
+    await accept(mesh, run, listing("eve", "joe", question="Refund?"))
     accepted = await run.history()
     others = [("bob", "ada"), ("eve", "ada", "bob"), ("ada", "eve", "bob"), ("eve",), ("eve", "renamed")]
     for agent in (*(listing(*texts) for texts in others), listing("ada", "bob", options=("deny", "pay"))):
@@ -186,6 +193,35 @@ async def test_other_changes_stay_stuck_and_do_not_name_the_way_out(mesh):
     assert replay(listing("eve", "joe", question="Refund?").workflows["review"], accepted, id=run.id).asks == ()
     await run_until_idle(mesh, listing("bob", "ada"), timers=False)
     assert (HINT not in await error_of(run), made) == (True, calls)
+
+
+@pytest.mark.leaves_work
+async def test_an_acceptance_covers_only_the_changes_that_made_the_run_stuck(mesh):
+    async def outcome(*texts):
+        await run.pause()
+        await run.resume()
+        await run_until_idle(mesh, listing(*texts), timers=False)
+        return (await run.head()).state
+
+    run = await mesh.start("review")
+    await run_until_idle(mesh, listing("ada", "bob"), timers=False)
+    await run.pause()
+    await run.resume(accept_changes=True)
+    assert await outcome("eve", "bob") == "stuck"
+    await run.resume(accept_changes=True)
+    releases = [("eve", "bob"), ("joe", "bob"), ("eve", "joe"), ("ada", "bob"), ("eve", "bob")]
+    assert [await outcome(*texts) for texts in releases] == ["parked", "stuck", "stuck", "parked", "parked"]
+
+
+@pytest.mark.leaves_work
+async def test_the_changes_that_an_agent_of_0_8_reports_are_accepted_as_a_whole(mesh):
+    run = await mesh.start("review")
+    await run_until_idle(mesh, listing("ada"), timers=False)
+    await run.pause()
+    await mesh.store.command("HSET", mesh.keys.run(run.id), "changes", '{"count":1,"calls":[]}')
+    await run.resume(accept_changes=True)
+    await run_until_idle(mesh, listing("eve"), timers=False)
+    assert (await run.head()).state == "parked"
 
 
 async def test_the_command_line_and_the_sync_client_accept_changes(mesh):
@@ -202,14 +238,14 @@ async def test_the_command_line_and_the_sync_client_accept_changes(mesh):
         await run.signal("third")
     await run_until_idle(mesh, reviewing("new"))
 
-    def accept():
+    def accept_both():
         with sync.Mesh.connect(mesh.url, namespace=mesh.namespace) as client:
             assert client.run("first").resume(accept_changes=True) == "ok"
         assert cli("run", "resume", "--state", "stuck", "--accept-changes", "--yes", "--by", "ada").out == "second\n"
         assert "changed arguments accepted by ada" in cli("run", "history", "second").out
         assert "accept changes by ada" in cli("run", "show", "second").out
 
-    await asyncio.to_thread(accept)
+    await asyncio.to_thread(accept_both)
     await run_until_idle(mesh, reviewing("new"))
     assert await first.result(0) == await second.result(0) == ["old", "old", "new", "new"]
 

@@ -59,15 +59,15 @@ async def test_without_the_guard_a_run_of_the_new_branch_continues_and_one_of_th
     await run_until_idle(mesh, release(guarded))
 
     check = ReleaseCheck(release(cleaned).workflows, prefixes=True)
-    assert check.mismatches(await read_run(mesh.journal, "new")) == {}
-    assert check.mismatches(await read_run(mesh.journal, "old"))
+    assert check.verdict(await read_run(mesh.journal, "new")).mismatches == {}
+    assert check.verdict(await read_run(mesh.journal, "old")).mismatches
     for name in ("confirmed", "paid"):
         for run in (old, new):
             await run.signal(name)
         await run_until_idle(mesh, release(cleaned))
     assert await new.result(30) == "checked"
     assert (await old.head()).state == "stuck"
-    assert check.mismatches(await read_run(mesh.journal, "new")) == {}
+    assert check.verdict(await read_run(mesh.journal, "new")).mismatches == {}
 
 
 def without_own_commands(is_new, difference: str, step_before: bool, step_after: bool) -> Agent:
@@ -104,8 +104,8 @@ async def test_an_asserted_patch_stops_an_old_run_even_if_both_branches_issue_th
     await run_until_idle(mesh, code(lambda run: run.patched("price")))
 
     check = ReleaseCheck(code(asserted).workflows)
-    assert check.mismatches(await read_run(mesh.journal, "new")) == {}
-    assert check.mismatches(await read_run(mesh.journal, "old"))
+    assert check.verdict(await read_run(mesh.journal, "new")).mismatches == {}
+    assert check.verdict(await read_run(mesh.journal, "old")).mismatches
     for run, name in product((old, new), ("paid", "settled")):
         await run.signal(name)
     await run_until_idle(mesh, code(asserted))
@@ -238,7 +238,7 @@ async def test_a_renamed_step_keeps_its_record_and_its_idempotency_key(mesh, cal
     before, after = await mesh.start("signup"), await mesh.start("signup", id="after")
     await after.pause()
     await run_until_idle(mesh, code(False))
-    assert ReleaseCheck(code(True).workflows).mismatches(await read_run(mesh.journal, before.id)) == {}
+    assert ReleaseCheck(code(True).workflows).verdict(await read_run(mesh.journal, before.id)).mismatches == {}
     (old,) = [record for record in await before.history() if record["what"] == "step"]
     await before.retry()
     await run_until_idle(mesh, code(True))

@@ -91,7 +91,7 @@ async def test_the_check_fails_exactly_if_a_generated_type_change_loses_a_value(
         run = template._replace(records=json.loads(json.dumps(template.records).replace(f'"{STORED}"', text)))
         new, changes = generator.changed(old)
         workflows = release(annotation(new), way, got).workflows
-        mismatches = ReleaseCheck(workflows).mismatches(run)
+        mismatches = ReleaseCheck(workflows).verdict(run).mismatches
 
         # Let the run continue with the new code, and look for each stored string in what it has received.
         got.clear()
@@ -102,7 +102,7 @@ async def test_the_check_fails_exactly_if_a_generated_type_change_loses_a_value(
         lost = set(re.findall(r"<\d+>", text)) - set(re.findall(r"<\d+>", repr(got)))
         assert bool(mismatches) == bool(lost), (number, changes, new, text, mismatches)
         if number % 5 == 0:
-            assert ReleaseCheck(release(annotation(old), way, []).workflows).mismatches(run) == {}
+            assert ReleaseCheck(release(annotation(old), way, []).workflows).verdict(run).mismatches == {}
 
 
 class Plan(BaseModel):
@@ -298,4 +298,4 @@ async def test_a_renamed_field_whose_value_was_generated_is_a_loss(mesh):
     await run_until_idle(mesh, release(OldOrder, "input", []))
     stored = await read_run(mesh.journal, run.id)
     for kind, found in {OldOrder: [], NewOrder: ["flow input.given.id"], ModelOrder: ["flow input.given.id"]}.items():
-        assert [*ReleaseCheck(release(kind, "input", []).workflows).mismatches(stored)] == found
+        assert [*ReleaseCheck(release(kind, "input", []).workflows).verdict(stored).mismatches] == found

@@ -134,6 +134,7 @@ async def test_only_a_new_question_checks_its_data(mesh: Mesh) -> None:
     await work(mesh, asking(0))
     assert (await mesh.inbox.question("c")).data == 0
     await mesh.inbox.answer("c", "pay")
+    await work(mesh, asking(0))
     await run.signal("go", "done")
     for data, problem in [("x" * 16_383, "has 16385 bytes, but the limit is 16384"), (object(), "is not JSON")]:
         new = await mesh.start("claim")

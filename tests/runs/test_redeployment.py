@@ -371,12 +371,12 @@ async def test_run_gets_stuck_if_new_code_raises_before_the_signal_wait_that_the
     async with release(mesh, ordering(1)):
         run = await mesh.start("order")
         await reaches(run, "parked")
-    before = await run.history()
+    before = await mesh.journal.history(run.id)
     async with release(mesh, ordering(0)):
         await run.signal("go")
         await reaches(run, "stuck")
         assert "where an earlier execution continued" in (await run.head()).fields["error"]
-        assert (await run.history())[:-1] == before
+        assert (await mesh.journal.history(run.id))[:-1] == before
     async with release(mesh, ordering(1)):
         await run.resume()
         await run.result(20)

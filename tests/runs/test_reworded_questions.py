@@ -1,4 +1,4 @@
-"""A release can reword a question while runs are waiting for its answer."""
+"""A release changes a question that an earlier release has recorded."""
 
 from __future__ import annotations
 
@@ -39,9 +39,17 @@ def journal(*more: dict[str, Any]) -> list[dict[str, Any]]:
         (ORIGINAL[0], ["refuse", "refund", "replace"]),
     ],
 )
-def test_answer_is_accepted_after_its_question_was_reworded(question: tuple[str, list[str]]) -> None:
-    assert replayed(asking(question), journal()) == ([], [], None)
-    assert replayed(asking(question), journal(ANSWER)) == ([], [], ("succeeded", b'["refund"]'))
+def test_a_changed_question_is_asked_again_when_its_answer_arrives(question: tuple[str, list[str]]) -> None:
+    assert replayed(asking(question, to="finance"), journal()) == ([], [], None)
+    records, _, ending = replayed(asking(question, to="finance"), journal(ANSWER))
+    assert ([record["path"] for record in records], ending) == (["patched/again ask.0", "ask.1"], None)
+
+
+def test_an_unchanged_question_keeps_its_answer_if_it_gains_a_name_and_data() -> None:
+    async def workflow(run: Run, order: int) -> str:
+        return await run.ask(ORIGINAL[0], options=ORIGINAL[1], to="finance", name="refund", data=order)
+
+    assert replayed(workflow, journal(ANSWER)) == ([], [], ("succeeded", b'"refund"'))
 
 
 def test_removing_the_chosen_option_raises_non_determinism_if_the_run_already_used_the_answer() -> None:
@@ -49,20 +57,6 @@ def test_removing_the_chosen_option_raises_non_determinism_if_the_run_already_us
     later = [{**ANSWER, "of": "pay.0"}, {**acted, "path": "pay.1", "after": 2}]
     with pytest.raises(NonDeterminism, match="no longer one of the options"):
         replayed(asking((ORIGINAL[0], ["replace", "refuse"])), journal(ANSWER, acted, *later))
-
-
-def test_inserting_a_question_before_an_answered_question_raises_non_determinism() -> None:
-    with pytest.raises(NonDeterminism, match="after a different question"):
-        replayed(asking(("Refund all orders?", ORIGINAL[1]), ORIGINAL), journal(ANSWER))
-
-
-@pytest.mark.parametrize("answers", [[], [ANSWER]])
-def test_another_question_for_another_recipient_cannot_take_the_answer(answers: list[dict[str, Any]]) -> None:
-    other = ("Is order 7 free of fraud?", ORIGINAL[1])
-    with pytest.raises(NonDeterminism, match=r"run\.patched"):
-        replayed(asking(other, to="compliance"), journal(*answers))
-    for workflow in (asking(other, to="finance"), asking(ORIGINAL, to="compliance")):
-        assert replayed(workflow, journal(*answers))[2] == (("succeeded", b'["refund"]') if answers else None)
 
 
 def test_a_run_that_has_acted_on_its_answer_continues_after_a_change_of_text_and_recipient() -> None:
@@ -87,6 +81,5 @@ async def test_run_asks_again_if_the_chosen_option_was_removed(mesh: Mesh) -> No
     async with serving(mesh, release(("Replace order 7?", ["replace", "refuse"]))):
         (question,) = await eventually(mesh.inbox.questions)
         assert (question.text, question.options) == ("Replace order 7?", ("replace", "refuse"))
-        assert "'refund'" in question.problem
         await mesh.inbox.answer(question, "replace")
         assert await run.result(10) == ["replace"]

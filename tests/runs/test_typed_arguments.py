@@ -1,4 +1,4 @@
-"""The checking tools compare the fields of dataclasses and models. A live agent reports a difference, and continues."""
+"""A replay compares the fields of the dataclasses and models that a local step takes."""
 
 import uuid
 from dataclasses import field, make_dataclass
@@ -8,10 +8,8 @@ import pytest
 from pydantic import AliasChoices, Field, create_model
 
 from streammesh import Agent
-from streammesh.inspection.runs.run_explain import RunExplainer
 from streammesh.runs.release_check import ReleaseCheck, read_run
 from streammesh.testing import assert_replays, run_until_idle
-from tests.support.eventually import eventually
 
 MISMATCH = "with other field values than the code passes"
 
@@ -63,12 +61,11 @@ async def test_the_checks_notice_a_reordered_loop(mesh, kind, call):
     old, new = release(kind, list, CALLS[call]), release(kind, sorted, CALLS[call])
     handle = await parked(mesh, old)
     stored = await read_run(mesh.journal, handle.id)
-    assert ReleaseCheck(old.workflows).mismatches(stored) == {}
-    ((place, reason),) = ReleaseCheck(new.workflows).mismatches(stored).items()
+    assert ReleaseCheck(old.workflows).verdict(stored).mismatches == {}
+    ((place, reason),) = ReleaseCheck(new.workflows).verdict(stored).mismatches.items()
     assert ("test_typed_arguments.py:" in place, MISMATCH in reason) == (True, True)
-    for id in (handle.id, None):
-        with pytest.raises(pytest.fail.Exception, match=MISMATCH):
-            assert_replays(new, stored.records, id=id)
+    with pytest.raises(pytest.fail.Exception, match=MISMATCH):
+        assert_replays(new, await handle.history())
 
 
 HARMLESS = {
@@ -104,7 +101,7 @@ async def test_the_same_values_pass_under_other_names(mesh):
     assert_replays(release(lambda number, cents: renamed(number, cents)), await handle.history(), id=handle.id)
 
 
-async def test_a_field_with_the_id_of_the_run_passes_without_that_id_and_in_a_fork(mesh, caplog):
+async def test_a_field_with_the_id_of_the_run_passes_in_a_history_and_in_a_fork(mesh):
     kind = data()
     agent = release(kind, call=lambda run, invoice: run.step(pay, kind(run.id, 5)))
     handle = await parked(mesh, agent)
@@ -113,7 +110,7 @@ async def test_a_field_with_the_id_of_the_run_passes_without_that_id_and_in_a_fo
     assert_replays(agent, await handle.history())
     fork = await handle.fork("pay.1")
     await run_until_idle(mesh, agent, replay_every_step=True)
-    assert ((await fork.head()).state, MISMATCH in caplog.text) == ("parked", False)
+    assert (await fork.head()).state == "parked"
 
 
 async def test_replaying_every_step_notices_a_random_field(mesh):
@@ -123,15 +120,18 @@ async def test_replaying_every_step_notices_a_random_field(mesh):
     assert (head.state, MISMATCH in head.fields["error"]) == ("stuck", True)
 
 
-async def test_a_live_agent_reports_the_mismatch_once_and_continues(mesh, serve, caplog):
-    async def rests():
-        return (await handle.head()).state in ("parked", "succeeded")
-
-    handle = await parked(mesh, release(data()))
-    await serve(release(data(), sorted))
+@pytest.mark.parametrize("began_before_0_9", [False, True])
+async def test_other_values_stop_only_a_new_run(mesh, began_before_0_9):
+    kind = data()
+    handle = await parked(mesh, release(kind))
+    if began_before_0_9:
+        start = await mesh.store.command("LINDEX", key := mesh.keys.journal(handle.id), 0)
+        await mesh.store.command("LSET", key, 0, start.replace('"typed":2', '"typed":true'))
     for _ in range(3):
         await handle.signal("booked")
-        await eventually(rests)
+    await run_until_idle(mesh, agent := release(lambda number, cents: kind(number, 6)))
+    if not began_before_0_9:
+        assert MISMATCH in (await handle.head()).fields["error"]
+        await handle.resume(accept_changes=True)
+        await run_until_idle(mesh, agent)
     await handle.result(0)
-    assert [record.levelname for record in caplog.records if MISMATCH in record.message] == ["WARNING"]
-    assert MISMATCH in (await RunExplainer(mesh.store, mesh.keys).explain(handle.id)).text

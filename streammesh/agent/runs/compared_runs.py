@@ -1,4 +1,4 @@
-"""Remembers how far this agent has compared the typed arguments of each run.
+"""Remembers how far this agent has compared the objects that the steps of each run take.
 
 The comparison costs as much as copying the arguments. An agent's code never changes, so once for each step is enough.
 """

@@ -113,8 +113,6 @@ class RunActivation:
         self._marked_working = False
         #: In a test that replays every step: the number of notifications that the replay has delivered.
         self._replayed: int | None = None
-        #: The note on typed arguments that differ from the journal, if any.
-        self._mismatch: tuple[Effect, ...] = ()
         #: Set once the run has parked, if the cache is to keep the execution.
         self._parked: ParkedExecution | None = None
         #: For a large run: the journal's length when it was last read before a long wait.
@@ -204,8 +202,6 @@ class RunActivation:
             found.handovers += 1
             await asyncio.sleep(min(MAX_HANDOVER_DELAY_S, 0.05 * 2 ** min(found.handovers, 10)))
             raise (UnreadInvalidValue if found.unread else NonDeterminism)(found.reason)
-        if self._execution.commands.changed_steps:
-            self._report_changed_steps()
         if self._mesh.testing_hooks.replays_every_step:
             self._replayed = self._execution.cursor.consumed
         self._services.suspects.limit(self._claim)
@@ -221,15 +217,6 @@ class RunActivation:
                 "its outcome is unknown"
             )
             self._execution.outbox.records.append({**doubted, "what": "step", "error": reason, "doubt": True})
-
-    def _report_changed_steps(self) -> None:
-        """Log the first step whose typed arguments differ, and note it for `run explain`. Only a test stops the run."""
-        commands = self._execution.commands
-        reason, commands.changed_steps = str(commands.changed_steps[0]), []
-        if self._mesh.testing_hooks.replays_every_step:
-            raise NonDeterminism(reason)
-        _log.warning("agent=%s run=%s continues, although %s", self._services.me, self._id, reason)
-        self._mismatch = (Effect("mismatch", "", (truncated(reason),)),)
 
     async def _prefer_guard(self) -> None:
         """Leave the run to agents with other code, if any. This code may be from before the patch, not after it."""
@@ -484,7 +471,8 @@ class RunActivation:
         if status in ("more", "part"):
             return False
         self._log_unhandled()
-        if not self._mesh.testing_hooks.replays_every_step:
+        # Only a comparison of all steps shows whether a later call is one that has moved.
+        if not (self._mesh.testing_hooks.replays_every_step or self._execution.commands.edits.displaced):
             self._services.compared.remember(self._execution.cursor)
         if waits.startswith('"'):
             await self._log_if_stuck()
@@ -628,7 +616,7 @@ class RunActivation:
             then,
             value,
             encoded,
-            [*effects, *notes, *more_notes, *self._mismatch, *self._steps.failures(records)],
+            [*effects, *notes, *more_notes, *self._steps.failures(records)],
             self._workflow.retention,
         )
         if commit.weight > codec.MAX_BYTES:

@@ -222,7 +222,7 @@ def replay(
     encryption keys. A value whose key is not among them fails the check.
     """
     from streammesh.cli.app_loader import find_agent
-    from streammesh.cli.replay_matching import replay_exported, replay_matching, runs_in_file
+    from streammesh.cli.replay_matching import replay_exported, replay_matching, report_match, runs_in_file
     from streammesh.runs.encrypted_values import is_unchecked
     from streammesh.runs.release_check import ReleaseCheck, advice_on, read_run, unchecked_warning
 
@@ -252,27 +252,5 @@ def replay(
         if out.json:
             out.object({"run": label, "ok": False, "records": len(run.records), "error": str(error)})
         raise Ended(f"{label} does not match the code: {error}", 1) from None
-    if out.json:
-        out.object(
-            {
-                "run": label,
-                "ok": True,
-                "records": report.records,
-                "ended": report.ended or None,
-                "asks": report.asks,
-                "remark": report.remark or None,
-                **({"encrypted_unchecked": 1} if encrypted_unchecked else {}),
-            }
-        )
-    else:
-        next_action = (
-            f"ends as {report.ended}"
-            if report.ended
-            else f"continues with {', '.join(report.asks)}"
-            if report.asks
-            else "waits"
-        )
-        out.line(f"{label} matches: {report.records} records, and the code {next_action}")
-        if report.remark:
-            out.note(report.remark)
+    report_match(out, str(label), run, report, encrypted_unchecked)
     return 0

@@ -58,6 +58,7 @@ class JournaledServer(Proxy):
     async def _step(self, name: str, tool: str | None, request: Callable[[], Awaitable[Any]], **options: Any) -> Any:
         agent_run, server = AgentRun.current(), self._wrapped
         retries, key = agent_run.tool_retries.of(tool), agent_run.key
+        options["repeatable"] = tool is None
 
         async def connected() -> Any:
             async with _connected(server):

@@ -1,20 +1,19 @@
 """Decides when a recorded call may keep its result although the code now passes other arguments.
 
-`RunHandle.resume` with ``accept_changes`` appends an `ACCEPT_MARK`, which covers the calls before it. A replay
-continues past a change that no mark covers, to find all of them and whether accepting would help, and then fails.
+A replay continues past a change that no operator has accepted, to find all of them and whether accepting would help,
+and then fails. The stuck run's record lists their digests. `RunHandle.resume` with ``accept_changes`` copies those to
+an `ACCEPT_MARK`. A mark of release 0.8 has none, and covers any change of the calls before it.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
 from typing import Any
+from zlib import crc32
 
 from streammesh.runs.engine.earlier_calls import RecordedCall
-from streammesh.runs.engine.input_digest import fingerprint
-from streammesh.runs.engine.journal_records import ACCEPT_MARK, ACCEPT_OFFER, COMMANDS, Kind, Record, kind_of
+from streammesh.runs.engine.journal_records import ACCEPT_MARK, ACCEPT_OFFER, COMMANDS, Record, kind_of
 from streammesh.runs.engine.shown_arguments import described
 from streammesh.serialization import codec
 from streammesh.text.commands import command_line
@@ -22,8 +21,7 @@ from streammesh.text.commands import command_line
 #: How many changes the record of a stuck run describes, and the size of each call's arguments there.
 MAX_SHOWN, MAX_SHOWN_BYTES = 5, 8 * 1024
 _ACCEPTABLE = ("step", "call", "child", "auction", "collect")
-
-_Call = tuple[Kind, str, bytes]
+_DIGEST_CHARS = 8
 
 
 @dataclass(slots=True)
@@ -37,61 +35,58 @@ class Change:
     arguments: Any = None
 
 
-def _call(record: Record) -> _Call:
-    return kind_of(record), record["name"], fingerprint(record)
+def is_acceptable(known: Record) -> bool:
+    """Return whether an operator may accept other arguments for a recorded call."""
+    # Only the result of a vote among roles shows whether its options are the same.
+    return kind_of(known) in _ACCEPTABLE or "roles" in known
+
+
+def _digest(path: str, now: str) -> str:
+    return f"{crc32(f'{path} {now}'.encode()):08x}"
 
 
 class ArgumentChanges:
-    """The changed calls of one execution. ``known`` and ``issued`` are those of its `ReplayCursor`."""
+    """The changed calls of one execution. ``now`` identifies the call that the code makes at a path."""
 
-    def __init__(self, known: Mapping[str, Record], issued: Container[str]) -> None:
-        self._known, self._issued = known, issued
-        #: By path: the index of the first mark after the call.
-        self.accepted: dict[str, int] = {}
-        #: The paths at which the code has passed other arguments, and those paths by their recorded call.
+    def __init__(self) -> None:
+        #: The paths of the calls before a mark, and of those before a mark without digests.
+        self.marked: set[str] = set()
+        self.unchecked: set[str] = set()
+        #: The paths at which the code has passed other arguments.
         self.paths: set[str] = set()
-        self.displaced: dict[_Call, str] = {}
         self.unaccepted: list[Change] = []
         #: By path: the successful calls that a mark covered before a retry superseded them.
         self.superseded: dict[str, RecordedCall] = {}
-        self._holders: dict[_Call, list[str]] = {}
+        #: The digests of the accepted changes, and of the others.
+        self._covered: set[str] = set()
+        self._uncovered: list[str] = []
 
-    def read(self, records: Sequence[Record], calls: Iterable[RecordedCall]) -> None:
-        """Index a journal that has a mark. ``calls`` are its calls if the run was retried."""
+    def read(self, records: Sequence[Record], known: Mapping[str, Record], calls: Iterable[RecordedCall]) -> None:
+        """Index a journal that has a mark. ``known`` has its commands, and ``calls`` its calls if it was retried."""
         paths, last = list[str](), 0
         for index, record in enumerate(records):
             if record.get("path") == ACCEPT_MARK:
-                self.accepted |= dict.fromkeys(paths, index)
-                paths, last = [], index
-            elif record["what"] in COMMANDS and self._known.get(record["path"]) is record:
+                self.marked.update(paths)
+                digests, last = record.get("covers", ""), index
+                self._covered.update(digests[at : at + _DIGEST_CHARS] for at in range(0, len(digests), _DIGEST_CHARS))
+                if "covers" not in record:
+                    self.unchecked.update(paths)
+            elif record["what"] in COMMANDS and known.get(record["path"]) is record:
                 paths.append(record["path"])
         self.superseded = {
             call.path: call for call in calls if call.index < last and call.succeeded and not call.in_handler
         }
 
-    def note(self, known: Record, now: Record) -> bool:
-        """Note that the recorded call ``known`` has the arguments ``now``. Return False if that cannot be accepted."""
-        # Only the result of a vote among roles shows whether its options are the same.
-        if (kind_of(known) not in _ACCEPTABLE and "roles" not in known) or self._has_moved(known, now):
-            return False
-        self.paths.add(known["path"])
-        self.displaced[_call(known)] = known["path"]
-        return True
+    def is_accepted(self, path: str, now: str) -> bool:
+        """Return whether an operator has accepted this change."""
+        return path in self.unchecked or _digest(path, now) in self._covered
 
-    def _has_moved(self, known: Record, now: Record) -> bool:
-        """Return whether ``now`` are the arguments of another recorded call, which the code has not made in place."""
-        if not self._holders:
-            for path, record in self._known.items():
-                self._holders.setdefault(_call(record), []).append(path)
-        # The calls after the mark were made by the new code.
-        mark = self.accepted.get(known["path"], math.inf)
-        holders = self._holders.get((kind_of(known), known["name"], fingerprint(now)), ())
-        others = takewhile(lambda path: self.accepted.get(path, math.inf) <= mark, holders)
-        return any(path in self.paths or path not in self._issued for path in others)
-
-    def moved_from(self, what: Kind, name: str, fields: Record) -> str:
-        """Return the path at which the journal has this new call, if the code has passed other arguments there."""
-        return self.displaced.get((what, name, fingerprint(fields)), "")
+    def add(self, change: Change, now: str) -> None:
+        """Note a change that no operator has accepted."""
+        self._uncovered.append(_digest(change.path, now))
+        # A step can differ both in a plain argument and in an object.
+        if not (self.unaccepted and self.unaccepted[-1].path == change.path):
+            self.unaccepted.append(change)
 
     def show(self, arguments: Any) -> None:
         """Keep the new arguments of the last change for the console, without the values that it would hide."""
@@ -108,6 +103,6 @@ class ArgumentChanges:
         return f"{first.reason}; guard the change with run.patched(…){accept}{first.where}"
 
     def report(self) -> bytes:
-        """Return the field ``changes`` of the run's record."""
+        """Return the field ``changes`` of the run's record. lua/run_act.lua reads its first member."""
         calls = [{"path": change.path, "arguments": change.arguments} for change in self.unaccepted[:MAX_SHOWN]]
-        return codec.encode({"count": len(self.unaccepted), "calls": calls})
+        return codec.encode({"covers": "".join(self._uncovered), "count": len(self.unaccepted), "calls": calls})

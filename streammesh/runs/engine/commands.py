@@ -20,11 +20,12 @@ from streammesh.runs.engine.call_digest import (
     main_part,
 )
 from streammesh.runs.engine.call_matching import Ambiguous
-from streammesh.runs.engine.changed_arguments import ArgumentChanges, Change
+from streammesh.runs.engine.changed_arguments import ArgumentChanges, Change, is_acceptable
 from streammesh.runs.engine.cpython.asyncio_tasks import RunTask
 from streammesh.runs.engine.cpython.event_loop import RunLoop
+from streammesh.runs.engine.edited_calls import AGAIN, REST, Edit, EditedCalls, Remedy, is_repeat
 from streammesh.runs.engine.failure_causes import ErrorHandlers, blame
-from streammesh.runs.engine.input_digest import HeadCache, sketched
+from streammesh.runs.engine.input_digest import HeadCache, fingerprint, sketched
 from streammesh.runs.engine.journal_records import OLD_WAY, WORDING, Kind, Record, named, only
 from streammesh.runs.engine.lifecycle import Lifecycle, OpenSaga, compensating
 from streammesh.runs.engine.outbox import Effect, LibraryStep, Outbox, Status, StepStart
@@ -37,7 +38,7 @@ from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentReco
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
-from streammesh.runs.engine.typed_arguments import ChangedStep, changed_digest
+from streammesh.runs.engine.typed_arguments import changed_digest, fields_in, models_of, takes_models
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
@@ -47,6 +48,8 @@ from streammesh.wire.error_text import error_text
 
 _NOTHING_SHARED = frozenset[int]()
 _STOP_MARK = "undo-after-children"
+#: A wait whose length changes by fewer ms is the same wait.
+SAME_WAIT_MS = 1000
 
 
 def _is_raced_sleep(task: asyncio.Task[Any] | None) -> bool:
@@ -99,13 +102,14 @@ class Commands:
         self.asked: tuple[str, ...] = ()
         #: The first mismatch. It is raised again outside the workflow, which may have caught it.
         self.broken: NonDeterminism | None = None
-        #: The recorded steps whose typed arguments differ. The caller decides what follows.
-        self.changed_steps: list[ChangedStep] = []
+        self.edits = EditedCalls()
         #: Returns whether an invalid value that no execution has read should be left to agents with other code.
         self.defers_invalid_values: Callable[[], bool] = bool
         #: For the release check: receives the place, the deserializer and the JSON of each typed value.
         self.on_read: Callable[[str, Callable[[Any], Any], Any], None] | None = None
         self._timer_paths: dict[int, str] = {}
+        #: By path: the effects of the timers whose length differs from their record.
+        self._resized: dict[str, Effect] = {}
         #: The timers of waits that began after their dates, with those dates, and the date for the next timer.
         self.overdue: dict[str, float] = {}
         self._next_overdue = 0.0
@@ -172,7 +176,8 @@ class Commands:
                 fields |= only(known, ("identity", "resumes"))
             if cursor.retry and cursor.compares and known["name"] == name:
                 recorded_at = cursor.retry.replayed(known, digest, cursor.consumed)
-                self._check_not_moved(what, name, path, "" if cursor.is_accepted(path) else recorded_at)
+                is_marked = cursor.changes is not None and path in cursor.changes.marked
+                self._check_not_moved(what, name, path, "" if is_marked else recorded_at)
             return
         fields |= (found := digest())
         if type(found) is OnceRejected and self._was_passed():
@@ -187,20 +192,24 @@ class Commands:
                     f"{what} {name!r} at path {path!r} may repeat the {what} that succeeded at path "
                     f"{doubt.earlier.path!r} before the retry. {doubt}"
                 )
-        if cursor.changes:
-            self._check_new_call(cursor.changes, path, what, name, fields)
+        if self.edits.displaced or cursor.changes:
+            self.check_new_call(path, what, name, fingerprint(fields), main_part(fields))
+            self._check_not_superseded(path, what, name, fields)
         if cursor.call_ids and what != "step":
             repeated = cursor.retry.repeated(path) if cursor.retry and "repeats" in fields else None
             cursor.call_ids.assign(what, name, fields, repeated, identifying)
 
-    def _check_new_call(self, changes: ArgumentChanges, path: str, what: Kind, name: str, fields: Record) -> None:
-        """Raise NonDeterminism if a new command may repeat a call whose changed arguments were accepted."""
-        if recorded_at := changes.moved_from(what, name, fields):
+    def check_new_call(self, path: str, what: Kind, name: str, *keys: str) -> None:
+        """Raise NonDeterminism if a new command has moved here. ``keys`` identify it, as in `note_edit`."""
+        if recorded_at := self.edits.moved_from(what, name, *keys):
             self.mismatch(
                 f"the code issues {what} {name!r} at path {path!r} with the arguments that the journal has at path "
                 f"{recorded_at!r}, where it passes others, so a call may have been added or moved"
             )
-        earlier = changes.superseded.get(path)
+
+    def _check_not_superseded(self, path: str, what: Kind, name: str, fields: Record) -> None:
+        """Raise NonDeterminism if a new command may repeat a call whose changed arguments were accepted."""
+        earlier = self.cursor.changes and self.cursor.changes.superseded.get(path)
         if earlier and earlier.is_available and "repeats" not in fields:
             self._stop_retry(
                 f"{what} {name!r} at path {path!r} succeeded before the retry with other arguments, which may differ "
@@ -301,21 +310,82 @@ class Commands:
 
     def _note_change(self, known: Record, fields: Record, difference: str, besides_arguments: str, body: bytes) -> None:
         """Raise NonDeterminism, unless only the arguments differ, and an operator has accepted that or still can."""
-        cursor, path = self.cursor, known["path"]
-        changes = cursor.changes = cursor.changes or ArgumentChanges(cursor.known, cursor.issued)
-        accepted = cursor.is_accepted(path)
-        reason = f"at path {path!r} the journal has {(accepted and besides_arguments) or difference}"
-        if besides_arguments or not (accepted or cursor.collects_changes) or not changes.note(known, fields):
+        path, received = known["path"], self.cursor.received
+        if body and received and not besides_arguments and received.explain(known, fields, codec.decode_own(body)):
+            return
+        changes, now = self._changes(), fingerprint(fields)
+        reason = (
+            f"at path {path!r} the journal has {(changes.is_accepted(path, now) and besides_arguments) or difference}"
+        )
+        if besides_arguments or not is_acceptable(known) or self.edits.replace(known, fingerprint(known), now):
             self.mismatch(reason)
-        if not accepted:
-            changes.unaccepted.append(Change(path, reason, self.lifecycle.where()))
-            if body and changes.is_shown(path):
-                changes.show(codec.decode_own(body))
+        changes.paths.add(path)
+        self._refuse(Change(path, reason, self.lifecycle.where()), now)
+        if body and changes.is_shown(path):
+            changes.show(codec.decode_own(body))
+
+    def _changes(self) -> ArgumentChanges:
+        changes = self.cursor.changes = self.cursor.changes or ArgumentChanges()
+        return changes
+
+    def _refuse(self, change: Change, now: str) -> None:
+        """Make the replay fail unless an operator has accepted the call ``now``. Raises NonDeterminism."""
+        if not self._changes().is_accepted(change.path, now):
+            if not self.cursor.collects_changes:
+                self.mismatch(change.reason)
+            self._changes().add(change, now)
+
+    def note_edit(self, known: Record, was: str, now: str, remedy: Remedy, chain: set[str] | None = None) -> None:
+        """Apply the rule of `edited_calls` if the keys ``was`` and ``now`` differ. Raises NonDeterminism."""
+        cursor, path = self.cursor, known["path"]
+        if was == now or not cursor.finds_edits or not self.compares(known):
+            return
+        if cursor.fork and cursor.fork.has_new_input and cursor.fork.inherits(path):
+            return
+        # Waits of equal length have nothing else in common.
+        if known["what"] != "timer":
+            self._check_in_place(known, was, now)
+        if not (cursor.changes and cursor.changes.is_accepted(path, now)):
+            self.edits.waiting[path] = Edit(known, was, now, remedy, self.lifecycle.where(), chain)
+
+    def _check_in_place(self, known: Record, was: str, now: str) -> None:
+        if other := self.edits.replace(known, was, now):
+            self.mismatch(
+                f"the journal has {named(known)} at path {known['path']!r}, but a call has moved between there and "
+                f"path {other!r}, and would get the outcome of another call"
+            )
+
+    def _refuse_edit(self, edit: Edit) -> None:
+        path = edit.known["path"]
+        reason = (
+            f"at path {path!r} the journal has {named(edit.known)}, but the code makes that call with other values, "
+            "and the run has not used its outcome yet"
+        )
+        self._refuse(Change(path, reason, edit.where), edit.now)
+
+    def _receive(self, path: str) -> None:
+        if edit := self.edits.receive(path, is_used=self.cursor.has_used(path)):
+            self._refuse_edit(edit)
+
+    def must_repeat(self, path: str, *, is_early: bool = False) -> bool:
+        """Return whether the outcome that has just arrived was for another call, or ``is_early`` for this one."""
+        cursor, id = self.cursor, AGAIN.format(path)
+        if not (path in self.edits.stale or cursor.is_mark_due(id) or (is_early and not cursor.has_used(path))):
+            return False
+        self.edits.discard(path)
+        return self.mark(id)
+
+    def refuse_open_edits(self) -> None:
+        """After the journal's last record, refuse the edited calls that are still open. Raises NonDeterminism."""
+        for path, edit in self.edits.waiting.items():
+            is_inherited = self.cursor.fork and self.cursor.fork.inherits(path)
+            if edit.remedy is Remedy.REFUSE and path in self.pending and not (is_inherited or self.lifecycle.done):
+                self._refuse_edit(edit)
 
     def check_changes(self, *, acceptable: bool) -> None:
         """End a replay: raise NonDeterminism for the first changed arguments that no operator has accepted."""
         cursor = self.cursor
-        cursor.collects_changes = False
+        cursor.collects_changes, cursor.received = False, None
         if cursor.changes and cursor.changes.unaccepted:
             run = cursor.id if acceptable and cursor.ended_after < 0 else ""
             self.broken = NonDeterminism(cursor.changes.message(run))
@@ -360,14 +430,11 @@ class Commands:
             if known["what"] != "step" and not once:
                 self.mismatch(f"at path {path!r} the journal has {named(known)}, but the code issues step {name!r}")
             self.issue("begin" if once else "step", name, fields, None, path)
+            if cursor.compares_fields(known) and (now := changed_digest(known, function, args, kwargs, replayed)):
+                self._note_other_objects(known, now, function, args, kwargs)
             if cursor.changes and self.arguments and cursor.changes.is_shown(path):
                 with suppress(ConfigError):
                     cursor.changes.show(by_name(*self._copy(path, function, args, kwargs, plain is not None)[0]))
-            # One difference is enough, unless the unknown ID of the run may explain it.
-            compares = cursor.compares_fields(known) and not (self.changed_steps and cursor.compares)
-            # Digesting an error reads its text, so `compares` is asked afterwards.
-            if compares and (now := changed_digest(known, function, args, kwargs, replayed)) and self.compares(known):
-                self.changed_steps.append(ChangedStep(path, name, now, self.lifecycle.where()))
             if known["what"] == "step":
                 return
             if not (retry and path in retry.rerun):
@@ -376,6 +443,7 @@ class Commands:
         call, digest = self._copy(path, function, args, kwargs, plain is not None)
         if known is None:
             self.identify(path, "step", name, fields, digest, once)
+            fields |= fields_in(models_of(*call[1:])) if call[3] is not _NOTHING_SHARED else {}
             if retry and self._reuse_step(path, name, fields, once):
                 return
         else:
@@ -389,6 +457,28 @@ class Commands:
             fields |= self.arguments.fields(call)
         start = StepStart(path, name, *call, cursor.consumed, retries, once, fields, shape, self.loop.now, plain)
         self.outbox.starts.append(start)
+
+    def _note_other_objects(
+        self, known: Record, now: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> None:
+        """Handle a recorded step whose objects have the main digest ``now``. Raises NonDeterminism."""
+        cursor, path = self.cursor, known["path"]
+        if cursor.received and "optional" in known:
+            models = models_of(*self._copy(path, function, args, kwargs, False)[0][1:])
+            if (fields := fields_in(models)) and cursor.received.explain(
+                known, fields, codec.decode_own(codec.encode_sorted(models))
+            ):
+                return
+        # Runs of earlier releases may pass other values in each replay.
+        if cursor.start.typed < 2 or not takes_models(function, args, kwargs):
+            self.note_edit(known, main_part(known), now, Remedy.REFUSE)
+        elif self.compares(known):
+            self._check_in_place(known, main_part(known), now)
+            reason = (
+                f"at path {path!r} the journal has {named(known)} with other field values than the code passes, which "
+                "must take times and IDs from run.now() and run.uuid()"
+            )
+            self._refuse(Change(path, reason, self.lifecycle.where()), now)
 
     def _copy(
         self,
@@ -598,6 +688,8 @@ class Commands:
         future = self.pending.pop(path, None)
         if future is None or future.done():
             return
+        if self.edits.waiting:
+            self._receive(path)
         if error is not None:
             future.set_exception(error)
         else:
@@ -679,7 +771,37 @@ class Commands:
             self._note_sibling_sleep(path)
         if kind != "timeout" and self.signals.idle:
             self.signals.note_sleep()
-        self.issue("timer", "timer", fields, Effect("timer", path, (due, duration, *timeout)), path)
+        self._issue_timer(fields, Effect("timer", path, (due, duration, *timeout)))
+
+    def _issue_timer(self, fields: Record, effect: Effect) -> None:
+        path, cursor, due = effect.path, self.cursor, fields["due"]
+        if self.issue("timer", "timer", fields, effect, path):
+            return
+        known = cursor.known.get(path, fields)
+        # A fork's clock jumps, and its inherited timers keep their remaining time.
+        if abs(more := due - known.get("due", due)) > SAME_WAIT_MS and not (cursor.fork and cursor.fork.inherits(path)):
+            # A date that comes from the wall clock is later in every replay, so it is extended only once.
+            extends = more > 0 and not (effect.args[1] == "" and is_repeat(known))
+            self.note_edit(known, str(known["due"]), str(due), Remedy.EXTEND if extends else Remedy.KEEP)
+            self._resized[path] = effect
+
+    def fire(self, path: str, handle: asyncio.TimerHandle) -> None:
+        """End a wait. If its timer was for a shorter wait than the code's, wait for the rest of the time instead."""
+        cursor, rest, effect = self.cursor, REST.format(path), self._resized.pop(path, None)
+        if effect is not None:
+            self._receive(path)
+        if path not in self.edits.stale and rest not in cursor.known:
+            self.fired = path, cursor.consumed
+            self.loop.fire(handle)
+            return
+        self.edits.discard(path)
+        self.timers[rest], self._timer_paths[id(handle)] = handle, rest
+        if path in self.lifecycle.work:
+            self.lifecycle.work[rest] = self.lifecycle.work[path]
+        known, due = cursor.known[path], int(handle.when() * 1000) + 1
+        _, duration, *timeout = effect.args if effect else (due, 0)
+        duration = duration if duration == "" else max(0, due - known["due"])
+        self._issue_timer({"due": due, **only(known, ["wait"])}, Effect("timer", rest, (due, duration, *timeout)))
 
     def _note_sibling_sleep(self, path: str) -> None:
         """A saga waits for a sibling that is between two steps, as in a backoff, but not for one that has not begun."""

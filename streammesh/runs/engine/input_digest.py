@@ -24,6 +24,7 @@ from zlib import crc32
 
 from streammesh.errors import PayloadError
 from streammesh.runs.engine.journal_records import Record, only
+from streammesh.runs.engine.received_fields import optional_fields
 from streammesh.runs.engine.shown_arguments import described
 from streammesh.runtime.argument_copies import content_of
 from streammesh.serialization import codec
@@ -70,7 +71,8 @@ def _core(values: Mapping[str, Any]) -> Record:
     if SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
         return {}
     with suppress(Exception):
-        return {"core": _digest(codec.encode_sorted(without_defaults(dict(values)), part_of=dict(values)))}
+        whole = dict(values)
+        return {"core": _digest(codec.encode_sorted(without_defaults(whole), part_of=whole)), **optional_fields(whole)}
     return {}
 
 
@@ -181,9 +183,9 @@ def difference(known: Record, now: Record) -> str:
     )
 
 
-def fingerprint(record: Record) -> bytes:
+def fingerprint(record: Record) -> str:
     """Return a value that is equal for records with the same arguments."""
-    return codec.encode_record([record.get(key) for key in (*_ARGUMENT_FIELDS, "uses")])
+    return codec.encode_record([record.get(key) for key in (*_ARGUMENT_FIELDS, "uses")]).decode()
 
 
 def _digest(text: bytes) -> str:

@@ -60,7 +60,8 @@ class RetryHistory:
         self._used_paths = {call.path for call in superseded}
         #: The notification counts at which the workflow may issue the commands that it has to send again.
         self.reopened = {call.record["after"] for call in superseded if call.is_fixed_in_place and not call.repeated}
-        self._kept = last.get("kept", -1)
+        #: The number of leading notifications that the last retry left unchanged.
+        self.kept = last.get("kept", -1)
         #: By path: the call that a command repeats.
         by_index, inherited = {call.index: call for call in superseded}, inherited_count(records)
         self._repeated: dict[str, RecordedCall] = {
@@ -220,7 +221,7 @@ class RetryHistory:
             effects = [Effect("reuse", path, (codec.encode_record(outcome),))]
         elif call and self._is_reopened(call) and _has_new_input(call.record, record):
             effects = [Effect("new_input", path), effect]
-        if self._resent or record["after"] > self._kept or record["what"] == "step":
+        if self._resent or record["after"] > self.kept or record["what"] == "step":
             return effects
         self._open[path] = effects
         self._held_back.append(record)

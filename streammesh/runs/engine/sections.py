@@ -22,6 +22,8 @@ class Section(NamedTuple):
     inline_threads: bool
     #: The digest of the value on which its library steps depend.
     depends_on: Record | None
+    #: See `Edit.chain`. A section shares it with an outer one of the same name.
+    chain: set[str]
 
 
 #: Tasks inherit the section in which they are created. Steps do not, because of the variable's prefix.
@@ -36,9 +38,11 @@ def open_section(name: Any, inline_threads: bool, depends_on: Record | None = No
             f"invalid section name {name!r:.80}: use 1 to 64 characters of A-Z a-z 0-9 . _ - and start with a letter "
             "or an underscore; 'c' followed only by digits and dots is reserved"
         )
-    if depends_on is None and (outer := current_section.get()) is not None:
+    outer = current_section.get()
+    if depends_on is None and outer is not None:
         depends_on = outer.depends_on
-    token = current_section.set(Section(name, inline_threads, depends_on))
+    chain = outer.chain if outer and outer.name == name else set()
+    token = current_section.set(Section(name, inline_threads, depends_on, chain))
     try:
         yield
     finally:

@@ -1,40 +1,47 @@
-"""Compares the dataclasses and models that a replayed local step takes with those that the journal has recorded.
+"""Compares the objects that a replayed local step takes with those that the journal has recorded.
 
-The fingerprint in `input_digest` covers only their class, so this uses the exact digest from `call_digest`. Released
-programs may pass other values in each replay. A difference therefore stops only the release check and tests.
+The fingerprint in `input_digest` covers only their class, so this uses the exact digest from `call_digest`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from enum import Enum
+from functools import lru_cache
 from itertools import chain, combinations, islice
 from types import FunctionType
-from typing import Any, NamedTuple
+from typing import Any
 
 from streammesh.runs.engine.call_digest import MAX_PARTS, Digest, FormerFields, bound_to, main_part, ordered_parts
 from streammesh.runs.engine.input_digest import SKETCH_DEPTH, SKETCH_ITEMS
 from streammesh.runs.engine.journal_records import Record
+from streammesh.runs.engine.received_fields import optional_fields
+from streammesh.runs.step_arguments.named_objects import is_others
 from streammesh.serialization.plain_json import SCALARS
-from streammesh.serialization.pydantic_models import fields_of
+from streammesh.serialization.pydantic_models import fields_of, holds_classes
 
 #: How many combinations of new aliases and defaults are tried.
 _MAX_READINGS = 64
+#: Larger arguments get no digests of their fields, which would cost more than the step.
+_MAX_CONTAINERS = 100
 
 
-class ChangedStep(NamedTuple):
-    """A recorded step to which the code passes values with the main digest ``now``, at the line ``where``."""
+def models_of(args: tuple[Any, ...], kwargs: Mapping[str, Any], shared: Container[int]) -> list[Any]:
+    """Return the arguments that hold the run's own dataclasses or models."""
+    values = (*args, *map(kwargs.get, sorted(kwargs))) if kwargs else args
+    return [
+        value for value in values if type(value) not in SCALARS and id(value) not in shared and holds_classes(value)
+    ]
 
-    path: str
-    name: str
-    now: str
-    where: str
 
-    def __str__(self) -> str:
-        return (
-            f"at path {self.path!r} the journal has step {self.name!r} with other field values than the code passes, "
-            "so its recorded result may belong to another call; guard a code change with run.patched(…), and take "
-            f"times and IDs from run.now() and run.uuid(){self.where}"
-        )
+def fields_in(models: list[Any]) -> Record:
+    """Return the record fields for the result of `models_of`."""
+    return optional_fields(models, _MAX_CONTAINERS) if models else {}
+
+
+def takes_models(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a call has a dataclass or model among the values that a fingerprint samples."""
+    return _holds([*_defaults(function), *args, *kwargs.values(), *bound_to(function, ())], fields_of)
 
 
 def changed_digest(
@@ -44,11 +51,9 @@ def changed_digest(
     kwargs: Mapping[str, Any],
     digest: Callable[..., Digest],
 ) -> str:
-    """Return the main digest of a call with typed arguments if it differs from the record ``known``, otherwise ''."""
-    in_defaults = (
-        type(function) is FunctionType and "<" in function.__qualname__ and _is_typed(function.__defaults__ or ())
-    )
-    if "args" not in known or not (in_defaults or _is_typed([*args, *kwargs.values(), *bound_to(function, ())])):
+    """Return the main digest of a call with objects if it differs from the record ``known``, otherwise ''."""
+    in_defaults = _holds(_defaults(function), _is_compared)
+    if not (in_defaults or _holds([*args, *kwargs.values(), *bound_to(function, ())], _is_compared)):
         return ""
     now = digest()
     # A dash means that the call cannot be copied.
@@ -60,15 +65,25 @@ def changed_digest(
     return "" if _has_former_fields(known, digest) else main_part(now)
 
 
-def _is_typed(values: Iterable[Any], depth: int = SKETCH_DEPTH) -> bool:
-    """Return whether there is a dataclass or model among the values that a fingerprint samples."""
+def _defaults(function: Callable[..., Any]) -> tuple[Any, ...]:
+    return (function.__defaults__ or ()) if type(function) is FunctionType and "<" in function.__qualname__ else ()
+
+
+@lru_cache(1000)
+def _is_compared(kind: type) -> bool:
+    """A fingerprint covers an enum, and the text of an error changes between releases."""
+    return fields_of(kind) is not None or (is_others(kind.__module__) and not issubclass(kind, (Enum, BaseException)))
+
+
+def _holds(values: Iterable[Any], is_wanted: Callable[[type], object], depth: int = SKETCH_DEPTH) -> bool:
+    """Return whether an object of a wanted class is among the values that a fingerprint samples."""
     for value in islice(values, SKETCH_ITEMS):
         if (kind := type(value)) in SCALARS:
             continue
         if not issubclass(kind, (dict, list, tuple, set, frozenset)):
-            if fields_of(kind) is not None:
+            if is_wanted(kind) not in (None, False):
                 return True
-        elif depth and _is_typed(value.values() if issubclass(kind, dict) else value, depth - 1):
+        elif depth and _holds(value.values() if issubclass(kind, dict) else value, is_wanted, depth - 1):
             return True
     return False
 
@@ -82,7 +97,9 @@ def _has_former_fields(known: Record, digest: Callable[..., Digest]) -> bool:
 
 
 def _has_same_values(known: Record, now: Digest) -> bool:
-    """Return whether a release has only changed names, or added or removed fields."""
+    """Return whether a release has only changed names, or added or removed fields that have no digests."""
     shorter, longer = sorted((ordered_parts(known), ordered_parts(now)), key=len)
+    if "optional" in known and len(shorter) < len(longer):
+        return False
     remaining = iter(longer)
     return bool(shorter) and len(longer) < MAX_PARTS and all(part in remaining for part in shorter)
