@@ -11,7 +11,7 @@ from typing import Any
 
 from streammesh.declarations.signature import asked_shape
 from streammesh.errors import ConfigError, InvalidPayload
-from streammesh.runs.engine.call_digest import value_digest
+from streammesh.runs.engine.call_digest import main_description, value_digest
 from streammesh.runs.engine.commands import SAME_WAIT_MS, Commands
 from streammesh.runs.engine.edited_calls import Remedy
 from streammesh.runs.engine.input_digest import digested
@@ -69,26 +69,28 @@ async def ask(
     end = commands.loop.now + duration if duration is not None else None
     rejected: list[str] = []
     explained = False
-    remedy = Remedy.REPEAT
+    # A name that an earlier question has does not identify this one.
+    remedy, own_name = Remedy.REPEAT, "" if label in commands.asked else label
     while True:
         left = max(1, int((end - commands.loop.now) * 1000)) if end is not None else 0
-        given = _record_fields(body, data, left)
         if label in commands.asked or (label and commands.cursor.start.generation):
             body["repeated"] = True
-        elif label:
+        if label and label not in commands.asked:
             commands.asked += (label,)
         text = codec.encode(body, limit=MAX_QUESTION_BYTES, what="question")
         if commands.may_send(path):
             text = _with_details(text, data, schema, len(rejected), explained)
+        given = _record_fields(body, own_name, data, left)
         if rejected:
             given |= {"replaces": rejected[-1], "problem": body["problem"]}
-        commands.identify(path, "ask", name, given, partial(value_digest, [question, body.get("options")], to=to))
+        digest = partial(value_digest, [question, body.get("options")], to=to, data=data is not None and given["terms"])
+        commands.identify(path, "ask", name, given, digest)
         known = _issue(commands, name, given, Effect("ask", path, (left, to, text)), remedy)
         answer = await _answer(commands, path, known, left)
         by, note = commands.respondents.pop(path, ("", ""))
         if answer is _AGAIN:
             path = commands.path(path_name)
-            if _key(known, known) != _key(given, known):
+            if _is_other(known, given):
                 # A question that contains the wall clock would be asked forever.
                 remedy, end = Remedy.REFUSE, commands.loop.now + duration if duration is not None else None
             continue
@@ -147,22 +149,30 @@ def _problem(commands: Commands, error: ValueMismatch, to: str) -> str:
     return "the answer could not be validated"
 
 
-def _record_fields(body: dict[str, Any], data: Any, timeout_ms: int) -> Record:
+def _record_fields(body: dict[str, Any], name: str, data: Any, timeout_ms: int) -> Record:
     fields: Record = {"to": body["to"]} if body["to"] else {}
     fields |= digested([body["question"], body.get("options")])
-    if "name" in body:
-        fields["label"] = body["name"]
-    if "name" in body or data is not None:
-        fields["terms"] = digested([body.get("options"), data]).get("digest", "")
+    fields["terms"] = digested([body.get("options"), None if data is None else main_description(data)])["digest"]
+    if name:
+        fields["label"] = name
     if timeout_ms:
         fields["timeout"] = timeout_ms
     return fields
 
 
-def _key(question: Record, known: Record) -> str:
-    """Identify a question by the fields that the record ``known`` has. A name stands for the text."""
-    subject = question.get("label" if "label" in known and "label" in question else "digest")
-    return f"{question.get('to', '')} {subject} {question.get('terms') if 'terms' in known else ''}"
+def _key(question: Record, like: Record, by: str = "digest") -> str:
+    """Identify a question by its text or its name. The record ``like`` has no terms if it is from release 0.8."""
+    return f"{question.get('to', '')} {question.get(by)} {question.get('terms') if 'terms' in like else ''}"
+
+
+def _subject(known: Record, given: Record) -> str:
+    """A name stands for the text."""
+    return "label" if "label" in known and "label" in given else "digest"
+
+
+def _is_other(known: Record, given: Record) -> bool:
+    by = _subject(known, given)
+    return _key(known, known, by) != _key(given, known, by)
 
 
 def _issue(commands: Commands, name: str, given: Record, effect: Effect, remedy: Remedy) -> Record:
@@ -172,12 +182,13 @@ def _issue(commands: Commands, name: str, given: Record, effect: Effect, remedy:
     if known is None or known["what"] != "ask":
         commands.issue("ask", name, given, effect, path)
         if commands.edits.displaced:
-            commands.check_new_call(path, "ask", name, _key(given, given), _key(given, {}))
+            commands.check_new_call(path, "ask", name, _key(given, given, "label"), _key(given, given), _key(given, {}))
         return given
     # The rule for edits decides about the text, so `issue` compares only the position.
     commands.issue("ask", known["name"], known, effect, path)
     if "digest" in known:
-        commands.note_edit(known, _key(known, known), _key(given, known), remedy)
+        by, remedy = (_subject(known, given), remedy) if _is_other(known, given) else ("digest", Remedy.KEEP)
+        commands.note_edit(known, _key(known, known, by), _key(given, known, by), remedy)
     return known
 
 

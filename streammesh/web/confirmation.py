@@ -21,7 +21,7 @@ _PROMPTS = {
     ("bulk", "stop"): ("Stop this bulk action", "Processed items are not reverted. Remaining items are skipped."),
     ("dead", "remove"): ("Delete these dead letters", "They are deleted permanently, and their tasks are not retried."),
     ("inbox", "decline"): ("Decline this question", "The run fails unless its workflow handles a declined question."),
-    ("runs", "accept"): ("Accept the changes", "Recorded calls keep their results, whatever their arguments."),
+    ("runs", "accept"): ("Accept the changes", "The changed calls keep their recorded results."),
     ("runs", "cancel"): ("Cancel this run", "The workflow is asked to stop, and its cleanup code can run."),
     ("runs", "terminate"): ("Terminate this run", "The run ends immediately, without running its cleanup code."),
     ("run list", "cancel"): ("Cancel these runs", "The workflows are asked to stop, and their cleanup code can run."),

@@ -44,10 +44,10 @@ class Client:
     def __init__(self, item):
         self.item = item
 
-    async def look(self, order: int) -> str:
+    async def look(self, order: int, note: str) -> str:
         return await scene.echo(self.item)
 
-    async def look2(self, order: int) -> str:
+    async def look2(self, order: int, note: str) -> str:
         return await scene.echo(self.item)
 
 
@@ -80,7 +80,7 @@ async def step_object(run, item, text, renamed):
 
 async def step_method(run, item, text, renamed):
     client = client_a if item == "A" else client_b if item == "B" else client_c
-    return await run.step(client.look2 if renamed else client.look, 7)
+    return await run.step(client.look2 if renamed else client.look, 7, "urgent")
 
 
 async def task(run, item, text, renamed):

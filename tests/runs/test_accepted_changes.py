@@ -1,7 +1,9 @@
 """After an operator has accepted changed arguments, recorded calls keep their results and nothing runs again."""
 
 import asyncio
+import re
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -211,6 +213,29 @@ async def test_an_acceptance_covers_only_the_changes_that_made_the_run_stuck(mes
     await run.resume(accept_changes=True)
     releases = [("eve", "bob"), ("joe", "bob"), ("eve", "joe"), ("ada", "bob"), ("eve", "bob")]
     assert [await outcome(*texts) for texts in releases] == ["parked", "stuck", "stuck", "parked", "parked"]
+
+
+@pytest.mark.leaves_work
+async def test_the_error_describes_every_line_that_an_acceptance_covers(mesh):
+    def code(text):
+        async def review(run: Run) -> None:
+            for name in "aabcde":
+                await run.library_step(name, partial(prompt, name), fingerprint=[name, text])
+            await run.sleep(3600)
+
+        return release(review)
+
+    run = await mesh.start("review")
+    await run_until_idle(mesh, code("old"), timers=False)
+    await run.pause()
+    await run.resume()
+    errors = []
+    for _ in range(2):
+        await run_until_idle(mesh, code("new"), timers=False)
+        errors.append(await error_of(run))
+        await run.resume(accept_changes=True)
+    assert [re.findall(r"at path '(\w)", error) for error in errors] == [[*"abcd"], ["e"]]
+    assert errors[0].count("and 1 more of that line") == 1
 
 
 @pytest.mark.leaves_work

@@ -9,9 +9,10 @@ from datetime import timedelta
 from functools import partial
 
 import pytest
+from pydantic import BaseModel, Field
 
 from streammesh import Agent, Run
-from streammesh.errors import NonDeterminism
+from streammesh.errors import NonDeterminism, StepFailed
 from streammesh.runs.replay import replay
 from streammesh.testing import assert_replays, run_until_idle, working
 from tests.cli.conftest import Cli
@@ -104,6 +105,59 @@ async def test_a_question_that_differs_in_every_replay_is_repeated_once(mesh):
     assert "has not used its outcome yet" in (await run.head()).fields["error"]
 
 
+class Claim(BaseModel):
+    eur: int
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+
+
+async def test_generated_fields_in_the_data_of_a_question_are_no_edit(mesh):
+    async def case(run: Run):
+        return await run.ask("Pay?", data=Claim(eur=5))
+
+    await mesh.start("case", id="case")
+    await run_until_idle(mesh, release(case), timers=False)
+    assert await answer(mesh, release(case)) == []
+
+
+@pytest.mark.leaves_work
+async def test_a_shared_name_does_not_hide_moved_questions(mesh):
+    def confirming(*texts):
+        async def case(run: Run):
+            return [await run.ask(text, name="confirm") for text in texts]
+
+        return release(case)
+
+    run = await mesh.start("case", id="case")
+    await run_until_idle(mesh, confirming("Address?", "Gift?", "Refund?"), timers=False)
+    await answer(mesh, confirming("Address?", "Gift?", "Refund?"))
+    with pytest.raises(pytest.fail.Exception, match="moved"):
+        assert_replays(confirming("Gift?", "Address?", "Refund?"), await run.history())
+    assert [question.text for question in await answer(mesh, confirming("Address?", "Refund?"))] == ["Refund?"]
+    shown = await asyncio.to_thread(Cli(mesh.url, mesh.namespace), "run", "show", "case")
+    assert "discard outcome of ask.1" in shown.out
+
+
+@pytest.mark.leaves_work
+async def test_a_retry_asks_again_if_the_data_has_changed(mesh):
+    async def price():
+        return prices.pop()
+
+    async def case(run: Run):
+        try:
+            await run.ask("Refund?", data=await run.step(price))
+        except StepFailed:
+            await run.ask("Refund?", data=50)
+            raise
+
+    prices, run = [], await mesh.start("case", id="case")
+    await run_until_idle(mesh, release(case), timers=False)
+    await answer(mesh, release(case))
+    prices.append(5000)
+    await run.retry()
+    await run_until_idle(mesh, release(case), timers=False)
+    assert [question.data for question in await mesh.inbox.questions()] == [5000]
+
+
 async def until(run, seconds):
     await run.sleep_until(run.now() + timedelta(seconds=seconds))
 
@@ -139,6 +193,16 @@ async def test_a_longer_wait_applies_to_a_waiting_run(mesh, mesh_clock, how):
         await mesh_clock.advance(days=6)
         assert await run.result(30) == days
     assert_replays(agent, await run.history())
+
+
+async def test_the_rest_of_a_wait_passes_while_the_run_is_paused(mesh, mesh_clock):
+    run = await mesh.start("case")
+    await run_until_idle(mesh, waiting("sleep", 3), timers=False)
+    await run.pause()
+    async with working(mesh, waiting("sleep", 7)):
+        await mesh_clock.advance(days=10)
+        await run.resume()
+        assert await run.result(30) == 10
 
 
 async def test_a_date_from_the_wall_clock_is_extended_once(mesh, mesh_clock):

@@ -41,13 +41,14 @@ def release(kind, call, **changes):
 
 async def history_of(mesh, agent, **received):
     run = await mesh.start("pipeline", signals=[("extracted", {"path": "a.mp3", "rate": 44, **received})])
+    await run.signal("unrelated", {"title": "Live"})
     await run_until_idle(mesh, agent)
     return await run.history()
 
 
 def matches(agent, history):
     try:
-        assert_replays(agent, history, allow_drop=["format", "title"])
+        assert_replays(agent, history, allow_drop=["format", "title", "unrelated"])
     except pytest.fail.Exception as error:
         assert "the journal has" in str(error)  # noqa: PT017
         return False

@@ -45,7 +45,7 @@ def test_a_changed_question_is_asked_again_when_its_answer_arrives(question: tup
     assert ([record["path"] for record in records], ending) == (["patched/again ask.0", "ask.1"], None)
 
 
-def test_an_unchanged_question_keeps_its_answer_if_it_gains_a_name_and_data() -> None:
+def test_a_question_of_an_earlier_release_keeps_its_answer_if_it_gains_a_name_and_data() -> None:
     async def workflow(run: Run, order: int) -> str:
         return await run.ask(ORIGINAL[0], options=ORIGINAL[1], to="finance", name="refund", data=order)
 

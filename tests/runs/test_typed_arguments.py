@@ -1,7 +1,7 @@
 """A replay compares the fields of the dataclasses and models that a local step takes."""
 
 import uuid
-from dataclasses import field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from functools import partial
 
 import pytest
@@ -118,6 +118,22 @@ async def test_replaying_every_step_notices_a_random_field(mesh):
     agent = release(lambda number, cents: kind(number=str(uuid.uuid4()), cents=cents))
     head = await (await parked(mesh, agent, replay_every_step=True)).head()
     assert (head.state, MISMATCH in head.fields["error"]) == ("stuck", True)
+
+
+@dataclass(frozen=True)
+class Settings:
+    api_key: str
+
+
+SETTINGS = Settings("first")
+
+
+async def test_rotated_settings_stop_no_run_that_has_used_the_result(mesh, monkeypatch):
+    agent = release(data(), call=lambda run, invoice: run.step(pay, SETTINGS, invoice))
+    handle = await parked(mesh, agent)
+    monkeypatch.setitem(globals(), "SETTINGS", Settings("second"))
+    verdict = ReleaseCheck(agent.workflows).verdict(await read_run(mesh.journal, handle.id))
+    assert (verdict.mismatches, len(verdict.edits)) == ({}, 1)
 
 
 @pytest.mark.parametrize("began_before_0_9", [False, True])

@@ -190,6 +190,11 @@ def description_of(value: Any) -> str:
     return "" if _UNKNOWN in detail else f"{main} {detail}"
 
 
+def main_description(value: Any) -> str:
+    """Describe a value without the fields that have their default, or that a factory has made."""
+    return _CallReader((), str, (), {}, PrefixHash()).read(value)[0]
+
+
 def json_tables(value: Any, outlives: Callable[[Any], bool]) -> frozenset[int]:
     """Return the IDs of the run's large lists and dicts of JSON data in ``value``. Each is digested as a whole."""
     tables = set[int]()

@@ -20,6 +20,8 @@ from streammesh.text.commands import command_line
 
 #: How many changes the record of a stuck run describes, and the size of each call's arguments there.
 MAX_SHOWN, MAX_SHOWN_BYTES = 5, 8 * 1024
+#: How many changed lines a mismatch describes. An acceptance covers only those.
+MAX_LINES = 4
 _ACCEPTABLE = ("step", "call", "child", "auction", "collect")
 _DIGEST_CHARS = 8
 
@@ -33,6 +35,7 @@ class Change:
     where: str
     #: The new arguments, if they may be stored.
     arguments: Any = None
+    digests: str = ""
 
 
 def is_acceptable(known: Record) -> bool:
@@ -57,9 +60,8 @@ class ArgumentChanges:
         self.unaccepted: list[Change] = []
         #: By path: the successful calls that a mark covered before a retry superseded them.
         self.superseded: dict[str, RecordedCall] = {}
-        #: The digests of the accepted changes, and of the others.
+        #: The digests of the accepted changes.
         self._covered: set[str] = set()
-        self._uncovered: list[str] = []
 
     def read(self, records: Sequence[Record], known: Mapping[str, Record], calls: Iterable[RecordedCall]) -> None:
         """Index a journal that has a mark. ``known`` has its commands, and ``calls`` its calls if it was retried."""
@@ -83,10 +85,10 @@ class ArgumentChanges:
 
     def add(self, change: Change, now: str) -> None:
         """Note a change that no operator has accepted."""
-        self._uncovered.append(_digest(change.path, now))
         # A step can differ both in a plain argument and in an object.
         if not (self.unaccepted and self.unaccepted[-1].path == change.path):
             self.unaccepted.append(change)
+        self.unaccepted[-1].digests += _digest(change.path, now)
 
     def show(self, arguments: Any) -> None:
         """Keep the new arguments of the last change for the console, without the values that it would hide."""
@@ -96,13 +98,27 @@ class ArgumentChanges:
         """Return whether the call that was just issued at ``path`` is among the changes that `report` describes."""
         return 0 < len(self.unaccepted) <= MAX_SHOWN and self.unaccepted[-1].path == path
 
+    def _lines(self) -> list[list[Change]]:
+        """Group the changes by their line and the name of the call."""
+        lines: dict[tuple[str, str], list[Change]] = {}
+        for change in self.unaccepted:
+            lines.setdefault((change.where, change.path.rpartition(":")[2].rpartition(".")[0]), []).append(change)
+        return [*lines.values()][:MAX_LINES]
+
     def message(self, run: str) -> str:
-        """Describe the first change. Name the way to accept it, unless ``run`` is ''."""
+        """Describe the first change. Unless ``run`` is '', also describe all that accepting covers, and name the way."""
         first = self.unaccepted[0]
-        accept = ACCEPT_OFFER + command_line("run resume --accept-changes", run) if run else ""
-        return f"{first.reason}; guard the change with run.patched(…){accept}{first.where}"
+        if not run:
+            return f"{first.reason}; guard the change with run.patched(…){first.where}"
+        lines = [
+            f"{line.reason}{line.where * (line is not first)}{f' (and {len(more)} more of that line)' * bool(more)}"
+            for line, *more in self._lines()
+        ]
+        accept = ACCEPT_OFFER + command_line("run resume --accept-changes", run)
+        return f"{'; also, '.join(lines)}; guard the change with run.patched(…){accept}{first.where}"
 
     def report(self) -> bytes:
         """Return the field ``changes`` of the run's record. lua/run_act.lua reads its first member."""
+        covers = "".join(change.digests for line in self._lines() for change in line)
         calls = [{"path": change.path, "arguments": change.arguments} for change in self.unaccepted[:MAX_SHOWN]]
-        return codec.encode({"covers": "".join(self._uncovered), "count": len(self.unaccepted), "calls": calls})
+        return codec.encode({"covers": covers, "count": len(self.unaccepted), "calls": calls})

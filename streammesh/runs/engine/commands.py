@@ -38,7 +38,7 @@ from streammesh.runs.engine.shown_arguments import MAX_BEGIN_BYTES, ArgumentReco
 from streammesh.runs.engine.signals import Signals
 from streammesh.runs.engine.step_state.changes import LostUpdate
 from streammesh.runs.engine.step_state.tracking import StateTracker, result_of
-from streammesh.runs.engine.typed_arguments import changed_digest, fields_in, models_of, takes_models
+from streammesh.runs.engine.typed_arguments import changed_digest, fields_in, has_other_models, models_of
 from streammesh.runs.step_arguments.shared_objects import LazyOwnerSearch
 from streammesh.runtime.argument_copies import CopiedCall, Tables, all_scalars, detached
 from streammesh.serialization import codec
@@ -108,8 +108,8 @@ class Commands:
         #: For the release check: receives the place, the deserializer and the JSON of each typed value.
         self.on_read: Callable[[str, Callable[[Any], Any], Any], None] | None = None
         self._timer_paths: dict[int, str] = {}
-        #: By path: the effects of the timers whose length differs from their record.
-        self._resized: dict[str, Effect] = {}
+        #: For each timer whose length differs from its record: whether it is for a date, and its effect's last part.
+        self._resized: dict[str, tuple[bool, tuple[Any, ...]]] = {}
         #: The timers of waits that began after their dates, with those dates, and the date for the next timer.
         self.overdue: dict[str, float] = {}
         self._next_overdue = 0.0
@@ -310,10 +310,9 @@ class Commands:
 
     def _note_change(self, known: Record, fields: Record, difference: str, besides_arguments: str, body: bytes) -> None:
         """Raise NonDeterminism, unless only the arguments differ, and an operator has accepted that or still can."""
-        path, received = known["path"], self.cursor.received
-        if body and received and not besides_arguments and received.explain(known, fields, codec.decode_own(body)):
+        if body and not besides_arguments and self._passes_on(known, fields, body):
             return
-        changes, now = self._changes(), fingerprint(fields)
+        path, changes, now = known["path"], self._changes(), fingerprint(fields)
         reason = (
             f"at path {path!r} the journal has {(changes.is_accepted(path, now) and besides_arguments) or difference}"
         )
@@ -323,6 +322,13 @@ class Commands:
         self._refuse(Change(path, reason, self.lifecycle.where()), now)
         if body and changes.is_shown(path):
             changes.show(codec.decode_own(body))
+
+    def _passes_on(self, known: Record, fields: Record, arguments: bytes) -> bool:
+        """Tolerate a call that differs only in model fields that the run has received."""
+        if not (self.cursor.received and self.cursor.received.explain(known, fields, codec.decode_own(arguments))):
+            return False
+        self.edits.kept[known["path"]] = Edit(known, "", "", Remedy.KEEP, self.lifecycle.where())
+        return True
 
     def _changes(self) -> ArgumentChanges:
         changes = self.cursor.changes = self.cursor.changes or ArgumentChanges()
@@ -340,12 +346,12 @@ class Commands:
         cursor, path = self.cursor, known["path"]
         if was == now or not cursor.finds_edits or not self.compares(known):
             return
-        if cursor.fork and cursor.fork.has_new_input and cursor.fork.inherits(path):
-            return
+        # An inherited call may contain the ID, the input or the time of the original run.
+        original = cursor.fork if cursor.fork and cursor.fork.inherits(path) else None
         # Waits of equal length have nothing else in common.
-        if known["what"] != "timer":
+        if known["what"] != "timer" and not (original and original.has_new_input):
             self._check_in_place(known, was, now)
-        if not (cursor.changes and cursor.changes.is_accepted(path, now)):
+        if not (original or (cursor.changes and cursor.changes.is_accepted(path, now))):
             self.edits.waiting[path] = Edit(known, was, now, remedy, self.lifecycle.where(), chain)
 
     def _check_in_place(self, known: Record, was: str, now: str) -> None:
@@ -378,8 +384,7 @@ class Commands:
     def refuse_open_edits(self) -> None:
         """After the journal's last record, refuse the edited calls that are still open. Raises NonDeterminism."""
         for path, edit in self.edits.waiting.items():
-            is_inherited = self.cursor.fork and self.cursor.fork.inherits(path)
-            if edit.remedy is Remedy.REFUSE and path in self.pending and not (is_inherited or self.lifecycle.done):
+            if edit.remedy is Remedy.REFUSE and path in self.pending and not self.lifecycle.done:
                 self._refuse_edit(edit)
 
     def check_changes(self, *, acceptable: bool) -> None:
@@ -459,18 +464,16 @@ class Commands:
         self.outbox.starts.append(start)
 
     def _note_other_objects(
-        self, known: Record, now: str, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, known: Record, digest: Digest, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> None:
-        """Handle a recorded step whose objects have the main digest ``now``. Raises NonDeterminism."""
-        cursor, path = self.cursor, known["path"]
-        if cursor.received and "optional" in known:
-            models = models_of(*self._copy(path, function, args, kwargs, False)[0][1:])
-            if (fields := fields_in(models)) and cursor.received.explain(
-                known, fields, codec.decode_own(codec.encode_sorted(models))
-            ):
-                return
+        """Handle a recorded step whose objects have another ``digest``. Raises NonDeterminism."""
+        cursor, path, now = self.cursor, known["path"], main_part(digest)
+        call, _ = self._copy(path, function, args, kwargs, False)
+        fields = fields_in(models := models_of(*call[1:]))
+        if fields and self._passes_on(known, fields, codec.encode_sorted(models)):
+            return
         # Runs of earlier releases may pass other values in each replay.
-        if cursor.start.typed < 2 or not takes_models(function, args, kwargs):
+        if cursor.start.typed < 2 or not has_other_models(known, digest | fields, call):
             self.note_edit(known, main_part(known), now, Remedy.REFUSE)
         elif self.compares(known):
             self._check_in_place(known, main_part(known), now)
@@ -771,25 +774,24 @@ class Commands:
             self._note_sibling_sleep(path)
         if kind != "timeout" and self.signals.idle:
             self.signals.note_sleep()
-        self._issue_timer(fields, Effect("timer", path, (due, duration, *timeout)))
+        self._issue_timer(fields, Effect("timer", path, (due, duration, *timeout)), is_date=kind == "until")
 
-    def _issue_timer(self, fields: Record, effect: Effect) -> None:
-        path, cursor, due = effect.path, self.cursor, fields["due"]
+    def _issue_timer(self, fields: Record, effect: Effect, *, is_date: bool) -> None:
+        path, due = effect.path, fields["due"]
         if self.issue("timer", "timer", fields, effect, path):
             return
-        known = cursor.known.get(path, fields)
-        # A fork's clock jumps, and its inherited timers keep their remaining time.
-        if abs(more := due - known.get("due", due)) > SAME_WAIT_MS and not (cursor.fork and cursor.fork.inherits(path)):
+        known = self.cursor.known.get(path, fields)
+        if abs(more := due - known.get("due", due)) > SAME_WAIT_MS:
             # A date that comes from the wall clock is later in every replay, so it is extended only once.
-            extends = more > 0 and not (effect.args[1] == "" and is_repeat(known))
+            extends = more > 0 and not (is_date and is_repeat(known))
             self.note_edit(known, str(known["due"]), str(due), Remedy.EXTEND if extends else Remedy.KEEP)
-            self._resized[path] = effect
+            self._resized[path] = is_date, effect.args[2:]
 
     def fire(self, path: str, handle: asyncio.TimerHandle) -> None:
         """End a wait. If its timer was for a shorter wait than the code's, wait for the rest of the time instead."""
-        cursor, rest, effect = self.cursor, REST.format(path), self._resized.pop(path, None)
-        if effect is not None:
-            self._receive(path)
+        cursor, rest = self.cursor, REST.format(path)
+        is_date, timeout = self._resized.pop(path, (False, ()))
+        self._receive(path)
         if path not in self.edits.stale and rest not in cursor.known:
             self.fired = path, cursor.consumed
             self.loop.fire(handle)
@@ -799,9 +801,10 @@ class Commands:
         if path in self.lifecycle.work:
             self.lifecycle.work[rest] = self.lifecycle.work[path]
         known, due = cursor.known[path], int(handle.when() * 1000) + 1
-        _, duration, *timeout = effect.args if effect else (due, 0)
-        duration = duration if duration == "" else max(0, due - known["due"])
-        self._issue_timer({"due": due, **only(known, ["wait"])}, Effect("timer", rest, (due, duration, *timeout)))
+        # A duration has counted from its commit, which can be later than the run's clock.
+        end = due if is_date else int(self.loop.now * 1000) + max(0, due - known["due"])
+        effect = Effect("timer", rest, (end, "", *timeout))
+        self._issue_timer({"due": due, **only(known, ["wait"])}, effect, is_date=is_date)
 
     def _note_sibling_sleep(self, path: str) -> None:
         """A saga waits for a sibling that is between two steps, as in a backoff, but not for one that has not begun."""

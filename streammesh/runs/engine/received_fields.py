@@ -48,26 +48,39 @@ class ReceivedFields:
 
     def __init__(self, records: Iterable[Record]) -> None:
         self._values = [record.get("input") or record.get("result") or record.get("payload") for record in records]
-        self._by_name: dict[str, set[bytes]] = {}
+        #: By field, and by the names of the members of the objects that have it: the JSON of its values.
+        self._by_name: dict[str, dict[frozenset[str], set[bytes]]] = {}
 
     def explain(self, known: Record, now: Record, arguments: Any) -> bool:
         """Return whether only received fields make the call ``now``, with the JSON ``arguments``, differ."""
-        names = one_sided(known, now)
-        return bool(names) and all(self._has(name, [known.get("payload"), arguments]) for name in names or ())
+        if not (names := one_sided(known, now)):
+            return False
+        unshared = known["optional"].keys() ^ now["optional"].keys()
+        passed = [*_objects_in([known.get("payload"), arguments])]
+        shapes = {frozenset(one) for one in passed}
+        for name in names:
+            received = set[bytes]()
+            for members, values in self._objects_with(name).items():
+                # A member of that name in an unrelated object proves nothing.
+                if (rest := members - unshared) and any(rest <= shape for shape in shapes):
+                    received |= values
+            # The recorded value of a field is unknown unless the payload is small.
+            if not received or any(codec.encode_sorted(one[name]) not in received for one in passed if name in one):
+                return False
+        return True
 
-    def _has(self, name: str, passed: Any) -> bool:
-        """The recorded value of a field is unknown unless the payload is small. Its name must be enough then."""
+    def _objects_with(self, name: str) -> dict[frozenset[str], set[bytes]]:
         if name not in self._by_name:
-            self._by_name[name] = {*_values_of(name, self._values)}
-        received = self._by_name[name]
-        return bool(received) and received.issuperset(_values_of(name, passed))
+            found = self._by_name[name] = {}
+            for one in _objects_in(self._values):
+                if name in one:
+                    found.setdefault(frozenset(one), set()).add(codec.encode_sorted(one[name]))
+        return self._by_name[name]
 
 
-def _values_of(name: str, value: Any) -> Iterator[bytes]:
-    """Yield the JSON of the values of all members called ``name``."""
+def _objects_in(value: Any) -> Iterator[Mapping[str, Any]]:
     if isinstance(value, Mapping):
-        if name in value:
-            yield codec.encode_sorted(value[name])
+        yield value
         value = [*value.values()]
     for item in value if isinstance(value, list) else ():
-        yield from _values_of(name, item)
+        yield from _objects_in(item)

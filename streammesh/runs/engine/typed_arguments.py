@@ -15,8 +15,9 @@ from typing import Any
 from streammesh.runs.engine.call_digest import MAX_PARTS, Digest, FormerFields, bound_to, main_part, ordered_parts
 from streammesh.runs.engine.input_digest import SKETCH_DEPTH, SKETCH_ITEMS
 from streammesh.runs.engine.journal_records import Record
-from streammesh.runs.engine.received_fields import optional_fields
+from streammesh.runs.engine.received_fields import one_sided, optional_fields
 from streammesh.runs.step_arguments.named_objects import is_others
+from streammesh.runtime.argument_copies import CopiedCall
 from streammesh.serialization.plain_json import SCALARS
 from streammesh.serialization.pydantic_models import fields_of, holds_classes
 
@@ -39,9 +40,24 @@ def fields_in(models: list[Any]) -> Record:
     return optional_fields(models, _MAX_CONTAINERS) if models else {}
 
 
-def takes_models(function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bool:
-    """Return whether a call has a dataclass or model among the values that a fingerprint samples."""
-    return _holds([*_defaults(function), *args, *kwargs.values(), *bound_to(function, ())], fields_of)
+def has_other_models(known: Record, now: Record, call: CopiedCall) -> bool:
+    """Return whether the values of the run's own dataclasses or models may be what has changed.
+
+    Otherwise it is a client, its settings or a name. ``now`` has the call's digest, and its result of `fields_in`.
+    """
+    function, args, kwargs, shared = call
+
+    def has_models(*values: Any) -> bool:
+        return _holds([value for value in values if id(value) not in shared], fields_of)
+
+    # The parts cover neither a lambda's defaults nor the names of keyword arguments.
+    if has_models(*_defaults(function)):
+        return True
+    if len(kwargs) < 2 and _has_same_values(known, now):
+        return False
+    return has_models(*bound_to(function, shared)) or (
+        has_models(*args, *kwargs.values()) and one_sided(known, now) != set()
+    )
 
 
 def changed_digest(
@@ -50,19 +66,13 @@ def changed_digest(
     args: tuple[Any, ...],
     kwargs: Mapping[str, Any],
     digest: Callable[..., Digest],
-) -> str:
-    """Return the main digest of a call with objects if it differs from the record ``known``, otherwise ''."""
-    in_defaults = _holds(_defaults(function), _is_compared)
-    if not (in_defaults or _holds([*args, *kwargs.values(), *bound_to(function, ())], _is_compared)):
-        return ""
-    now = digest()
+) -> Digest | None:
+    """Return the digest of a call with objects if it differs from the record ``known``."""
+    if not _holds([*_defaults(function), *args, *kwargs.values(), *bound_to(function, ())], _is_compared):
+        return None
     # A dash means that the call cannot be copied.
-    if main_part(now) in ("-", main_part(known)):
-        return ""
-    # The parts cover neither a lambda's defaults nor the names of keyword arguments.
-    if not in_defaults and len(kwargs) < 2 and _has_same_values(known, now):
-        return ""
-    return "" if _has_former_fields(known, digest) else main_part(now)
+    is_same = main_part(now := digest()) in ("-", main_part(known)) or _has_former_fields(known, digest)
+    return None if is_same else now
 
 
 def _defaults(function: Callable[..., Any]) -> tuple[Any, ...]:
