@@ -57,7 +57,7 @@ def exported_run(records: list[Record], id: str | None = None) -> StoredRun:
     return StoredRun(id or records[0].get("id", ""), records, rested)
 
 
-class Verdict(NamedTuple):
+class RunVerdict(NamedTuple):
     """By location: why a release cannot continue a run or would lose its data, and its tolerated edits."""
 
     mismatches: dict[str, str]
@@ -79,18 +79,18 @@ class ReleaseCheck(NamedTuple):
         )
         return replace(report, losses=tuple(loss for loss in report.losses if not loss.is_allowed(self.allowed_drops)))
 
-    def verdict(self, run: StoredRun) -> Verdict:
+    def verdict(self, run: StoredRun) -> RunVerdict:
         """Check a run of any workflow."""
         if run.workflow not in self.workflows:
-            return Verdict({run.workflow: "the code no longer has this version of the workflow"}, [])
+            return RunVerdict({run.workflow: "the code no longer has this version of the workflow"}, [])
         try:
             report = self.replay(run)
         except MeshError as error:
             found = _LOCATION.search(str(error))
-            return Verdict(
+            return RunVerdict(
                 {found[1]: str(error)[: found.start()].rstrip()} if found else {run.workflow: str(error)}, []
             )
-        return Verdict(
+        return RunVerdict(
             {f"{run.workflow} {loss.field}": advice_on(loss) for loss in report.losses}, edits_of(run, report)
         )
 

@@ -74,12 +74,6 @@ class OnceRejected(dict[str, object]):
         self.error = error
 
 
-class UnstableKey(str):
-    """A ``retry_key`` that may differ between processes, so that a replay cannot compare it."""
-
-    __slots__ = ()
-
-
 class Match(Enum):
     """The result of comparing two calls."""
 

@@ -106,7 +106,7 @@ class ArgumentChanges:
         return [*lines.values()][:MAX_LINES]
 
     def message(self, run: str) -> str:
-        """Describe the first change. Unless ``run`` is '', also describe all that accepting covers, and name the way."""
+        """Describe the first change. Unless ``run`` is '', offer to accept the changes, and describe all of them."""
         first = self.unaccepted[0]
         if not run:
             return f"{first.reason}; guard the change with run.patched(…){first.where}"
