@@ -24,13 +24,13 @@ def optional_fields(values: Any, most: int | None = None) -> Record:
     with suppress(Exception):
         found, changed = dict[str, list[Any]](), set[str]()
         rest = without_optional(values, found, changed, count() if most is None else iter(range(most)))
-        digests = {name: _digest(items, values) if name in changed else _DEFAULT for name, items in found.items()}
-        return {"optional": {"": _digest(rest, values), **digests}}
+        digests = {name: _digest(items) if name in changed else _DEFAULT for name, items in found.items()}
+        return {"optional": {"": _digest(rest), **digests}}
     return {}
 
 
-def _digest(part: Any, whole: Any) -> str:
-    return crc32(codec.encode_sorted(part, part_of=whole)).to_bytes(4)[1:].hex()
+def _digest(part: Any) -> str:
+    return crc32(codec.encode_sorted(part, checked=True)).to_bytes(4)[1:].hex()
 
 
 def one_sided(known: Record, now: Record) -> set[str] | None:
