@@ -1,4 +1,4 @@
-"""The lanes of ops/release. They take about an hour on two slow cores."""
+"""The lanes of ops/release."""
 
 from __future__ import annotations
 
