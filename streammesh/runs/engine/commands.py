@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
-from streammesh.errors import ConfigError, InvalidPayload, NonDeterminism, PayloadTooLarge
+from streammesh.errors import ConfigError, InvalidPayload, NonDeterminism, PayloadError, PayloadTooLarge
 from streammesh.runs.engine.call_digest import (
     OPAQUE,
     Digest,
@@ -470,8 +470,10 @@ class Commands:
         cursor, path, now = self.cursor, known["path"], main_part(digest)
         call, _ = self._copy(path, function, args, kwargs, False)
         fields = fields_in(models := models_of(*call[1:]))
-        if fields and self._passes_on(known, fields, codec.encode_sorted(models)):
-            return
+        # A step may take values that are not JSON.
+        with suppress(PayloadError):
+            if fields and self._passes_on(known, fields, codec.encode_sorted(models)):
+                return
         # Runs of earlier releases may pass other values in each replay.
         if cursor.start.typed < 2 or not has_other_models(known, digest | fields, call):
             self.note_edit(known, main_part(known), now, Remedy.REFUSE)
