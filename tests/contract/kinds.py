@@ -408,6 +408,7 @@ async def start_step(lab: Lab, id: str, payload: dict, **options: Any) -> Any:
 )
 async def update(lab: Lab, id: str, payload: dict, **options: Any) -> Any:
     run = await lab.mesh.start("job", {}, id=run_id(id, options.get("key")), **options)
-    with suppress(ResultTimeout):
+    # A quick agent may already have failed the update, which the job reads again later.
+    with suppress(ResultTimeout, UpdateFailed):
         await lab.client.run(run.id).update("job", payload, id=UPDATE, timeout=0)
     return run
