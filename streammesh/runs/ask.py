@@ -187,7 +187,9 @@ def _issue(commands: Commands, name: str, given: Record, effect: Effect, remedy:
     # The rule for edits decides about the text, so `issue` compares only the position.
     commands.issue("ask", known["name"], known, effect, path)
     if "digest" in known:
-        by, remedy = (_subject(known, given), remedy) if _is_other(known, given) else ("digest", Remedy.KEEP)
+        # Only different names tell more than the texts do about a question that has moved.
+        by = "digest" if known.get("label") == given.get("label") else _subject(known, given)
+        remedy = remedy if _is_other(known, given) else Remedy.KEEP
         commands.note_edit(known, _key(known, known, by), _key(given, known, by), remedy)
     return known
 
