@@ -73,7 +73,7 @@ def test_replay_checks_app_code_against_a_journal(press: Cli) -> None:
     assert (told.code, told.json["ok"]) == (1, False)
     journal = press.ok("run", "history", "drying", "--json").out
     again = press("run", "replay", "--app", PRESS, "--journal", "-", "--json", stdin=journal)
-    assert again.json == {"run": "-", "ok": True, "records": 2, "ended": None, "asks": [], "remark": None}
+    assert again.json == {"run": "drying", "ok": True, "records": 2, "ended": None, "asks": [], "remark": None}
     assert press("run", "replay", "drying", "--app", "tests.cli.workflow_app:later").code == 2
     assert press("run", "replay", "--app", PRESS).code == 2
     press.ok("run", "cancel", "drying")

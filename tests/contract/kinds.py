@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from streammesh import Agent, Debounce, Message, Run
-from streammesh.errors import ResultTimeout, StepFailed, TooFewAnswers
+from streammesh.errors import ResultTimeout, StepFailed, TooFewAnswers, UpdateFailed
 from tests.contract import handlers
 from tests.contract.jobs import ERROR_FIELDS, UPDATE, ChildJob, Job, RunJob, UpdateJob
 from tests.support.eventually import eventually

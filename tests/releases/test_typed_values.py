@@ -62,6 +62,10 @@ def generated(seed, faults=None):
             continue  # Pydantic or dataclasses rejects this class.
 
 
+def _as_in_0_7(fields_of, *arguments):
+    return {name: value for name, value in fields_of(*arguments).items() if name != "optional"}
+
+
 def conversions(seed):
     """Yield the name and outcome of each conversion of one annotation's values."""
     annotation, make = generated(seed)
@@ -88,8 +92,8 @@ def conversions(seed):
             continue
         yield f"{turn} call digest", outcome(payload_digest, payload, True)
         yield f"{turn} digest of one argument", outcome(payload_digest, {"value": value})
-        yield f"{turn} call record", outcome(input_digest.given, body, payload)
-        yield f"{turn} child record", outcome(input_digest.given_to_child, payload)
+        yield f"{turn} call record", outcome(_as_in_0_7, input_digest.given, body, payload)
+        yield f"{turn} child record", outcome(_as_in_0_7, input_digest.given_to_child, payload)
         yield f"{turn} rebuilt", outcome(takes.bind, json.loads(body), "payload", "echo")
         yield f"{turn} rebuilt result", shape and outcome(shape.build, json.loads(body)["value"])
         for number in range(2):

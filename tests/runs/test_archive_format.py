@@ -80,4 +80,4 @@ async def test_large_value_is_archived_intact_even_if_chunk_boundaries_split_cha
     data = b"".join([piece async for piece in RunLines(mesh.store, mesh.keys, None).of(run)])
     (copy,) = parse_runs(data.split(b"\n"), "the lines")
     assert json.loads(copy.head.fields["result"]) == text
-    assert [*map(json.loads, copy.texts)] == await mesh.run("r").history()
+    assert [*map(json.loads, copy.texts)] == (await mesh.journal.whole("r"))[1]

@@ -62,7 +62,7 @@ async def test_succeeded_failed_and_cancelled_runs_are_archived_before_they_expi
     await (await mesh.start("unserved", id="terminated", retention=0)).terminate()
     ids = ["cancelled", "failed", "succeeded", "terminated"]
     assert [await ttl(mesh, id) for id in ids] == [-1] * 4
-    histories = [await mesh.run(id).history() for id in ids]
+    histories = [(await mesh.journal.whole(id))[1] for id in ids]
     runs = await archive.write()
     assert [run.head.state for run in runs] == ["cancelled", "failed", "succeeded", "cancelled"]
     assert [[read_record(text) for text in run.texts] for run in runs] == histories
