@@ -57,7 +57,7 @@ class ReceivedFields:
             return False
         unshared = known["optional"].keys() ^ now["optional"].keys()
         passed = [*_objects_in([known.get("payload"), arguments])]
-        shapes = {frozenset(one) for one in passed}
+        shapes = {frozenset(item) for item in passed}
         for name in names:
             received = set[bytes]()
             for members, values in self._objects_with(name).items():
@@ -65,16 +65,16 @@ class ReceivedFields:
                 if (rest := members - unshared) and any(rest <= shape for shape in shapes):
                     received |= values
             # The recorded value of a field is unknown unless the payload is small.
-            if not received or any(codec.encode_sorted(one[name]) not in received for one in passed if name in one):
+            if not received or any(codec.encode_sorted(item[name]) not in received for item in passed if name in item):
                 return False
         return True
 
     def _objects_with(self, name: str) -> dict[frozenset[str], set[bytes]]:
         if name not in self._by_name:
             found = self._by_name[name] = {}
-            for one in _objects_in(self._values):
-                if name in one:
-                    found.setdefault(frozenset(one), set()).add(codec.encode_sorted(one[name]))
+            for item in _objects_in(self._values):
+                if name in item:
+                    found.setdefault(frozenset(item), set()).add(codec.encode_sorted(item[name]))
         return self._by_name[name]
 
 
