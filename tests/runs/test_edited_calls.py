@@ -240,10 +240,11 @@ async def test_the_steps_of_a_conversation_follow_a_request_that_the_run_has_use
 
 
 @pytest.mark.leaves_work
-async def test_a_vote_among_other_voters_does_not_take_the_ballots(mesh):
-    def voting(voter):
+@pytest.mark.parametrize("recorded", [["sales"], None])
+async def test_a_vote_among_other_voters_does_not_take_the_ballots(mesh, recorded):
+    def voting(voters):
         async def case(run: Run):
-            await run.vote("Sign?", ["yes", "no"], voters=[voter], deadline=3600)
+            await run.vote("Sign?", ["yes", "no"], voters=voters, deadline=3600)
 
         return release(case)
 
@@ -256,14 +257,14 @@ async def test_a_vote_among_other_voters_does_not_take_the_ballots(mesh):
         return "yes"
 
     decided = asyncio.Event()
-    async with working(mesh, sales, voting("sales")):
+    async with working(mesh, sales, voting(recorded)):
         run = await mesh.start("case")
         await eventually(begun.is_set)
         history = await run.history()
         decided.set()
-    assert_replays(voting("sales"), history)
+    assert_replays(voting(recorded), history)
     with pytest.raises(pytest.fail.Exception, match="has not used its outcome yet"):
-        assert_replays(voting("legal"), history)
+        assert_replays(voting(["legal"]), history)
 
 
 def questions(first):
