@@ -34,6 +34,10 @@ def rows(count: int) -> list[dict[str, Any]]:
     return [{"id": n, "name": f"customer {n}", "score": n / 4, "note": None} for n in range(count)]
 
 
+def cart() -> Cart:
+    return Cart(id="o-1", lines=[Item(sku=f"sku-{i}", quantity=i, price=Decimal("12.50")) for i in range(20)])
+
+
 async def look(value: Any, n: int) -> int:
     return n
 
@@ -48,9 +52,14 @@ async def _steps_with(run: Run, value: Any, n: int) -> int:
     return n
 
 
+async def _calls_with(run: Run, value: Any, n: int) -> int:
+    for i in range(n):
+        await run.call("look", value=value, n=i)
+    return n
+
+
 async def step_model(run: Run, n: int) -> int:
-    lines = [Item(sku=f"sku-{i}", quantity=i, price=Decimal("12.50")) for i in range(20)]
-    return await _steps_with(run, Cart(id="o-1", lines=lines), n)
+    return await _steps_with(run, cart(), n)
 
 
 async def step_rows(run: Run, n: int) -> int:
@@ -68,11 +77,12 @@ async def step_new_text(run: Run, n: int) -> int:
     return n
 
 
+async def call_model(run: Run, n: int) -> int:
+    return await _calls_with(run, cart(), n)
+
+
 async def call_rows(run: Run, n: int) -> int:
-    value = rows(1700)
-    for i in range(n):
-        await run.call("look", value=value, n=i)
-    return n
+    return await _calls_with(run, rows(1700), n)
 
 
 async def long_chat(run: Run, n: int) -> int:
@@ -86,6 +96,6 @@ def new_agent(slots: int) -> Agent:
     """Return an agent with only these workflows. More queues would change the costs of the other workloads."""
     agent = Agent("values", slots=slots, lease=3600.0)
     agent.capability("look")(look)
-    for workflow in (step_model, step_rows, step_text, step_new_text, call_rows, long_chat):
+    for workflow in (step_model, step_rows, step_text, step_new_text, call_model, call_rows, long_chat):
         agent.workflow(workflow.__name__)(workflow)
     return agent

@@ -78,6 +78,7 @@ VALUES = {
     "step-rows-null": _values("step_rows", steps=5),
     "step-text-1m": _values("step_text", steps=4),
     "step-new-text": _values("step_new_text", steps=4),
+    "call-model": _values("call_model", steps=10),
     "call-rows-100k": _values("call_rows", steps=4),
     "chat-400": _values("long_chat", steps=8),
 }

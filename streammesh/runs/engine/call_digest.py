@@ -17,7 +17,6 @@ from __future__ import annotations
 import sys
 from binascii import b2a_base64
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -33,7 +32,7 @@ from zlib import crc32
 
 from streammesh.declarations.step_name import recorded_qualname
 from streammesh.errors import PayloadError, StepFailed
-from streammesh.runs.engine.input_digest import MAX_INLINE_BYTES, difference
+from streammesh.runs.engine.input_digest import MAX_INLINE_BYTES, core_json, difference
 from streammesh.runs.engine.journal_records import Record
 from streammesh.runs.engine.long_texts import LONG_TEXT, PrefixHash, long_repr
 from streammesh.runs.engine.step_state.objects import MAX_SEARCHED_ITEMS, Contents, contents_of, reachable
@@ -43,7 +42,7 @@ from streammesh.runtime.digested_classes import was_data
 from streammesh.runtime.value_kinds import facts_of
 from streammesh.serialization import codec
 from streammesh.serialization.plain_json import SCALARS, SortedJson, sorted_json, types_in
-from streammesh.serialization.pydantic_models import fields_of, has_factory, holds_classes, is_default, without_defaults
+from streammesh.serialization.pydantic_models import field_defaults, fields_of
 
 OPAQUE = "?"
 #: Marks the detail of a value that cannot be compared. `repr` never returns this character.
@@ -127,11 +126,16 @@ def json_for_digests(body: bytes, values: Mapping[str, Any]) -> SortedJson | Non
 
 
 def payload_digest(
-    values: Mapping[str, Any], checked: bool = False, plain: SortedJson | None = None, **options: Any
+    values: Mapping[str, Any],
+    checked: bool = False,
+    plain: SortedJson | None = None,
+    core: bytes | None = None,
+    **options: Any,
 ) -> Digest:
     """Digest the payload of a task or the input of a child. Accepts every payload that `codec.encode` accepts.
 
-    ``checked`` means that ``values`` has not changed since it passed `codec.encode`. ``plain`` is its JSON, if known.
+    ``checked`` means that ``values`` has not changed since it passed `codec.encode`. ``plain`` is its JSON, and
+    ``core`` the result of `core_json`, if known.
     """
     try:
         args = full = _digest_with(plain.text if plain else codec.encode_sorted(values, checked), options)
@@ -142,11 +146,8 @@ def payload_digest(
         return cast("Digest", OnceRejected(payload_digest(values, **options | {"key": f"{key:d}"}), error))
     if plain and len(values) > 1:
         return _with_parts(args, [*map(_digest, plain.first_values)])
-    if not SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
-        with suppress(Exception):
-            core = codec.encode_sorted(without_defaults(dict(values)), part_of=values)
-            if (main := _digest_with(core, options)) != full:
-                args = f"{main} {full}"
+    if (core := core_json(values) if core is None else core) and (main := _digest_with(core, options)) != full:
+        args = f"{main} {full}"
     parts = _split(arguments := [*islice(values.values(), MAX_PARTS)])
     if len(parts) < 2:
         return {"args": args}
@@ -467,16 +468,19 @@ class _CallReader:
         given = getattr(value, "__pydantic_fields_set__", ())
         state = {**getattr(value, "__dict__", {}), **(getattr(value, "__pydantic_extra__", None) or {})}
         # Anything besides the fields may be a cache.
-        other = {name: item for name, item in state.items() if name not in fields and name not in given}
+        main: dict[str, Any] = {}
+        other: dict[str, Any] = {}
+        for name in state.keys() - fields.keys():
+            (main if name in given else other)[name] = state[name]
         other |= getattr(value, "__pydantic_private__", None) or {}
-        main = {name: item for name, item in state.items() if name not in fields and name in given}
-        for name, field in fields.items():
+        for name, equals_default, is_made in field_defaults(cast(type, type(value))):
             item = getattr(value, name, None)
-            generated = name not in given if has_factory(field) else _has_default_value(field, item)
+            generated = name not in given if is_made else equals_default is not None and _passes(equals_default, item)
             label = name
             if (former := self._former) is not None:
                 generated = generated and not former.undoes("default", name)
-                label = alias if (alias := _former_name(name, field)) != name and former.undoes("alias", name) else name
+                alias = _former_name(name, fields[name])
+                label = alias if alias != name and former.undoes("alias", name) else name
             (other if generated else main)[label] = item
         return _joined(type(value).__qualname__, [self.named(main), ("", "".join(self.named(other)) if other else "")])
 
@@ -584,9 +588,9 @@ def _former_name(name: str, field: Any) -> str:
     return next((alias for alias in aliases if type(alias) is str and alias not in current), name)
 
 
-def _has_default_value(field: Any, value: Any) -> bool:
+def _passes(test: Callable[[Any], object], value: Any) -> bool:
     try:
-        return is_default(field, value)
+        return bool(test(value))
     except Exception:
         return False
 

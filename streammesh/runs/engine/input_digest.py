@@ -48,32 +48,50 @@ _FIXED = (str, int, bytes, UUID, Decimal)
 _METHODS, _OWNERS = (MethodType, BuiltinMethodType), (*_FIXED, date, PurePath)
 
 
-def given(body: bytes, values: Mapping[str, Any], plain: SortedJson | None = None) -> Record:
-    """Return the record fields for the payload ``body``, which is ``values`` as JSON, and ``plain`` if sorted."""
-    if len(body) <= MAX_INLINE_BYTES:
-        return {"payload": codec.decode_own(body), **_core(values)}
+def given(
+    body: bytes,
+    values: Mapping[str, Any],
+    plain: SortedJson | None = None,
+    core: bytes | None = None,
+    known: Record | None = None,
+) -> Record:
+    """Return the record fields for the payload ``body``, which is ``values`` as JSON, and ``plain`` if sorted.
+
+    ``core`` is the result of `core_json`, and ``known`` the call's record in a replay. Both only save work.
+    """
     if plain:
         return {"bytes": len(body), "digest": _digest(plain.text)}
+    fields = _core(values, core, known)
+    if len(body) <= MAX_INLINE_BYTES:
+        return {"payload": codec.decode_own(body), **fields}
     if len(body) > codec.MAX_BYTES:
         # Decoding would cost two more copies of a large value.
-        return {"bytes": len(body), **digested(values), **_core(values)}
+        return {"bytes": len(body), **digested(values), **fields}
     # Equal payloads have equal digests, in whatever order their keys came.
-    return {"bytes": len(body), "digest": _digest(codec.encode_unchecked(codec.decode_own(body))), **_core(values)}
+    return {"bytes": len(body), "digest": _digest(codec.encode_unchecked(codec.decode_own(body))), **fields}
 
 
-def given_to_child(values: Mapping[str, Any]) -> Record:
-    """Return the record fields for a child's input."""
-    return {**digested(dict(values)), **_core(values)}
+def given_to_child(values: Mapping[str, Any], core: bytes | None = None, known: Record | None = None) -> Record:
+    """Return the record fields for a child's input. The other arguments are as in `given`."""
+    return {**digested(dict(values)), **_core(values, core, known)}
 
 
-def _core(values: Mapping[str, Any]) -> Record:
-    """Digest ``values`` without the model and dataclass fields that have their default, so a release can add one."""
-    if SCALARS.issuperset(map(type, values.values())) or not any(map(holds_classes, values.values())):
+def core_json(values: Mapping[str, Any]) -> bytes:
+    """Encode ``values`` without the model and dataclass fields that have their default, so a release can add one.
+
+    Return b'' if it holds no such class, or if that fails.
+    """
+    if not SCALARS.issuperset(map(type, values.values())) and any(map(holds_classes, values.values())):
+        with suppress(Exception):
+            return codec.encode_sorted(without_defaults(dict(values)), part_of=values)
+    return b""
+
+
+def _core(values: Mapping[str, Any], core: bytes | None, known: Record | None) -> Record:
+    if not (core := core_json(values) if core is None else core):
         return {}
-    with suppress(Exception):
-        whole = dict(values)
-        return {"core": _digest(codec.encode_sorted(without_defaults(whole), part_of=whole)), **optional_fields(whole)}
-    return {}
+    digest = _digest(core)
+    return {"core": digest, **({} if known and known.get("core") == digest else optional_fields(dict(values)))}
 
 
 def _core_of(record: Record) -> str:
