@@ -113,10 +113,10 @@ def annotation(kind: Class | None) -> Any:
         for member in kind.members
     }
     if kind.kind != "model":
-        made = dataclasses.make_dataclass(
-            "Generated", [(name, one | None, dataclasses.field(**defaults[name])) for name, one in types.items()]
-        )
-        return made if kind.kind == "dataclass" else pydantic.dataclasses.dataclass(made)
+        fields = [(name, one | None, dataclasses.field(**defaults[name])) for name, one in types.items()]
+        # Inside a model that allows extra fields, a dataclass gets them as attributes, which its usual repr omits.
+        made = dataclasses.make_dataclass("Generated", fields, namespace={"__repr__": lambda self: repr(vars(self))})
+        return made if kind.kind == "dataclass" else pydantic.dataclasses.dataclass(made, repr=False)
 
     def move(data: Any) -> Any:
         return {dict([kind.moved]).get(key, key): item for key, item in data.items()}
