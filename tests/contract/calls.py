@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import NamedTuple, TypedDict
 
-from streammesh import Agent, Ballot, Bid, Message, Run
+from streammesh import Agent, Ballot, Bid, Message, Run, TaskContext
 
 DAY = 86_400
 DAYS = {"A": 5, "B": 9, "C": 1}
@@ -89,6 +89,19 @@ async def task(run, item, text, renamed):
 
 async def child(run, item, text, renamed):
     return await run.child(f"kid{'2' * renamed}", text=text)
+
+
+async def task_key(run, item, text, renamed):
+    return await run.call(f"tag{'2' * renamed}", key=f"{run.id}-{item}")
+
+
+async def task_header(run, item, text, renamed):
+    # Rewording adds a header.
+    return await run.call(f"tag{'2' * renamed}", headers={"tenant": item, text.split()[0]: "x"})
+
+
+async def child_header(run, item, text, renamed):
+    return await run.child(f"heir{'2' * renamed}", {}, headers={"tenant": item})
 
 
 async def auction(run, item, text, renamed):
@@ -229,6 +242,14 @@ def serve_calls(agent):
         async def kid(run: Run, text: str) -> str:
             return await run.step(look, text)
 
+        @agent.capability(f"tag{suffix}")
+        async def tag(ctx: TaskContext) -> str:
+            return await scene.echo(ctx.key or ctx.headers["tenant"])
+
+        @agent.workflow(f"heir{suffix}")
+        async def heir(run: Run) -> str:
+            return await run.step(look, run.headers["tenant"])
+
     for name in ("judge", "a", "b", "c"):
         agent.include(_role(name))
 
@@ -264,6 +285,9 @@ CALLS = [
     Call("Task, child, auction, or step with plain values", "auction", auction),
     Call("Task, child, auction, or step with plain values", "step", step),
     Call("Task, child, auction, or step with plain values", "begin", step_once),
+    Call("Key or header of a task or child", "call", task_key),
+    Call("Key or header of a task or child", "call", task_header),
+    Call("Key or header of a task or child", "child", child_header),
     Call("Step with a dataclass or model", "step", step_dataclass),
     Call("Step with another object", "step", step_object),
     Call("One method of several clients", "step", step_method),

@@ -286,6 +286,8 @@ class Commands:
         if known is not None:
             if difference := cursor.compare(known, what, name, fields, self.compares(known)):
                 self._note_change(known, fields, difference, cursor.compare(known, what, name, fields, False), body)
+            if "tags" in fields:
+                self._compare_tags(known, fields["tags"])
             if cursor.fork:
                 cursor.fork.given(path, effect)
             if cursor.retry:
@@ -322,6 +324,14 @@ class Commands:
         self._refuse(Change(path, reason, self.lifecycle.where()), now)
         if body and changes.is_shown(path):
             changes.show(codec.decode_own(body))
+
+    def _compare_tags(self, known: Record, tags: dict[str, str]) -> None:
+        """A release may add or remove a key or a header, but another value makes another call."""
+        recorded = known.get("tags", {})
+        shared = sorted(recorded.keys() & tags.keys())
+        if any(recorded[name] != tags[name] for name in shared):
+            was, now = (f"{fingerprint(known)} {[one[name] for name in shared]}" for one in (recorded, tags))
+            self.note_edit(known, was, now, Remedy.REFUSE)
 
     def _passes_on(self, known: Record, fields: Record, arguments: bytes) -> bool:
         """Tolerate a call that differs only in model fields that the run has received."""

@@ -76,6 +76,12 @@ def given_to_child(values: Mapping[str, Any], core: bytes | None = None, known: 
     return {**digested(dict(values)), **_core(values, core, known)}
 
 
+def tagged(key: object, headers: Mapping[str, str]) -> Record:
+    """Return the record fields for the key and the headers of a task or child."""
+    tags = {**headers, **({} if key is None else {"": str(key)})}
+    return {"tags": {name: _digest(ascii(value).encode()) for name, value in tags.items()}} if tags else {}
+
+
 def core_json(values: Mapping[str, Any]) -> bytes:
     """Encode ``values`` without the model and dataclass fields that have their default, so a release can add one.
 
